@@ -401,7 +401,7 @@ async def test_log_lines_of_the_embedded_server_keep_their_levels(
 def test_log_line_is_split_into_level_and_message(
     line: bytes, level: int, message: str, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:
-    make(tmp_path)._fold_line(line)
+    make(tmp_path)._forward_line(line)
     assert [(record.levelno, record.getMessage()) for record in caplog.records] == [(level, message)]
 
 

@@ -10,9 +10,9 @@ from peers_support import Node, append, greet, linked, net, own, stranger, timeo
 
 from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
 from liftbridge.broker.peers import LinkError, UnansweredError, link_limits
-from liftbridge.broker.peers.control import _QUESTION, _QUESTION_HEAD
+from liftbridge.broker.peers.control import _REQUEST, _REQUEST_HEAD
 from liftbridge.broker.peers.model import Purpose
-from liftbridge.broker.peers.priority_queues import Priority
+from liftbridge.broker.peers.priority_queues import MessagePriority
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.raft import SnapshotChunk, SnapshotMeta, encode_message
 from liftbridge.core.raft.messages import Members
@@ -317,8 +317,8 @@ async def test_request_read_after_the_link_closed_is_ignored():
         link.lose("it is over")
         while one.peers._links.control(other.node) in (None, link):
             await trio.sleep(0.01)
-        question = _QUESTION_HEAD.pack(_QUESTION, 1, 4) + b"late"
-        link._take(Priority.QUESTIONS, question)
+        question = _REQUEST_HEAD.pack(_REQUEST, 1, 4) + b"late"
+        link._take(MessagePriority.REQUESTS, question)
         await wait_idle()
         assert ("s2", "late", b"") not in one.asked
 
@@ -338,7 +338,7 @@ async def test_unexpected_response_is_ignored():
 
 async def test_silent_server_loses_its_link(monkeypatch):
     """The connection stays open, but nothing arrives: it is half-open, or the process is suspended."""
-    monkeypatch.setattr(link_limits, "HEARTBEAT_SECONDS", 0.1)
+    monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
     async with net() as made:
         node = await made.add(Node(own(2), timeouts=Timeouts(session=0.6)), dials=False)
         async with stranger(node, Purpose.CONTROL) as (messages, _):
@@ -349,7 +349,7 @@ async def test_silent_server_loses_its_link(monkeypatch):
 
 
 async def test_idle_link_stays_open(monkeypatch):
-    monkeypatch.setattr(link_limits, "HEARTBEAT_SECONDS", 0.1)
+    monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
     async with net() as made:
         one, other = await two(made, timeouts=Timeouts(session=0.6))
         links = one.peers._links.control(2), other.peers._links.control(1)

@@ -86,13 +86,13 @@ async def test_small_messages_are_handled_without_waking_the_task(nursery):
         nursery.start_soon(receive)
         nursery.start_soon(lead.receive)
         await wait_idle()
-        for number, size in enumerate([100, link_limits.MAX_IN_TURN, 200]):
+        for number, size in enumerate([100, link_limits.MAX_INLINE_READ, 200]):
             assert lead.takes(size) == (size <= link_limits.INLINE_BYTES)
             await lead.send_data(KEY, data(1, number, size), bytes(size))
             await wait_idle()
         assert ([len(each) for each in in_turn], [len(each) for each in received]) == (
             [100, 200],
-            [link_limits.MAX_IN_TURN],
+            [link_limits.MAX_INLINE_READ],
         )
         assert stated == [1, 2]
         nursery.cancel_scope.cancel()
@@ -119,7 +119,7 @@ async def test_newer_fetch_position_replaces_a_queued_one():
             follow.send(KEY, fetch("s1", next_offset=position))
         assert await lead.receive() == [(KEY, fetch("s1", next_offset=99))]
         await wait_idle()
-        assert not lead._news
+        assert not lead._has_updates
 
 
 async def test_newer_fetch_position_replaces_a_received_one():
@@ -221,7 +221,7 @@ async def test_slow_follower_holds_at_most_its_window_and_one_batch(monkeypatch)
 
 
 async def test_link_stays_open_while_the_follower_is_busy(monkeypatch):
-    monkeypatch.setattr(link_limits, "HEARTBEAT_SECONDS", 0.1)
+    monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
     async with pair(timeouts=Timeouts(session=1)) as (follow, lead, _, _), trio.open_nursery() as nursery:
         await declare(follow, lead)
         lead.turns.offer(KEY)
@@ -240,7 +240,7 @@ async def test_leader_that_exceeds_its_credit_loses_the_link():
                 await lead.send_data(KEY, data(1, number, 1_000_000), bytes(1_000_000))
                 await wait_idle()
         assert "beyond its credit" in follow.lost
-        assert sum(len(payload) for _, _, payload in follow._come) <= link_limits.WINDOW + 1_000_000
+        assert sum(len(payload) for _, _, payload in follow._inbox) <= link_limits.WINDOW + 1_000_000
         await ends.next()  # and there is another
 
 
@@ -289,7 +289,7 @@ async def test_data_of_a_forgotten_partition_is_dropped_and_credited():
             assert await lead.receive() == []
         assert lead.take_forgotten() == [KEY]
         assert lead.take_forgotten() == []
-        assert follow._come == []
+        assert follow._inbox == []
         assert lead.turns.credit == window
         assert lead.turns.next() is None
         lead.send(KEY, Accepted(4, 1, 0))
@@ -320,10 +320,10 @@ async def test_forgetting_many_partitions_takes_linear_time(monkeypatch):
             for key, _ in await lead.receive():
                 lead.send(key, Accepted(4, 1, 0))
                 heard += 1
-        while len(follow._come) < len(keys):
+        while len(follow._inbox) < len(keys):
             await trio.sleep(0.01)
-        passes, drop = [], follow._drop_void
-        monkeypatch.setattr(type(follow), "_drop_void", lambda self: (passes.append(0), drop()))
+        passes, drop = [], follow._drop_forgotten
+        monkeypatch.setattr(type(follow), "_drop_forgotten", lambda self: (passes.append(0), drop()))
         for key in keys[1:]:
             follow.forget(key)
         assert len(passes) <= 10, "each pass leaves half of them"
@@ -338,7 +338,7 @@ async def test_forgotten_partition_is_removed_from_the_send_queue():
         lead.forget(KEY)
         assert lead.turns.next() is None
         await wait_idle()
-        assert follow._come == []
+        assert follow._inbox == []
 
 
 # Loss.
@@ -375,7 +375,7 @@ async def test_clock_of_a_follower_cannot_run_ahead_of_the_leader():
 @pytest.mark.parametrize("levels", [(0, 1), (1, 0), (1, 99), (99, 1)])
 async def test_servers_of_different_levels_use_the_common_protocol(monkeypatch, levels):
     """Leaders send their clock only to followers of level 1 or higher."""
-    monkeypatch.setattr(link_limits, "HEARTBEAT_SECONDS", 0.01)
+    monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.01)
     async with pair(levels) as (follow, lead, _, _):
         await declare(follow, lead)
         for position in range(1, 20):
@@ -481,7 +481,7 @@ async def test_send_cancelled_in_the_middle_closes_the_link():
         await declare(follow, lead)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lead.send_data, KEY, data(1, 0, 20_000_000), bytes(20_000_000))
-            while not lead._on_way:
+            while not lead._in_flight:
                 await trio.lowlevel.checkpoint()
             nursery.cancel_scope.cancel()
         assert lead.lost == "sending was ended in the middle"

@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from liftbridge.broker.peers import LinkError, link_limits
-from liftbridge.broker.peers.priority_queues import Priority, Reassembler, SendQueues
+from liftbridge.broker.peers.priority_queues import MessagePriority, MessageReassembler, PrioritySendQueues
 from liftbridge.net.rpc.peer_calls import split
 
 
@@ -17,11 +17,14 @@ def taken(out):
 
 
 @settings(max_examples=100, deadline=None)
-@given(st.lists(st.tuples(st.sampled_from(Priority), st.integers(0, 200_000)), max_size=12), st.data())
+@given(st.lists(st.tuples(st.sampled_from(MessagePriority), st.integers(0, 200_000)), max_size=12), st.data())
 def test_messages_arrive_complete_and_in_order_of_their_queue(messages, data):
     async def check():
-        out, incoming = SendQueues(), Reassembler()
-        sent, come = {priority: [] for priority in Priority}, {priority: [] for priority in Priority}
+        out, incoming = PrioritySendQueues(), MessageReassembler()
+        sent, come = (
+            {priority: [] for priority in MessagePriority},
+            {priority: [] for priority in MessagePriority},
+        )
         waiting = [(priority, bytes((number,)) * size) for number, (priority, size) in enumerate(messages)]
         while waiting or out.waiting.is_set():
             if waiting and (not out.waiting.is_set() or data.draw(st.booleans())):
@@ -40,27 +43,27 @@ def test_messages_arrive_complete_and_in_order_of_their_queue(messages, data):
 
 
 async def test_urgent_message_waits_for_at_most_one_piece():
-    out = SendQueues()
-    out.put(Priority.SNAPSHOTS, bytes(10 * link_limits.MAX_PIECE))
+    out = PrioritySendQueues()
+    out.put(MessagePriority.SNAPSHOTS, bytes(10 * link_limits.MAX_PIECE))
     assert sum(map(len, taken(out))) <= link_limits.MAX_PIECE + 1
-    out.put(Priority.CONSENSUS, b"urgent")
+    out.put(MessagePriority.CONSENSUS, b"urgent")
     assert taken(out)[0] == b"\x80urgent"
 
 
 async def test_queue_accepts_one_message_of_any_size():
-    out = SendQueues()
-    large = bytes(link_limits.QUEUE_BYTES[Priority.CONSENSUS] + 1)
-    assert out.put(Priority.CONSENSUS, large)
-    assert not out.put(Priority.CONSENSUS, b"one more")
-    assert out.put(Priority.QUESTIONS, b"of another priority")
-    assert not SendQueues().put(Priority.QUESTIONS, bytes(link_limits.MAX_QUESTION_BYTES + 1))
+    out = PrioritySendQueues()
+    large = bytes(link_limits.QUEUE_BYTES[MessagePriority.CONSENSUS] + 1)
+    assert out.put(MessagePriority.CONSENSUS, large)
+    assert not out.put(MessagePriority.CONSENSUS, b"one more")
+    assert out.put(MessagePriority.REQUESTS, b"of another priority")
+    assert not PrioritySendQueues().put(MessagePriority.REQUESTS, bytes(link_limits.MAX_REQUEST_BYTES + 1))
 
 
 async def test_sender_of_important_messages_waits_for_space(autojump_clock):
-    out = SendQueues()
-    out.put(Priority.QUESTIONS, bytes(link_limits.QUEUE_BYTES[Priority.QUESTIONS]))
+    out = PrioritySendQueues()
+    out.put(MessagePriority.REQUESTS, bytes(link_limits.QUEUE_BYTES[MessagePriority.REQUESTS]))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(out.put_when_there_is_room, Priority.QUESTIONS, b"late")
+        nursery.start_soon(out.put_when_there_is_room, MessagePriority.REQUESTS, b"late")
         await trio.sleep(1)
         pieces = []
         while out.waiting.is_set():
@@ -72,13 +75,13 @@ async def test_sender_of_important_messages_waits_for_space(autojump_clock):
 @pytest.mark.parametrize("piece", [b"\x04", b"\x84x", bytes(link_limits.MAX_PIECE + 2)])
 def test_invalid_piece_ends_the_link(piece):
     with pytest.raises(LinkError):
-        Reassembler().add(piece)
+        MessageReassembler().add(piece)
 
 
 def test_endless_message_ends_the_link():
-    incoming = Reassembler()
+    incoming = MessageReassembler()
     piece = b"\x01" + bytes(link_limits.MAX_PIECE)
-    for _ in range(link_limits.MAX_QUESTION_BYTES // link_limits.MAX_PIECE):
+    for _ in range(link_limits.MAX_REQUEST_BYTES // link_limits.MAX_PIECE):
         assert incoming.add(piece) is None
     with pytest.raises(LinkError, match="QUESTIONS has more than"):
         incoming.add(piece)

@@ -1,14 +1,14 @@
 """The addresses at which clients and other servers reach this one.
 
-The keys `host` and `port` name the address for clients, `clustering.host` and `clustering.port` one for
-servers only. A server also tells the others all addresses of its machine, and they use the first one that
-answers with the right identity. So servers find each other over NATS alone, as in containers on one network,
-also if clients reach them at other ports.
+The keys `host` and `port` set the address for clients, and `clustering.host` and `clustering.port` set one
+for servers only. A server also announces all addresses of its machine, and other servers use the first one
+that responds with the expected identity. Servers that share only NATS can therefore find each other, for
+example in containers on one network, even if clients reach them at different ports.
 
-The address that a server listens on is always among them, with one exception: if that is a loopback address
-and `clustering.host` or `clustering.port` is set, the others are meant to use a proxy on its machine.
+The listening address is always announced, with one exception: if it is a loopback address and
+`clustering.host` or `clustering.port` is set, other servers are expected to connect through a proxy.
 
-A certificate decides the order: addresses that it covers come first, as the others fail TLS.
+With TLS, addresses that the certificate covers come first, because the others fail verification.
 
 Tests: tests/broker/connections/test_own_addresses.py, tests/system/clustering/test_default_addresses.py.
 """
@@ -30,10 +30,10 @@ from liftbridge.broker.config.values import EVERYWHERE
 
 Address = tuple[str, int]
 
-# An announcement has to stay short (`discovery.py`).
+# The number of addresses is limited to keep discovery announcements small (`discovery.py`).
 MOST_ADDRESSES = 12
 _LOCALHOST = "localhost"
-# What the system tells by a netlink socket, which services often may not open.
+# Addresses are read from /proc and by ioctl, because sandboxed services often may not open netlink sockets.
 _INTERFACES_FILE = Path("/proc/net/dev")
 _IPV6_FILE = Path("/proc/net/if_inet6")
 _GET_ADDRESS = 0x8915  # SIOCGIFADDR of Linux
@@ -41,12 +41,13 @@ _GET_ADDRESS = 0x8915  # SIOCGIFADDR of Linux
 
 @dataclass(frozen=True)
 class OwnAddresses:
-    """Where this server is.
+    """The addresses at which this server can be reached.
 
     Attributes:
-        client: the address that clients get.
-        servers: what other servers try, in this order.
-        dialled: whether clients of a single server get the address that they have dialled.
+        client: the address that is advertised to clients.
+        servers: the addresses that other servers try, in order.
+        dialled: whether a standalone server advertises to each client the address that the client
+            connected to.
         external: other addresses of all servers (`external.addresses`).
     """
 
@@ -57,7 +58,8 @@ class OwnAddresses:
 
     @property
     def published(self) -> tuple[str, ...]:
-        """All of them as `host:port`, the one for clients first: so the metadata has them."""
+        """All addresses as `host:port`, in the form that the metadata stores: the address for
+        clients comes first."""
         return tuple(f"{host}:{port}" for host, port in dict.fromkeys((self.client, *self.servers)))
 
 
@@ -71,15 +73,15 @@ def find_own_addresses(
     certificate: Path | None = None,
     external: tuple[tuple[str, Address], ...] = (),
 ) -> OwnAddresses:
-    """Find the addresses of this server; may wait for the resolver.
+    """Determine the addresses of this server. This may block on DNS.
 
     Args:
         bound: where it listens. `0.0.0.0` means all IPv4 addresses, `::` and "" all addresses.
         client: the configured address for clients, None without one.
         cluster_host, cluster_port: the configured address for servers. Without a host, the port belongs to
             the host for clients. The port 0 is the one of `bound`.
-        outgoing: addresses of this machine that have reached NATS.
-        certificate: that of the server, None without TLS.
+        outgoing: the local addresses of the connections to NATS.
+        certificate: the server's certificate file, or None without TLS.
         external: as in `OwnAddresses`.
     """
     port = bound[1]
@@ -111,7 +113,7 @@ def find_own_addresses(
 
 
 def machine_addresses() -> Iterator[str]:
-    """The IP addresses of the network interfaces, as far as the system tells them."""
+    """Yield the IP addresses of the network interfaces. This only works on Linux."""
     if sys.platform != "linux":
         return
     import fcntl
@@ -133,7 +135,7 @@ def machine_addresses() -> Iterator[str]:
 
 
 def host_names() -> Iterator[str]:
-    """The names of this machine under which others may find it."""
+    """Yield the host names of this machine that resolve to an address other than loopback."""
     for name in dict.fromkeys((socket.gethostname(), socket.getfqdn())):
         try:
             found = socket.getaddrinfo(name, None, type=socket.SOCK_STREAM)
@@ -144,13 +146,13 @@ def host_names() -> Iterator[str]:
 
 
 def certificate_names(path: Path) -> frozenset[str]:
-    """The hosts and addresses for which a certificate is valid; wildcards are left out."""
+    """Return the host names and IP addresses that a certificate lists. Wildcards are not expanded."""
     try:
         alternatives = x509.load_pem_x509_certificate(path.read_bytes()).extensions.get_extension_for_class(
             x509.SubjectAlternativeName
         )
     except (OSError, ValueError, x509.ExtensionNotFound):
-        return frozenset()  # loading the certificate for TLS tells what is wrong with it
+        return frozenset()  # the error is reported when the certificate is loaded for TLS
     names = alternatives.value
     addresses = map(str, names.get_values_for_type(x509.IPAddress))
     return frozenset((*names.get_values_for_type(x509.DNSName), *addresses))

@@ -1,10 +1,10 @@
-"""The parts of the server that connect it: to NATS, and by its port to clients and other servers.
+"""The services for networking: the embedded NATS server, the connections to NATS, and the gRPC port.
 
 There are three connections to NATS, so that a slow one delays no other: `streams` receives the messages of
 partitions, `acks` sends acks, and `publishes` sends what clients publish by gRPC.
 
 The port is open before this server has a cluster, because the other servers have to reach it. Clients get a
-temporary error until the API part has added its services.
+temporary error until the API service has registered its gRPC methods.
 
 Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_server_exposed_nats.py.
 """
@@ -36,12 +36,13 @@ logger = logging.getLogger("liftbridge")
 
 
 class NatsServer(Part):
-    """The embedded NATS server, if it is enabled. `host` and `port` are its address, as in `EmbeddedNats`,
-    unless it has a configuration file.
+    """The service that runs the embedded NATS server, if it is enabled.
+
+    `host` and `port` are passed to `EmbeddedNats` unless there is a NATS configuration file.
 
     Attributes:
         urls: the NATS servers to connect to.
-        is_exposed: whether other machines can reach the embedded one.
+        is_exposed: whether other machines can reach the embedded NATS server.
     """
 
     def __init__(self, parts: Parts, host: str | None, port: int | None) -> None:
@@ -69,14 +70,14 @@ class NatsServer(Part):
 
 
 class Connections(Part):
-    """See the module.
+    """The service that owns this server's NATS connections and its gRPC port.
 
     Attributes:
-        gaps: when messages on NATS may have been lost.
+        gaps: the periods in which messages from NATS may have been lost.
         rpc: the gRPC server on the port.
-        health: its answers to health checks.
-        bound: the address and the port on which it listens.
-        addresses: how others reach it.
+        health: the gRPC health service.
+        bound: the host and port of the listening socket.
+        addresses: the addresses at which clients and other servers reach the port.
     """
 
     logs_waits = True
@@ -158,7 +159,7 @@ class Connections(Part):
             )
 
     async def warn_if_open(self) -> None:
-        """Warn if clients can evade their authorization through NATS, or if strangers can publish to an
+        """Warn if anonymous NATS clients can bypass authorization or publish to an exposed
         embedded NATS server."""
         authorizes = self._config.tls.client_authz_enabled
         if not (authorizes or self._is_exposed) or not await self.publishes.is_open_to_anybody(
@@ -177,7 +178,7 @@ class Connections(Part):
                 "`host: 127.0.0.1`, or with the users that `liftbridge nats-permissions` prints"
             )
 
-    # -- what it reports
+    # -- health and metrics
 
     @property
     def wait(self) -> str:
@@ -199,7 +200,7 @@ class Connections(Part):
                     "connection, and there is no other one"
                 )
                 yield ServerProblem("nats_down", text, "restart it", unready=True)
-        for connection in (self.acks, self.publishes):  # partitions report what `streams` is refused
+        for connection in (self.acks, self.publishes):  # partitions report the refusals on `streams`
             for subject, reason in connection.missing.items():
                 text = f"NATS refuses the subscription to {subject!r}: {reason}"
                 yield ServerProblem("nats_refused", text, "let the NATS user of this server subscribe there")
@@ -209,12 +210,12 @@ class Connections(Part):
     def add_metrics(self, found: Families) -> None:
         connected = found.gauge("nats_connected", "1 when a connection to NATS is up.")
         reconnects = found.counter("nats_reconnects_total", "Connections to NATS that were lost.")
-        text = "Pieces that were not taken as too much waits for the connection."
+        text = "Writes to NATS that were dropped because the send buffer was full or closed."
         refused = found.counter("nats_refused_sends_total", text)
         pending = found.gauge("nats_pending_bytes", "Bytes that wait to be sent to NATS.")
         text = "Subscriptions that NATS refuses to this server now."
         missing = found.gauge("nats_missing_subscriptions", text)
-        text = "Subscriptions that NATS has refused or taken away; asking again does not count."
+        text = "Subscriptions that NATS has refused or revoked, not counting retries."
         revoked = found.counter("nats_refused_subscriptions_total", text)
         received = found.counter("nats_messages_received_total", "Messages received from NATS.")
         for connection in self._to_nats:
@@ -226,10 +227,10 @@ class Connections(Part):
             missing.add(len(connection.missing), purpose=purpose)
             revoked.add(connection.refusals, purpose=purpose)
             received.add(connection.messages, purpose=purpose)
-        text = "Times from which messages published on NATS may be missing."
+        text = "Periods in which messages published on NATS may have been lost."
         found.counter("nats_gaps_total", text, self.gaps.count)
         found.gauge("grpc_connections", "Connections of clients.", self.rpc.connections)
-        text = "Connections that were refused, as there were too many."
+        text = "Connections that were refused because of a connection limit."
         found.counter("grpc_connections_refused_total", text, self.rpc.refused)
         text = "Connections whose TLS handshake failed."
         found.counter("grpc_tls_refused_total", text, self.rpc.tls_refused)

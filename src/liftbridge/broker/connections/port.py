@@ -1,4 +1,4 @@
-"""The port for clients and other servers, and what to do if it cannot be opened.
+"""Opens the port for clients and other servers, and explains a failure to open it.
 
 Tests: tests/system/server/test_server_lifecycle.py.
 """
@@ -37,7 +37,7 @@ async def listen(config: Config) -> tuple[list[trio.SocketListener], str]:
 
 
 def cannot_listen(error: OSError, host: str, port: int, setting: str) -> ServerStartError:
-    """Say why an address cannot be listened on, and what to do. `setting` is what chooses the address."""
+    """Return the startup error for a failed bind. `setting` names the flag or key that sets the address."""
     shown = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     return ServerStartError(
         f"cannot listen on {shown}: {error.strerror or error}; {bind_advice(error, setting)}"
@@ -45,7 +45,7 @@ def cannot_listen(error: OSError, host: str, port: int, setting: str) -> ServerS
 
 
 def bind_advice(error: OSError, setting: str) -> str:
-    """What to do about an address that cannot be listened on. `setting` is what chooses it."""
+    """Return advice for a failed bind. `setting` names the flag or key that sets the address."""
     if error.errno == errno.EADDRINUSE:
         return f"stop what uses the port, or choose another with {setting}"
     if error.errno in (errno.EACCES, errno.EPERM):
@@ -59,7 +59,7 @@ def bind_advice(error: OSError, setting: str) -> str:
 
 
 def _is_foreign(error: OSError) -> bool:
-    """Whether an address cannot be listened on because another machine has it, or because it is unknown."""
+    """Return whether a bind failed because the host is unknown or is not an address of this machine."""
     return isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL
 
 

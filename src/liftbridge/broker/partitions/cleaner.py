@@ -344,8 +344,7 @@ class LogCleaner:
 
 
 def _has_urgent_size_limit(partition: Partition) -> bool:
-    """Return whether a log has a size or message limit and is large enough to be checked between
-    intervals."""
+    """Return whether a log has a size or message limit and is too large to wait for the interval."""
     options = partition.settings.log
     limited = bool(options.retention_max_bytes or options.retention_max_messages)
     return limited and partition.state in _CLEANED and partition.data.log.size_bytes > SMALL_SEGMENT_BYTES

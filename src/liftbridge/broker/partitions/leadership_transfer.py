@@ -106,8 +106,7 @@ class LeadershipTransfer:
     # -- on the leader of the partitions
 
     async def transfer_all(self) -> None:
-        """Transfer every leadership that has a successor, and block publishers to the remaining
-        partitions."""
+        """Transfer every leadership that has a successor, and block publishers to the other partitions."""
         tried: set[PartitionKey] = set()
         end = trio.current_time() + SHUTDOWN_TRANSFER_TIMEOUT
         while True:

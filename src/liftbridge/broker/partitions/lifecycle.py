@@ -190,8 +190,7 @@ class ReplicaLifecycle:
     # -- failures ----------------------------------------------------------------------------------------
 
     async def _back_off(self, partition: Partition, offline: OfflineRole) -> None:
-        """Refuse messages until the next retry is due, or until the metadata allows the log to be
-        replaced."""
+        """Reject messages until the next retry is due or the log becomes replaceable."""
         was_replaceable, epoch = self._is_replaceable(partition, offline), self._replicator.broker_epoch
         with self._retries.delay(partition, offline.problem.cause):
             while not partition.closing:

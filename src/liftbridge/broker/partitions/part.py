@@ -163,7 +163,7 @@ class Partitions(Part):
         text = "Replicas of this server that are not in sync and are copied from other servers."
         metrics.gauge("replicas_filling", text, self._progress.replicas)
         metrics.gauge(
-            "replicas_missing_messages", "Messages that these replicas lack.", self._progress.missing
+            "replicas_missing_messages", "Messages that out-of-sync replicas lack.", self._progress.missing
         )
         text = "Partitions of this server with a problem, by its cause."
         problems = metrics.gauge("partitions_with_problem", text)
@@ -186,17 +186,16 @@ class Partitions(Part):
     def _add_copies(self, metrics: Families) -> None:
         """Add the metrics of the direct path."""
         copies = self.publisher.copies
-        text = "Messages of clients that this server gave to its own partitions before NATS."
+        text = "Messages that this server stored directly, without a round trip through NATS."
         metrics.counter("messages_direct_total", text, copies.total)
-        metrics.gauge("copies_unconfirmed", "Copies of these that NATS has not confirmed yet.", copies.count)
-        text = "Copies that were sent again, as the connection to NATS was lost."
+        metrics.gauge("copies_unconfirmed", "NATS copies of direct messages not yet confirmed.", copies.count)
+        text = "NATS copies of direct messages that were resent after a lost connection."
         metrics.counter("copies_repeated_total", text, copies.repeated)
-        text = "Copies that returned from NATS, and were dropped."
+        text = "NATS copies of direct messages that came back to their leader and were dropped."
         metrics.counter("copies_returned_total", text, self.streams.counts.copies_dropped)
 
     def _add_messages(self, metrics: Families, partitions: Sequence[Partition]) -> None:
-        """Add the totals over all partitions, and per-partition metrics unless there are too many
-        partitions."""
+        """Add the totals, and the per-partition metrics unless there are too many partitions."""
         counts = self.streams.counts
         text = "Messages stored without their NATS headers, as those cannot be recorded."
         metrics.counter("headers_dropped_total", text, counts.headers_dropped)
@@ -225,7 +224,7 @@ class Partitions(Part):
         text = "Bytes of stored messages that were read and checked in the background."
         metrics.counter("scrub_bytes_total", text, scrubber.checked_bytes)
         metrics.gauge("scrub_stored_bytes", "Bytes in complete segments.", scrubber.progress.stored)
-        text = "Bytes of these that were checked within streams.scrub.interval."
+        text = "Bytes in complete segments that were checked within streams.scrub.interval."
         metrics.gauge("scrub_checked_bytes", text, scrubber.progress.checked)
         text = "Offsets at which replicas were found to have different messages."
         metrics.gauge("scrub_differing_offsets", text, scrubber.differing_offsets)
@@ -234,7 +233,7 @@ class Partitions(Part):
 # The per-partition metrics: name, type, help text, and the attribute of `Partition` that has the value.
 _PARTITION_METRICS: tuple[tuple[str, Kind, str, str], ...] = (
     ("messages_received_total", "counter", "Messages received.", "counts.messages_received"),
-    ("bytes_received_total", "counter", "Their bytes.", "counts.bytes_received"),
+    ("bytes_received_total", "counter", "Bytes of messages received.", "counts.bytes_received"),
     ("messages_refused_total", "counter", "Messages that were refused.", "counts.messages_refused"),
     ("high_watermark", "gauge", "Offset of the last committed message.", "data.high_watermark"),
     ("oldest_offset", "gauge", "Offset of the first message.", "data.oldest_offset"),

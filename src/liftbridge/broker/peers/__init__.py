@@ -1,9 +1,9 @@
 """The connections between brokers, called links.
 
-They use an internal gRPC service on the port of the API, with long calls in which both sides send bytes.
-There are two kinds of links. Control links carry Raft messages, and requests with their answers
-(`control.py`, `priority_queues.py`). Data links carry replication (`data.py`, `core/replication/codec.py`).
-Each link starts with a handshake that authenticates both sides (`handshake.py`).
+Each link is a long-lived bidirectional call of an internal gRPC service on the API port. Control
+links carry Raft messages, requests and responses (`control.py`, `priority_queues.py`). Data links
+carry replication (`data.py`, `core/replication/codec.py`). Every link starts with a handshake
+that authenticates both sides (`handshake.py`).
 
 `peers.py` opens and accepts links, and `registry.py` lists the open ones. `call_pipe.py` gives both ends of
 a call the same interface, and `link_connection.py` makes the connections of this server. `link_limits.py` has

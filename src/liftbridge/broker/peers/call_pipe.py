@@ -7,7 +7,9 @@ with the known reason.
 from __future__ import annotations
 
 import ssl
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
+from functools import partial
 from typing import Protocol, TypeAlias
 
 import trio
@@ -38,8 +40,8 @@ _REFUSALS = (
 OnMessages: TypeAlias = Callable[[list[bytes]], bool]
 
 
-class Pipe(Protocol):
-    """One end of a call."""
+class CallPipe(Protocol):
+    """Either end of a bidirectional gRPC call between two servers."""
 
     @property
     def last_received(self) -> float:
@@ -47,49 +49,53 @@ class Pipe(Protocol):
 
     @property
     def room(self) -> int:
-        """Bytes that `send_at_once` takes now."""
+        """The number of bytes that `send_at_once` accepts now."""
 
     def set_on_messages(self, take: OnMessages) -> None:
-        """Have `take` called with messages in the turn that has read them, while `receive` waits. If it
-        returns False, nothing has happened, and `receive` returns them."""
+        """Pass messages to `take` in the read cycle that receives them, while `receive` is waiting.
+
+        If `take` returns False, it has not consumed the messages and `receive` returns them.
+        """
 
     async def receive(self) -> list[bytes]:
         """Return the received messages, at least one. Raises LinkError."""
 
     async def send(self, data: bytes | memoryview) -> None:
-        """Send complete messages, and wait for space if necessary. Only one task may send, and none after a
-        cancelled call. Raises LinkError."""
+        """Send complete messages, waiting for space if necessary. Raises LinkError.
+
+        Only one task may send at a time, and nothing may be sent after a send was cancelled.
+        """
 
     @property
     def send_at_once(self) -> Callable[[bytes], bool]:
-        """Sends if there is space for all data. Otherwise it does nothing and returns False. No other task
-        may be sending."""
+        """A function that sends the data if all of it fits, and otherwise returns False. No other
+        task may be sending."""
 
 
 class HandshakeMessages:
-    """A pipe during the handshake, which handles one message at a time."""
+    """A wrapper that sends and receives one message at a time on a call, for the link handshake."""
 
-    def __init__(self, pipe: Pipe) -> None:
+    def __init__(self, pipe: CallPipe) -> None:
         self._pipe = pipe
-        self._come: list[bytes] = []
+        self._inbox: list[bytes] = []
 
     async def receive_one(self) -> bytes:
         """Return the next message. Raises LinkError."""
-        if not self._come:
-            self._come = await self._pipe.receive()
-        return self._come.pop(0)
+        if not self._inbox:
+            self._inbox = await self._pipe.receive()
+        return self._inbox.pop(0)
 
     async def send_one(self, message: bytes) -> None:
         """Send a message. Raises LinkError."""
         await self._pipe.send(message_frame(message))
 
-    def end(self) -> tuple[Pipe, list[bytes]]:
+    def end(self) -> tuple[CallPipe, list[bytes]]:
         """Return the pipe, and the messages that have arrived after the handshake."""
-        return self._pipe, self._come
+        return self._pipe, self._inbox
 
 
 class AcceptedCall:
-    """The end of the server that has accepted the call."""
+    """The accepting server's end of a call between servers."""
 
     def __init__(self, call: RawCall) -> None:
         self._call = call
@@ -123,7 +129,7 @@ class AcceptedCall:
 
 
 class DialedCall:
-    """The end of the server that has opened the call, at `address`."""
+    """The connecting server's end of a call to the server at `address`."""
 
     def __init__(self, address: tuple[str, int], connection: Connection, call: Call) -> None:
         self.address = address
@@ -158,25 +164,16 @@ class DialedCall:
             raise LinkError(error.message) from error
 
 
+# The HTTP/2 keepalive is effectively disabled, because links send their own heartbeats.
+_options = partial(Options, connect_timeout=link_limits.CONNECT_SECONDS, keepalive_interval=3600)
 _OPTIONS = {
-    # Links have their own heartbeats, and the handshake has its own timeout.
-    Purpose.CONTROL: Options(
-        connect_timeout=link_limits.CONNECT_SECONDS,
-        keepalive_interval=3600,
-        max_message_bytes=link_limits.MAX_PIECE + 1,
-        write_buffer=4 * link_limits.MAX_PIECE,
+    Purpose.CONTROL: _options(
+        max_message_bytes=link_limits.MAX_PIECE + 1, write_buffer=4 * link_limits.MAX_PIECE
     ),
-    Purpose.DATA: Options(
-        connect_timeout=link_limits.CONNECT_SECONDS,
-        keepalive_interval=3600,
-        stream_window=4 * link_limits.MIB,
-        max_message_bytes=link_limits.MAX_PAYLOAD_BYTES,
+    Purpose.DATA: _options(
+        max_message_bytes=link_limits.MAX_PAYLOAD_BYTES, stream_window=4 * link_limits.MIB
     ),
-    Purpose.CLUSTER: Options(
-        connect_timeout=link_limits.CONNECT_SECONDS,
-        keepalive_interval=3600,
-        max_message_bytes=link_limits.MAX_HANDSHAKE_BYTES,
-    ),
+    Purpose.CLUSTER: _options(max_message_bytes=link_limits.MAX_HANDSHAKE_BYTES),
 }
 
 
@@ -189,20 +186,17 @@ async def dial(
 ) -> None:
     """Connect, open a call, and run `work`. The connection is closed afterwards.
 
-    Raises LinkError and HandshakeError, also those of `work`.
+    Raises LinkError and HandshakeError, including those from `work`.
     """
-    try:
+    with _link_errors():
         connection = await connect(*address, tls, _OPTIONS[purpose], turn)
-    except TlsError as error:
-        raise _failed_tls(error) from error
-    except RpcError as error:
-        raise LinkError(error.message) from error
     failed: Exception | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.run)
         try:
-            with trio.move_on_after(link_limits.HANDSHAKE_SECONDS) as scope:
-                call = await _call(connection, purpose)
+            with trio.move_on_after(link_limits.HANDSHAKE_SECONDS) as scope, _link_errors():
+                await connection.ready()
+                call = await connection.call(f"/{SERVICE}/{purpose.value}")
             if scope.cancelled_caught:
                 failed = LinkError(f"{connection.address} accepts connections but does not answer")
             else:
@@ -214,16 +208,13 @@ async def dial(
         raise failed
 
 
-async def _call(connection: Connection, purpose: Purpose) -> Call:
+@contextmanager
+def _link_errors() -> Iterator[None]:
+    """Convert the client's connection errors to HandshakeError and LinkError."""
     try:
-        await connection.ready()
-        return await connection.call(f"/{SERVICE}/{purpose.value}")
+        yield
     except TlsError as error:
-        raise _failed_tls(error) from error
+        remedy = "check tls.cert and clustering.tls.ca of both servers, and the hosts in their certificates"
+        raise HandshakeError(Reason.CERTIFICATE, f"{error.message}; {remedy}") from error
     except RpcError as error:
         raise LinkError(error.message) from error
-
-
-def _failed_tls(error: TlsError) -> HandshakeError:
-    remedy = "check tls.cert and clustering.tls.ca of both servers, and the hosts in their certificates"
-    return HandshakeError(Reason.CERTIFICATE, f"{error.message}; {remedy}")

@@ -1,8 +1,8 @@
-"""A control link, which carries Raft messages, and requests with their answers.
+"""Control links, which carry Raft messages, requests and responses between two servers.
 
-Raft messages may be lost, and are dropped when the queue of the link is full. The sender of a request gets an
-answer, or an error if the link is lost. If it stops waiting, it cancels the request, and the other server
-stops processing it.
+Raft tolerates lost messages, so they are dropped when the link's queue is full. The sender of a request gets
+a response, or an error if the link is lost. If the sender stops waiting, the request is cancelled on the
+other server.
 """
 
 from __future__ import annotations
@@ -20,24 +20,24 @@ from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE
 
 from . import link_limits
 from .call_pipe import HandshakeMessages
-from .link import Link
+from .link import PeerLink
 from .model import LinkError, ServerIdentity, UnansweredError
-from .priority_queues import Priority, Reassembler, SendQueues
+from .priority_queues import MessagePriority, MessageReassembler, PrioritySendQueues
 
 logger = logging.getLogger("liftbridge.peers")
 
-Answer: TypeAlias = Callable[[str, str, bytes], Awaitable[bytes]]
+RequestHandler: TypeAlias = Callable[[str, str, bytes], Awaitable[bytes]]
 
-_RAFT, _QUESTION, _ANSWER, _FAILED, _CANCEL = 1, 2, 3, 4, 5
+_RAFT, _REQUEST, _RESPONSE, _FAILED, _CANCEL = 1, 2, 3, 4, 5
 _ID = struct.Struct("<BQ")
-_QUESTION_HEAD = struct.Struct("<BQB")
+_REQUEST_HEAD = struct.Struct("<BQB")
 _FAILED_HEAD = struct.Struct("<BQB")
-_NOT_LOOKED_AT, _UNKNOWN_OUTCOME = 1, 2
-_TOO_LONG = f"a question or an answer has more than {link_limits.MAX_QUESTION_BYTES} bytes"
+_NOT_HANDLED, _UNKNOWN_OUTCOME = 1, 2
+_TOO_LONG = f"a question or an answer has more than {link_limits.MAX_REQUEST_BYTES} bytes"
 
 
-class _Waiting:
-    """A request without an answer."""
+class _PendingRequest:
+    """A request to another server that is waiting for its response."""
 
     __slots__ = ("answered", "error", "payload")
 
@@ -47,14 +47,13 @@ class _Waiting:
         self.error: Exception | None = None
 
 
-class ControlLink(Link):
-    """A control link.
+class ControlLink(PeerLink):
+    """A link that carries Raft messages, requests and responses between two servers.
 
     Arguments:
         messages: the connection after the handshake.
-        own, other: the identities of both servers.
         deliver: processes Raft messages.
-        answer: answers requests of the other server.
+        answer: handles requests from the other server.
     """
 
     def __init__(
@@ -63,26 +62,26 @@ class ControlLink(Link):
         own: ServerIdentity,
         other: ServerIdentity,
         deliver: Callable[[Message], None],
-        answer: Answer,
+        answer: RequestHandler,
     ) -> None:
         super().__init__(messages, other)
         self._own = own
         self._deliver = deliver
         self._answer = answer
-        self._out = SendQueues()
-        self._in = Reassembler()
+        self._out = PrioritySendQueues()
+        self._in = MessageReassembler()
         self._next_id = 1
-        self._asked: dict[int, _Waiting] = {}
+        self._asked: dict[int, _PendingRequest] = {}
         self._answering: dict[int, trio.CancelScope] = {}
         self._answers: trio.Nursery | None = None
 
     def send(self, message: Message) -> bool:
         """Send a Raft message. Returns False if it was dropped because the queue is full."""
-        priority = Priority.CONSENSUS
+        priority = MessagePriority.CONSENSUS
         if isinstance(message, SnapshotChunk):
-            priority = Priority.SNAPSHOTS
+            priority = MessagePriority.SNAPSHOTS
         elif isinstance(message, Append) and message.entries:
-            priority = Priority.ENTRIES
+            priority = MessagePriority.ENTRIES
         return self.lost is None and self._out.put(priority, b"\x01" + encode_message(message))
 
     async def ask(self, kind: str, payload: bytes) -> bytes:
@@ -95,12 +94,12 @@ class ControlLink(Link):
             raise UnreachableError(f"{len(self._asked)} questions to {self.other.server_id} are open already")
         number = self._next_id
         self._next_id += 1
-        message = _QUESTION_HEAD.pack(_QUESTION, number, len(name)) + name + payload
-        if len(message) > link_limits.MAX_QUESTION_BYTES:
+        message = _REQUEST_HEAD.pack(_REQUEST, number, len(name)) + name + payload
+        if len(message) > link_limits.MAX_REQUEST_BYTES:
             raise UnreachableError(_TOO_LONG)
-        if not self._out.put(Priority.QUESTIONS, message):
+        if not self._out.put(MessagePriority.REQUESTS, message):
             raise UnreachableError(f"too much waits to be sent to server {self.other.server_id}")
-        waiting = self._asked[number] = _Waiting()
+        waiting = self._asked[number] = _PendingRequest()
         try:
             await waiting.answered.wait()
         finally:
@@ -119,12 +118,12 @@ class ControlLink(Link):
             try:
                 await trio.sleep_forever()
             finally:
-                # The reading task may still receive requests, which nobody can process now.
+                # The reader may still receive requests, which can no longer be handled.
                 self._answers = None
 
     async def _write(self) -> None:
         while True:
-            with trio.move_on_after(link_limits.HEARTBEAT_SECONDS):
+            with trio.move_on_after(link_limits.HEARTBEAT_INTERVAL):
                 await self._out.waiting.wait()
             await self._pipe.send(self._out.take() or EMPTY_MESSAGE)
 
@@ -135,19 +134,19 @@ class ControlLink(Link):
                 if message is not None:
                     self._take(*message)
 
-    def _take(self, priority: Priority, message: bytes) -> None:
+    def _take(self, priority: MessagePriority, message: bytes) -> None:
         kind = message[0] if message else 0
         if kind == _RAFT:
             self._take_raft(message[1:])
             return
-        if priority is not Priority.QUESTIONS or len(message) < _ID.size:
+        if priority is not MessagePriority.REQUESTS or len(message) < _ID.size:
             raise LinkError(
                 f"a message of {len(message)} bytes and of kind {kind} with priority {priority.name}"
             )
         _, number = _ID.unpack_from(message)
-        if kind == _QUESTION:
-            self._take_question(number, message)
-        elif kind == _ANSWER:
+        if kind == _REQUEST:
+            self._take_request(number, message)
+        elif kind == _RESPONSE:
             self._take_answer(number, message[_ID.size :], None)
         elif kind == _FAILED:
             self._take_failure(number, message)
@@ -170,12 +169,12 @@ class ControlLink(Link):
             )
         self._deliver(message)
 
-    # Requests of the other server
+    # Requests from the other server
 
-    def _take_question(self, number: int, message: bytes) -> None:
-        if len(message) < _QUESTION_HEAD.size:
+    def _take_request(self, number: int, message: bytes) -> None:
+        if len(message) < _REQUEST_HEAD.size:
             raise LinkError("a question is cut off")
-        begin = _QUESTION_HEAD.size
+        begin = _REQUEST_HEAD.size
         end = begin + message[begin - 1]
         try:
             kind = message[begin:end].decode()
@@ -188,8 +187,9 @@ class ControlLink(Link):
         if self._answers is None:
             return  # the link is closed, and the other server is about to notice
         if len(self._answering) >= link_limits.MAX_UNANSWERED:
-            # A server that respects the limit gets here only while its cancelled requests are ending.
-            self._put(_ID.pack(_FAILED, number) + bytes((_NOT_LOOKED_AT,)) + b"too many questions at a time")
+            # A well-behaved server can only exceed the limit while its cancelled requests are still winding
+            # down.
+            self._put(_ID.pack(_FAILED, number) + bytes((_NOT_HANDLED,)) + b"too many questions at a time")
             return
         scope = self._answering[number] = trio.CancelScope()
         self._answers.start_soon(self._answer_one, scope, number, kind, message[end:])
@@ -198,33 +198,34 @@ class ControlLink(Link):
         try:
             message = await self._answered(scope, number, kind, payload)
             if message is not None:
-                await self._out.put_when_there_is_room(Priority.QUESTIONS, message)
+                await self._out.put_when_there_is_room(MessagePriority.REQUESTS, message)
         finally:
             del self._answering[number]
 
     async def _answered(
         self, scope: trio.CancelScope, number: int, kind: str, payload: bytes
     ) -> bytes | None:
-        """Return the message with the answer to a request. None if the request was cancelled."""
+        """Run the handler of a request and return the encoded response, or None if the request
+        was cancelled."""
         answered: bytes | None = None
         failure = b""
         try:
             with scope:
                 answered = await self._answer(self.other.server_id, kind, payload)
         except UnansweredError as error:
-            failure = bytes((_NOT_LOOKED_AT,)) + str(error).encode()[:1024]
+            failure = bytes((_NOT_HANDLED,)) + str(error).encode()[:1024]
         except Exception as error:
             logger.exception("a question of server %s of kind %s failed", self.other.server_id, kind)
             failure = bytes((_UNKNOWN_OUTCOME,)) + type(error).__name__.encode()
-        if answered is not None and len(answered) + _ID.size > link_limits.MAX_QUESTION_BYTES:
+        if answered is not None and len(answered) + _ID.size > link_limits.MAX_REQUEST_BYTES:
             answered, failure = None, bytes((_UNKNOWN_OUTCOME,)) + _TOO_LONG.encode()
         if answered is not None:
-            return _ID.pack(_ANSWER, number) + answered
+            return _ID.pack(_RESPONSE, number) + answered
         if failure:
             return _ID.pack(_FAILED, number) + failure
         return None
 
-    # Answers of the other server
+    # Responses from the other server
 
     def _take_answer(self, number: int, payload: bytes, error: Exception | None) -> None:
         waiting = self._asked.pop(number, None)
@@ -238,12 +239,11 @@ class ControlLink(Link):
         text = message[_FAILED_HEAD.size :].decode("utf-8", "replace")[:1024]
         text = f"server {self.other.server_id}: {text}"
         code = message[_FAILED_HEAD.size - 1]
-        self._take_answer(number, b"", UnreachableError(text) if code == _NOT_LOOKED_AT else LostError(text))
+        self._take_answer(number, b"", UnreachableError(text) if code == _NOT_HANDLED else LostError(text))
 
     def _put(self, message: bytes) -> None:
-        """Send a message that must not be lost. If that is not possible, close the link, because the other
-        server relies on the message."""
-        if not self._out.put(Priority.QUESTIONS, message):
+        """Queue a message that the other server relies on, and close the link if the queue is full."""
+        if not self._out.put(MessagePriority.REQUESTS, message):
             self.lose("too much waits to be sent")
 
     def _ended(self) -> None:

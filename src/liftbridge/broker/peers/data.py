@@ -1,17 +1,18 @@
-"""A data link connects a broker that has followers with the broker of their leaders. Fetch positions go one
-way, batches the other.
+"""Data links, which carry replication between a server with followers and the server with their leaders.
+
+Fetch positions travel from follower to leader, and batches from leader to follower.
 
 The follower grants credit, and the leader sends only as much as it has credit for
 (`core/replication/credit.py`). The reading tasks at both ends therefore never wait for the partitions. The
 follower holds at most its granted credit and one more batch, and the leader at most one position of each
 partition. Heartbeats are therefore not delayed by a slow disk.
 
-`data_link.py` has the code that both ends share. It handles small reads without waking a task.
+`data_link.py` has the code that both ends share. Small messages are handled without waking a task.
 
 The leader sends its clock with every heartbeat, and the follower returns the value at once. Leaders therefore
 know that their followers are connected, even without new messages and without a controller.
 
-Invariant: a leader that exceeds its credit loses the link.
+Invariant: if a leader exceeds its credit, the follower closes the link.
 """
 
 from __future__ import annotations
@@ -37,7 +38,7 @@ from .model import LEVEL, LinkError, ServerIdentity
 
 
 def _joined(records: list[bytes]) -> bytes:
-    """Join records to messages of limited size, with their length prefixes."""
+    """Pack records into length-prefixed messages of at most MAX_RECORDS bytes each."""
     whole = b"".join(records)
     if len(whole) <= link_limits.MAX_RECORDS:
         return message_frame(whole)
@@ -55,20 +56,16 @@ def _joined(records: list[bytes]) -> bytes:
 
 
 class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
-    """The end of the follower.
+    """The follower's end of a replication link.
 
     Attributes:
-        leader: the server id of the leaders' broker.
-        on_batch: gets a batch that comes alone, instead of `on_received`. Its credit is renewed afterwards.
+        leader: the id of the server that leads the partitions.
+        on_batch: called instead of `on_received` when a read contains just one batch. The batch's credit is
+            renewed afterwards.
     """
 
     def __init__(
-        self,
-        messages: HandshakeMessages,
-        own: ServerIdentity,
-        other: ServerIdentity,
-        window: int,
-        turn: Turn,
+        self, messages: HandshakeMessages, own: ServerIdentity, other: ServerIdentity, window: int, turn: Turn
     ) -> None:
         super().__init__(messages, other, turn)
         self._clock: float | None = None  # the leader's clock value, to be returned
@@ -81,17 +78,17 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._outstanding = 0  # received bytes whose credit was not renewed
         self._fetches: dict[PartitionKey, FetchPosition] = {}
         self._forgotten: list[PartitionKey] = []
-        self._come: list[tuple[PartitionKey, ToFollower, bytes]] = []
-        self._described: tuple[PartitionKey, ToFollower] | None = None  # whose batches come next
-        self._payload = 0  # their size, 0 for none
+        self._inbox: list[tuple[PartitionKey, ToFollower, bytes]] = []
+        self._described: tuple[PartitionKey, ToFollower] | None = None  # the description of the next payload
+        self._payload = 0  # the size of the next payload; 0 if none is expected
         self._due = trio.Event()
-        self._writing = False  # the task sends
+        self._writing = False  # the writer task is in the middle of a send
         self._grant_due = False
         self._send_before_end = self.guarded(self._send_in_turn)
-        # The index in `_come` of the latest message of a partition.
+        # The index in `_inbox` of the latest message of a partition.
         self._newest: dict[PartitionKey, int] = {}
         # Messages of a forgotten partition before this index are dropped.
-        self._void: dict[PartitionKey, int] = {}
+        self._drop_before: dict[PartitionKey, int] = {}
 
     def send(self, key: PartitionKey, fetch: FetchPosition) -> None:
         """Send the fetch position of a partition. It replaces an earlier one that still waits."""
@@ -108,20 +105,20 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._forgotten.append(key)
         self._due.set()
         if self._newest.pop(key, None) is not None:
-            self._void[key] = len(self._come)
-            if 2 * len(self._void) >= len(self._come):
-                self._drop_void()  # rarely, so that thousands of partitions can be forgotten at a time
+            self._drop_before[key] = len(self._inbox)
+            if 2 * len(self._drop_before) >= len(self._inbox):
+                self._drop_forgotten()  # in bulk, so that forgetting thousands of partitions is not quadratic
 
-    def _drop_void(self) -> None:
+    def _drop_forgotten(self) -> None:
         """Drop the messages of forgotten partitions."""
-        void, self._void = self._void, {}
-        come, self._come = self._come, []
-        for index, item in enumerate(come):
+        void, self._drop_before = self._drop_before, {}
+        items, self._inbox = self._inbox, []
+        for index, item in enumerate(items):
             if index < void.get(item[0], 0):
                 self.dealt_with(len(item[2]))
             else:
-                self._come.append(item)
-        self._newest = {item[0]: index for index, item in enumerate(self._come)}
+                self._inbox.append(item)
+        self._newest = {item[0]: index for index, item in enumerate(self._inbox)}
 
     def dealt_with(self, size: int) -> None:
         """Renew the credit for batches that were appended or dropped."""
@@ -132,16 +129,16 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
     async def receive(self) -> list[tuple[PartitionKey, ToFollower, bytes]]:
         """Return all received messages in order, at least one, with their batches. Raises LinkError when the
         link is lost."""
-        while not (come := await super().receive()):
-            pass  # all were of forgotten partitions
-        return come
+        while not (items := await super().receive()):
+            pass  # all messages belonged to forgotten partitions
+        return items
 
     def _on_messages(self, messages: list[bytes]) -> bool:
         if (
             len(messages) == 2
             and self.on_batch is not None
             and self._receiving
-            and not (self._payload or self._come)
+            and not (self._payload or self._inbox)
             and self._outstanding < self._window
             and self.lost is None
         ):
@@ -150,24 +147,25 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
             found = self._codec.decode_batch(description, size)
             if found is not None:
                 self._outstanding += size
-                self.turn.linger()  # for the next batch
+                self.turn.linger()  # busy-wait briefly for the next batch
                 self.on_batch(found[0], found[1], payload)
                 self.dealt_with(size)
                 return True
         return super()._on_messages(messages)
 
     def _count_received(self) -> int:
-        return len(self._come)
+        return len(self._inbox)
 
     def _take_received(self) -> list[tuple[PartitionKey, ToFollower, bytes]]:
-        if self._void:
-            self._drop_void()
-        come, self._come = self._come, []
+        if self._drop_before:
+            self._drop_forgotten()
+        items, self._inbox = self._inbox, []
         self._newest.clear()
-        return come
+        return items
 
     def _send_soon(self) -> None:
-        """Send what is due, before the turn ends or by the task."""
+        """Schedule pending records to be sent at the end of the read cycle or, outside one, by
+        the writer task."""
         if not self.turn.before_end(self._send_before_end):
             self._due.set()
 
@@ -185,7 +183,7 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
 
     async def _write(self) -> None:
         while True:
-            with trio.move_on_after(link_limits.HEARTBEAT_SECONDS) as scope:
+            with trio.move_on_after(link_limits.HEARTBEAT_INTERVAL) as scope:
                 await self._due.wait()
             self._due = trio.Event()
             records = self._records(idle=scope.cancelled_caught)
@@ -199,10 +197,10 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         codec = self._codec
         forgotten, self._forgotten = self._forgotten, []
         records = [codec.forget(key) for key in forgotten]
-        some = list(islice(self._fetches, link_limits.RECORDS_AT_ONCE))
+        some = list(islice(self._fetches, link_limits.MAX_POSITIONS_PER_SEND))
         records += [codec.fetch(key, self._fetches.pop(key)) for key in some]
         if self._fetches:
-            self._due.set()  # send the others next
+            self._due.set()  # send the remaining positions next
         granted = self._receipts.grant(idle=idle or bool(records))
         self._grant_due = False
         if granted:
@@ -255,27 +253,29 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
     def _add(self, key: PartitionKey, said: ToFollower, payload: bytes) -> None:
         index = self._newest.get(key)
         if index is not None and isinstance(said, Data) and not said.batches:
-            waiting = self._come[index][1]
+            waiting = self._inbox[index][1]
             if isinstance(waiting, Data) and not waiting.batches and waiting.session == said.session:
-                self._come[index] = (key, said, b"")  # it includes the content of the earlier message
+                self._inbox[index] = (key, said, b"")  # the new message supersedes the earlier one
                 return
-        if len(self._come) >= link_limits.MAX_COME:
-            raise LinkError(f"{len(self._come)} messages of a leader wait already")
-        self._newest[key] = len(self._come)
-        self._come.append((key, said, payload))
+        if len(self._inbox) >= link_limits.MAX_QUEUED_MESSAGES:
+            raise LinkError(f"{len(self._inbox)} messages of a leader wait already")
+        self._newest[key] = len(self._inbox)
+        self._inbox.append((key, said, payload))
 
 
 class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
-    """The end of the leader. `receive` returns the latest fetch position of each partition that has sent one,
-    and none if there is only new credit, or if partitions were forgotten.
+    """The leader's end of a replication link.
+
+    `receive` returns the latest fetch position of each partition that has sent one. The list is empty if the
+    follower has only renewed credit or forgotten partitions.
 
     Attributes:
-        broker: the server id of the followers' broker.
-        incarnation: identifies the process of that broker.
-        turns: the credit, and the partition that may send next. Renewed credit is added when it arrives.
-        followed_at: the latest time, on Trio's clock here, at which the other broker had followed all the
-            partitions that it has declared. NEVER for none.
-        on_position: gets a fetch position that comes alone, instead of `on_received`.
+        broker: the id of the server that hosts the followers.
+        incarnation: identifies the current process of that server.
+        turns: the remaining credit, and the round-robin order in which partitions may send.
+        followed_at: the latest time, on this server's Trio clock, at which the other server is known to have
+            been following all its declared partitions. NEVER until then.
+        on_position: called instead of `on_received` when a read contains just one fetch position.
     """
 
     def __init__(
@@ -287,7 +287,6 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         turn: Turn,
         level: int = LEVEL,
     ) -> None:
-        """`level` is the common protocol level."""
         super().__init__(messages, other, turn)
         self.followed_at = NEVER
         self.on_position: Callable[[PartitionKey, FetchPosition], None] | None = None
@@ -296,12 +295,12 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         self.broker = other.server_id
         self.incarnation: uuid.UUID = other.incarnation
         self.turns: credit.Link[PartitionKey] = credit.Link(window, quantum)
-        self._on_way = 0  # sent bytes whose credit was not renewed
+        self._in_flight = 0  # sent bytes whose credit was not renewed
         self._codec = LeaderCodec(other.server_id)
         self._fetches: dict[PartitionKey, FetchPosition] = {}
         self._forgotten: list[PartitionKey] = []
         self._answers: dict[PartitionKey, Answer] = {}
-        self._news = False
+        self._has_updates = False
         self._due = trio.Event()
         self._sending = trio.Lock()
         self._in_a_row = 0  # bytes sent since other tasks could run
@@ -311,24 +310,24 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
             len(messages) == 1
             and self.on_position is not None
             and self._receiving
-            and not (self._news or self._forgotten)
+            and not (self._has_updates or self._forgotten)
             and self.lost is None
         ):
             found = self._codec.decode_move(messages[0])
             if found is not None:
-                self.turn.linger()  # for the other followers, or the publisher
+                self.turn.linger()  # busy-wait briefly for other followers or the next publish
                 self.on_position(*found)
                 return True
         return super()._on_messages(messages)
 
     def _has_received(self) -> bool:
-        return self._news
+        return self._has_updates
 
     def _count_received(self) -> int:
         return len(self._fetches) + len(self._forgotten)
 
     def _take_received(self) -> list[tuple[PartitionKey, FetchPosition]]:
-        self._news = False
+        self._has_updates = False
         fetches, self._fetches = self._fetches, {}
         return list(fetches.items())
 
@@ -355,8 +354,10 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         )
 
     def reserve(self, size: int) -> bool:
-        """Use credit for a small batch that needs no turn, because nothing else waits. If this returns True,
-        the caller calls `send_batch`."""
+        """Reserve credit for a small batch if no other partition is waiting to send.
+
+        If this returns True, the caller must call `send_batch`.
+        """
         return (
             not self._answers
             and not self._sending.locked()
@@ -371,25 +372,26 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         if not described:
             self.turns.grant(size)
             return
-        self._on_way += size
+        self._in_flight += size
         pack = PREFIX.pack
         sent = self._pipe.send_at_once(b"".join((pack(0, len(described)), described, pack(0, size), payload)))
         assert sent, "there was room"
 
     def send_data_at_once(self, key: PartitionKey, data: Data, payload: bytes) -> None:
-        """Do as `send_data` does, without waiting; `takes` has returned True."""
+        """Send like `send_data`, but without waiting. `takes` must have returned True."""
         head, size = self._encoded(key, data, len(payload))
         if head:
             sent = self._pipe.send_at_once(b"".join((head, message_prefix(size), payload)) if size else head)
             assert sent, "there was room"
 
     async def send_data(self, key: PartitionKey, data: Data, payload: bytes | memoryview) -> None:
-        """Send a message with its batches, after the waiting answers. Returns when the connection has
-        accepted everything. Other tasks run often, but not after each call. The caller checks the credit and
-        calls `turns.sent`.
+        """Send a message with its batches, after any queued responses, and wait until the
+        connection accepts it.
 
-        If the follower has forgotten the partition, nothing is sent and the credit is restored. A call that
-        is cancelled while sending loses the link. Raises LinkError.
+        This is not always a checkpoint. The caller must check the credit and call `turns.sent`.
+
+        If the follower has forgotten the partition, nothing is sent and the credit is restored. Cancellation
+        during the send closes the link. Raises LinkError.
         """
         size = len(payload)
         assert size == sum(batch.size for batch in data.batches), "the batches do not match their description"
@@ -415,7 +417,7 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         described = self._codec.data(key, data)
         if described:
             records.append(described)
-            self._on_way += size
+            self._in_flight += size
         else:
             self.turns.grant(size)
             size = 0
@@ -423,10 +425,10 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
 
     async def _send(self, *parts: bytes | memoryview) -> None:
         if len(parts) == 1 and self._pipe.send_at_once(bytes(parts[0])):
-            # Everything that is sent in one pass of the event loop needs one system call, but other tasks
-            # have to run too.
-            self._in_a_row += link_limits.COST_OF_A_SEND + len(parts[0])
-            if self._in_a_row >= link_limits.MAX_IN_A_ROW:
+            # Sends within one event loop iteration share a system call, so yield to other tasks only
+            # occasionally.
+            self._in_a_row += link_limits.SEND_OVERHEAD_BYTES + len(parts[0])
+            if self._in_a_row >= link_limits.MAX_BYTES_WITHOUT_YIELD:
                 self._in_a_row = 0
                 await trio.lowlevel.checkpoint()
             return
@@ -451,13 +453,13 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
 
     async def _write(self) -> None:
         while True:
-            with trio.move_on_after(link_limits.HEARTBEAT_SECONDS):
+            with trio.move_on_after(link_limits.HEARTBEAT_INTERVAL):
                 await self._due.wait()
             self._due = trio.Event()
             async with self._sending:
                 records = self._encoded_answers()
                 now = trio.current_time()
-                if self._sends_clock and now >= self._sent_clock + link_limits.CLOCK_SECONDS:
+                if self._sends_clock and now >= self._sent_clock + link_limits.CLOCK_INTERVAL:
                     self._sent_clock = now
                     records.append(self._codec.clock(now))
                 await self._pipe.send(_joined(records) if records else EMPTY_MESSAGE)
@@ -481,8 +483,10 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         if update.clock is not None:
             self.followed_at = max(self.followed_at, min(update.clock, self._sent_clock))
         if update.granted:
-            self._on_way -= update.granted
-            if self._on_way < 0:
-                raise LinkError(f"a follower gives {-self._on_way} bytes of credit back that it did not get")
+            self._in_flight -= update.granted
+            if self._in_flight < 0:
+                raise LinkError(
+                    f"a follower gives {-self._in_flight} bytes of credit back that it did not get"
+                )
             self.turns.grant(update.granted)
-        self._news = self._news or bool(update.fetches or update.forgotten or update.granted)
+        self._has_updates = self._has_updates or bool(update.fetches or update.forgotten or update.granted)

@@ -1,13 +1,12 @@
-"""What both ends of a data link do alike: a little in turns, and much in tasks.
+"""Shared by both ends of a replication link. Small messages are handled inline; large ones go to a task.
 
-What has been read is decoded, handled and answered in the turn that has read it
-(docs/internals/fast-path.md), so that a single message wakes no task. For this, the user of the link sets
-`on_received`. Tasks take over when there is much, when an earlier part still waits for `receive`, or when
-there is no room to send.
+If the user of the link sets `on_received`, messages are decoded, handled and answered within the read cycle
+that receives them (docs/internals/fast-path.md), so a single message wakes no task. Tasks take over if there
+is a lot of data, if earlier messages are still waiting for `receive`, or if there is no room to send.
 
 Invariants:
-- What comes is handled in its order, by one of them at a time.
-- In a turn, nothing is sent while a task is sending.
+- Messages are handled in order, and never by the inline path and a task at the same time.
+- Nothing is sent inline while a task is in the middle of a send.
 """
 
 from __future__ import annotations
@@ -23,7 +22,7 @@ from liftbridge.net.sockets import Turn
 
 from . import link_limits
 from .call_pipe import HandshakeMessages
-from .link import Link
+from .link import PeerLink
 from .model import LinkError, ServerIdentity
 
 logger = logging.getLogger("liftbridge.peers")
@@ -31,12 +30,11 @@ logger = logging.getLogger("liftbridge.peers")
 Received = TypeVar("Received")
 
 
-class DataLink(Link, Generic[Received]):
-    """One end.
+class DataLink(PeerLink, Generic[Received]):
+    """The base class for both ends of a replication link.
 
     Attributes:
-        turn: the turns of the readers.
-        on_received: gets what `receive` would return, in the turn that has read it.
+        on_received: called within the read cycle with the items that `receive` would otherwise return.
     """
 
     def __init__(self, messages: HandshakeMessages, other: ServerIdentity, turn: Turn) -> None:
@@ -44,14 +42,15 @@ class DataLink(Link, Generic[Received]):
         self.turn = turn
         self.on_received: Callable[[list[Received]], None] | None = None
         self._arrived = trio.Event()
-        self._receiving = False  # `receive` waits, and was not woken
+        self._receiving = False  # a task is waiting in `receive` and has not been woken
 
     async def run(self, max_silence: float, work: Callable[[], Awaitable[None]] | None = None) -> None:
         self._pipe.set_on_messages(self._on_messages)
         await super().run(max_silence, work)
 
     async def receive(self) -> list[Received]:
-        """Return what has come since the last call. Raises LinkError when the link is lost."""
+        """Wait for received items, and return all since the last call. Raises LinkError when the
+        link is lost."""
         while not self._has_received():
             self._check_open()
             self._arrived = trio.Event()
@@ -63,7 +62,7 @@ class DataLink(Link, Generic[Received]):
         return self._take_received()
 
     def guarded(self, call: Callable[[], None]) -> Callable[[], None]:
-        """Return a function for the end of a turn. A defect in it ends this link, and nothing else."""
+        """Wrap a callback for the end of a read cycle, so that an exception in it closes only this link."""
 
         def guard() -> None:
             try:
@@ -91,8 +90,8 @@ class DataLink(Link, Generic[Received]):
                 self._wake()
 
     def _on_messages(self, messages: list[bytes]) -> bool:
-        """Handle messages in the turn that has read them. Returns False to leave them to `_read`."""
-        if self.lost is not None or sum(map(len, messages)) > link_limits.MAX_IN_TURN:
+        """Handle messages inline, or return False to leave them to the task `_read`."""
+        if self.lost is not None or sum(map(len, messages)) > link_limits.MAX_INLINE_READ:
             return False
         try:
             for message in messages:
@@ -124,5 +123,5 @@ class DataLink(Link, Generic[Received]):
         raise NotImplementedError
 
     def _take_received(self) -> list[Received]:
-        """Return and forget what has come."""
+        """Remove and return the received items."""
         raise NotImplementedError

@@ -2,8 +2,8 @@
 
 It has four messages. The connecting server sends its identity and the server that it expects (hello). The
 other server sends its own identity (challenge). Then the connecting server proves that it knows the cluster
-secret, and after that the other server does. The connecting server has to prove itself first. A stranger who
-can reach the port therefore never gets a proof that he could use to guess the secret offline. A proof is an
+secret, and after that the other server does. The connecting server has to prove itself first. An attacker who
+can reach the port therefore never gets a proof that could be used to guess the secret offline. A proof is an
 HMAC of the first two messages, which include both nonces, both identities, the cluster and the kind of the
 link. It also depends on the side, and the secret itself is never sent.
 
@@ -12,8 +12,8 @@ server that it claims to be, because API clients have certificates of the same a
 server with TLS refuses all links, and a server without TLS accepts all.
 
 Invariants:
-- Nothing from the other side is used before its proof is verified, except to abort the handshake, and its id
-  to say what is known of it.
+- Nothing from the other side is used before its proof is verified, except to abort the handshake and, in the
+  case of its id, to look up its last known data directory revision.
 - A nonce has 32 random bytes and is used once, so a proof cannot be replayed.
 - Both sides agree on the protocol level, so both understand every message on the link.
 """
@@ -47,13 +47,13 @@ M = TypeVar("M", bound=Message)
 
 
 class Handshake:
-    """One handshake, on either side.
+    """Either side of the handshake that authenticates a link between two servers.
 
     Arguments:
         own: the identity of this server. None without a cluster, and then `purpose` is CLUSTER.
         secret: the cluster secret, or empty.
         level: the protocol level of this server (`model.LEVEL`).
-        revisions: those of the data directories. None to say nothing of them.
+        revisions: the known revisions of the servers' data directories, or None to exchange none.
     """
 
     def __init__(
@@ -70,12 +70,12 @@ class Handshake:
         self._purpose = purpose
         self._own = own
         self._secret = secret
-        self._said = b""
+        self._transcript = b""
         self._level = level
         self._revisions = revisions
-        self._revision = self._known_revision = 0  # in the challenge
+        self._revision = self._known_revision = 0  # as received in the challenge
         self.window = 0
-        """The window in the hello of the other server."""
+        """The initial replication credit that the connecting server has granted, in bytes."""
         self.level = 0
         """The common protocol level, after the handshake."""
 
@@ -86,7 +86,7 @@ class Handshake:
         Raises HandshakeError and the errors of `messages`.
         """
         sent, received, other = await self._exchange_first_messages(wanted, window)
-        self._look_at(other, wanted)
+        self._check_claim(other, wanted)
         self._bind(sent, received)
         await self._prove(_CONNECTS)
         await self._check(_ANSWERS, wanted)
@@ -94,12 +94,13 @@ class Handshake:
         return other
 
     async def ask_claim(self, wanted: str) -> ServerIdentity | None:
-        """Return who the other server claims to be, without a proof of either side. The handshake ends here.
+        """Return the unverified identity that the other server claims, and end the handshake
+        without any proof.
 
         Raises as `connect` does.
         """
         _, _, other = await self._exchange_first_messages(wanted, 0)
-        self._look_at(other, wanted)
+        self._check_claim(other, wanted)
         return other
 
     async def _exchange_first_messages(
@@ -117,7 +118,7 @@ class Handshake:
             hello.asker, hello.revision = self._revisions.server_id, self._revisions.own
             hello.known_revision = self._revisions.others.get(wanted, 0)
         if self._own is not None:
-            hello.own.CopyFrom(_written(self._own))
+            hello.own.CopyFrom(_encode_identity(self._own))
         sent = hello.SerializeToString()
         await self._messages.send_one(sent)
         received = await self._messages.receive_one()
@@ -127,7 +128,7 @@ class Handshake:
         self._revision, self._known_revision = challenge.revision, challenge.known_revision
         return sent, received, _identity(challenge.own) if challenge.HasField("own") else None
 
-    def _look_at(self, other: ServerIdentity | None, wanted: str) -> None:
+    def _check_claim(self, other: ServerIdentity | None, wanted: str) -> None:
         """Check the unverified identity of the other server, to abort early. Raises HandshakeError."""
         if other is None:
             if self._purpose is not Purpose.CLUSTER:
@@ -141,8 +142,9 @@ class Handshake:
             )
 
     async def answer(self) -> ServerIdentity | None:
-        """Perform the handshake as the other server, except for the last message (`welcome`). Returns the
-        identity of the connecting server, or None if it has none.
+        """Perform the handshake as the accepting server, except for the last message (`welcome`).
+
+        Returns the identity of the connecting server, or None if it has no cluster.
 
         Raises HandshakeError and the errors of `messages`.
         """
@@ -161,7 +163,7 @@ class Handshake:
             challenge.revision = self._revisions.own
             challenge.known_revision = self._revisions.others.get(hello.asker, 0)
         if self._own is not None:
-            challenge.own.CopyFrom(_written(self._own))
+            challenge.own.CopyFrom(_encode_identity(self._own))
         sent = challenge.SerializeToString()
         await self._messages.send_one(sent)
         self._bind(received, sent)
@@ -172,8 +174,10 @@ class Handshake:
         return other
 
     def _compare(self, other: ServerIdentity | None, revision: int, known: int) -> None:
-        """Note the revision of the other server, and what it knows of this one. Raises HandshakeError when
-        this server must not have a link, because its data directory is an older copy."""
+        """Record the other server's revision, and compare this server's with the one that the other last saw.
+
+        Raises HandshakeError if that shows this server's data directory to be an older copy.
+        """
         revisions = self._revisions
         if revisions is None:
             return
@@ -189,17 +193,17 @@ class Handshake:
             revisions.remember(other.server_id, revision)
 
     async def welcome(self) -> None:
-        """Send the last message of the handshake. The link is open then."""
+        """Send the last message of the handshake, which opens the link."""
         await self._prove(_ANSWERS)
 
     def _bind(self, hello: bytes, challenge: bytes) -> None:
         parts = (self._purpose.value.encode(), hello, challenge)
-        self._said = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
+        self._transcript = b"".join(len(part).to_bytes(4, "big") + part for part in parts)
 
     def _proof(self, side: bytes) -> bytes:
         if not self._secret:
             return b""
-        return hmac.digest(self._secret, _CONTEXT + side + b"\0" + self._said, "sha256")
+        return hmac.digest(self._secret, _CONTEXT + side + b"\0" + self._transcript, "sha256")
 
     async def _prove(self, side: bytes) -> None:
         message = internal_pb2.PeerProof(proof=self._proof(side))
@@ -209,16 +213,10 @@ class Handshake:
         message = _read(internal_pb2.PeerProof, await self._messages.receive_one())
         if not hmac.compare_digest(message.proof, self._proof(side)):
             if not self._secret:
-                text = (
-                    f"{server_id} has a secret of the cluster and this server has none: give all servers the "
-                    "same clustering.secret"
-                )
-            elif not message.proof:
-                text = (
-                    f"{server_id} has no secret of the cluster: give all servers the same clustering.secret"
-                )
+                has = "a secret of the cluster and this server has none"
             else:
-                text = f"{server_id} has another secret: give all servers the same clustering.secret"
+                has = "another secret" if message.proof else "no secret of the cluster"
+            text = f"{server_id} has {has}: give all servers the same clustering.secret"
             raise HandshakeError(Reason.SECRET, text)
 
 
@@ -278,7 +276,7 @@ def _covers(name: str, host: str) -> bool:
     return name == host
 
 
-def _written(own: ServerIdentity) -> internal_pb2.PeerIdentity:
+def _encode_identity(own: ServerIdentity) -> internal_pb2.PeerIdentity:
     return internal_pb2.PeerIdentity(
         server_id=own.server_id,
         node_id=own.node_id,

@@ -1,10 +1,10 @@
 """The common part of all links: tasks that read, write and detect silence.
 
 A link is lost when the other server closes it, violates the protocol, or is silent for too long. A
-server sends at least one message every `HEARTBEAT_SECONDS`, so a working link is never silent.
+server sends at least one message every `HEARTBEAT_INTERVAL`, so a working link is never silent.
 
-Invariant: however a link is lost, `run` returns once, and `lost` has the reason. Only errors of the `work` on
-the link are passed on.
+Invariant: whatever ends a link, `run` returns and `lost` has the reason. Only unexpected errors
+from `work` propagate.
 """
 
 from __future__ import annotations
@@ -20,23 +20,16 @@ from .model import LinkError, ServerIdentity
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
 
-# If a task wakes up this much too late, the process was suspended and has not read its messages yet.
-_STOOD_STILL = 0.1
+# If the watchdog oversleeps by this many seconds, the process was suspended and may have unread messages.
+_SUSPENSION_THRESHOLD = 0.1
 
 
-def _first(error: BaseException | None) -> str:
-    """Return the text of an exception. For a group, use its first exception."""
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    return str(error)
-
-
-class Link:
+class PeerLink:
     """A link to an authenticated server. `messages` is the connection after the handshake.
 
     Attributes:
         other: the identity of the other server.
-        dialed: the address at which this server has opened the link. None if the other one has opened it.
+        dialed: the address that this server connected to, or None if the other server opened the link.
         lost: why the link is lost. None while it is open.
     """
 
@@ -44,7 +37,7 @@ class Link:
         self.other = other
         self.dialed: tuple[str, int] | None = None
         self.lost: str | None = None
-        self._pipe, self._come_before = messages.end()
+        self._pipe, self._early_messages = messages.end()
         self._scope = trio.CancelScope()
 
     def lose(self, reason: str) -> None:
@@ -78,7 +71,10 @@ class Link:
             lost, others = errors.split(LinkError)
             if others is not None:
                 raise others from None
-            self.lose(_first(lost))
+            first: BaseException | None = lost
+            while isinstance(first, BaseExceptionGroup):
+                first = first.exceptions[0]
+            self.lose(str(first))
 
     async def _watch(self, max_silence: float) -> None:
         excused = 0.0
@@ -90,12 +86,12 @@ class Link:
                 return
             await trio.sleep_until(due)
             now = trio.current_time()
-            if now > due + _STOOD_STILL:
+            if now > due + _SUSPENSION_THRESHOLD:
                 excused = now
 
     async def _receive(self) -> list[bytes]:
         """Return the next messages. Raises LinkError."""
-        messages, self._come_before = self._come_before, []
+        messages, self._early_messages = self._early_messages, []
         return messages or await self._pipe.receive()
 
     async def _read(self) -> None:

@@ -1,4 +1,4 @@
-"""The connection that this server opens to another: the HTTP/2 of the client on a `SocketConnection`."""
+"""Outgoing connections to other servers, which run the client's HTTP/2 code on a `SocketConnection`."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ from liftbridge.client.options import Options
 from liftbridge.net.sockets import SocketConnection, Turn
 
 
-class _Transport:
-    """Adapts a `SocketConnection` to `client.transport.Transport`."""
+class _SocketTransport:
+    """An adapter that gives a `SocketConnection` the interface of the client's `Transport`."""
 
     def __init__(self, connection: SocketConnection) -> None:
         self._connection = connection
@@ -26,7 +26,7 @@ class _Transport:
 
     @property
     def unsent(self) -> int:
-        # The caller may wait for room next, and it is too late to ask for a notification then.
+        # Register for the notification now, because the caller may go on to wait for space.
         self._output.when_sent(self._on_sent)
         return self._output.queued
 
@@ -60,7 +60,7 @@ async def connect(
     except trio.TooSlowError:
         text = f"cannot connect to {address}: no answer in {options.connect_timeout:g} s"
         raise UnavailableError(StatusCode.UNAVAILABLE, text) from None
-    except (OSError, ValueError) as error:  # the second for an invalid host name
+    except (OSError, ValueError) as error:  # ValueError: an invalid host name
         kind = TlsError if is_tls(error) else UnavailableError
         raise kind(StatusCode.UNAVAILABLE, f"cannot connect to {address}: {words(error)}") from error
-    return Connection(_Transport(connection), address, scheme_of(tls), options)
+    return Connection(_SocketTransport(connection), address, scheme_of(tls), options)

@@ -9,61 +9,59 @@ KIB = 1024
 MIB = 1024 * KIB
 
 MAX_LINKS = 1024
-"""Open links that other brokers have opened."""
+"""The maximum number of incoming links."""
 MAX_HANDSHAKES = 256
-"""Concurrent handshakes of brokers that are not authenticated yet."""
+"""The maximum number of concurrent handshakes, whose peers are not yet authenticated."""
 MAX_HANDSHAKES_PER_ADDRESS = 16
 MAX_LOGGED = 256
-"""Failed handshakes that are logged in half a minute."""
+"""The maximum number of distinct handshake failures that are logged within 30 seconds."""
 MAX_CONTROL_LINKS = 4
-"""Control links that one broker may open. Another one closes the oldest."""
+"""The maximum number of control links from one server. A further one replaces the oldest."""
 MAX_DIALED = 256
-"""Brokers to which this one opens control links."""
+"""The maximum number of servers to which this one opens control links."""
 MAX_HANDSHAKE_BYTES = 4 * KIB
 HANDSHAKE_SECONDS = 3.0
-"""The timeout of a handshake."""
 CONNECT_SECONDS = 2.0
 """The timeout of one connection attempt, including TLS."""
 
-HEARTBEAT_SECONDS = 0.4
-"""The longest time without a message from this side."""
-CLOCK_SECONDS = 0.3
-"""The shortest interval between two clock values of a leader. It is less than HEARTBEAT_SECONDS, so each
-heartbeat has one."""
-PAUSE_SECONDS = 0.05
-"""The pause after a link was lost. It doubles with each failed attempt, up to MAX_PAUSE_SECONDS."""
-MAX_PAUSE_SECONDS = 1.0
-LOOK_SECONDS = 0.1
-"""How often a pause checks whether the address has changed."""
-SEARCH_SECONDS = 0.5
+HEARTBEAT_INTERVAL = 0.4
+"""A heartbeat is sent after this long without any other outgoing message."""
+CLOCK_INTERVAL = 0.3
+"""The minimum interval between a leader's clock values. It is short enough for each heartbeat to
+carry one."""
+FIRST_RECONNECT_DELAY = 0.05
+"""The first delay before reconnecting. It doubles with each failed attempt, up to MAX_RECONNECT_DELAY."""
+MAX_RECONNECT_DELAY = 1.0
+ADDRESS_POLL_INTERVAL = 0.1
+"""How often to check for a changed address during the reconnect delay."""
+PEER_POLL_INTERVAL = 0.5
 """How often this server looks for servers without a link. New servers connect by themselves."""
 DEMAND_SECONDS = 30.0
-"""How long this server keeps connecting to a broker for which it has a message, if it is not one of
-`anybody`."""
-REACH_SECONDS = 15.0
-"""How often this server tests the address of a server that has opened all links itself."""
-REACH_AGAIN_SECONDS = 1.0
-"""The same for an unreachable server."""
-LINK_WAIT_SECONDS = 1.0
+"""How long to keep connecting to the target of a message that is not in `AddressBook.anybody()`."""
+REACHABILITY_INTERVAL = 15.0
+"""How often to test the advertised address of a server to which there is no outgoing link."""
+REACHABILITY_RETRY_DELAY = 1.0
+"""How often to retest an address that was unreachable."""
+LINK_WAIT_TIMEOUT = 1.0
 """How long a request waits for a link."""
 
 MAX_PIECE = 64 * KIB
-"""Longer messages are split, so that more urgent ones can be sent in between."""
+"""Control messages are split into pieces of this size, so that more urgent ones can be sent in between."""
 MAX_RECORDS = 8 * KIB
-"""The size of a message about many partitions. It is processed without a pause for other tasks."""
-MAX_IN_TURN = 32 * KIB
-"""The size of messages that are handled in the turn that has read them."""
-RECORDS_AT_ONCE = 256
-"""Partitions whose positions a follower sends at a time."""
+"""The maximum size of a message with records of many partitions, which is processed without yielding."""
+MAX_INLINE_READ = 32 * KIB
+"""The maximum total size of messages that are handled inline, within the read cycle."""
+MAX_POSITIONS_PER_SEND = 256
+"""The maximum number of fetch positions in one send."""
 MAX_RAFT_BYTES = 64 * MIB
-"""The size of a Raft message, as in `raft.codec`."""
-MAX_QUESTION_BYTES = 36 * MIB
-"""The size of a request or an answer: the largest metadata entry and its envelope."""
+"""The maximum size of a Raft message, as in `raft.codec`."""
+MAX_REQUEST_BYTES = 36 * MIB
+"""The maximum size of a request or response, which fits the largest metadata entry with its envelope."""
 MAX_KIND_BYTES = 64
 MAX_UNANSWERED = 1024
-"""Unanswered requests on one link, in each direction."""
+"""The maximum number of outstanding requests on one link, in each direction."""
 QUEUE_BYTES = (1 * MIB, 8 * MIB, 16 * MIB, 4 * MIB)
-"""Queued bytes of each priority on a control link. One message is always accepted."""
+"""The size limit of a control link's queue for each priority. An empty queue always accepts one message."""
 
 MIN_WINDOW = 64 * KIB
 WINDOW = 8 * MIB
@@ -71,13 +69,13 @@ MAX_WINDOW = 256 * MIB
 """The initial credit of a follower in bytes."""
 QUANTUM = 256 * KIB
 """Bytes that a partition may send before the next partition."""
-MAX_IN_A_ROW = 64 * KIB
-COST_OF_A_SEND = 1 * KIB
-"""A leader that sends small batches lets other tasks run after MAX_IN_A_ROW bytes. Each send costs some
-more."""
+MAX_BYTES_WITHOUT_YIELD = 64 * KIB
+SEND_OVERHEAD_BYTES = 1 * KIB
+"""A leader that sends small batches yields to other tasks after MAX_BYTES_WITHOUT_YIELD bytes, counting this
+overhead for each send."""
 MAX_PAYLOAD_BYTES = 160 * MIB
-"""The size of the batches in one `Data`. It exceeds the largest batch, because one batch is always sent."""
-MAX_COME = 1 << 20
-"""Queued messages of a leader."""
+"""The maximum payload of one `Data` message. It must fit the largest batch, because batches are not split."""
+MAX_QUEUED_MESSAGES = 1 << 20
+"""The maximum number of messages from a leader that a follower queues."""
 INLINE_BYTES = 16 * KIB
 """Batches up to this size are copied, so that they are sent with their description in one write."""

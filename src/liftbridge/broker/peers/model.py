@@ -16,7 +16,7 @@ class ServerIdentity:
     Attributes:
         node_id: its Raft node.
         incarnation: identifies the process.
-        led: whether the server knows a controller.
+        led: whether the server currently knows a controller.
     """
 
     server_id: str
@@ -36,10 +36,10 @@ class AddressBook(Protocol):
         """Return the addresses of a server, or none."""
 
     def advertised(self, server_id: str) -> Sequence[tuple[str, int]]:
-        """Return the addresses of a server of which one has to answer, or none."""
+        """Return a server's advertised addresses, at least one of which should be reachable."""
 
     def anybody(self) -> Sequence[str]:
-        """Return the ids of all other servers that may be asked."""
+        """Return the ids of all other known servers."""
 
 
 LEVEL = 1
@@ -50,7 +50,7 @@ LEVEL = 1
 
 
 class UnansweredError(Exception):
-    """The handler has ignored the request. The text has the reason."""
+    """The handler declined a request from another server without acting on it."""
 
 
 class Purpose(Enum):
@@ -62,11 +62,11 @@ class Purpose(Enum):
 
 
 class Reason(Enum):
-    """Why a link was refused."""
+    """The reason why a link between servers was refused."""
 
     MALFORMED = "its handshake is invalid"
     VERSION = "it has another version of the protocol"
-    SECRET = "it does not know the cluster secret"  # noqa: S105  # no secret
+    SECRET = "it does not know the cluster secret"  # noqa: S105 # not a password
     CERTIFICATE = "its certificate is not that of a server of the cluster"
     NO_CLUSTER = "it belongs to no cluster yet"
     CLUSTER = "it belongs to another cluster"
@@ -79,8 +79,7 @@ class Reason(Enum):
 
 
 class HandshakeError(Exception):
-    """The handshake has failed, and there is no link. The text names the server, the reason and the
-    remedy."""
+    """A link handshake failed. The message names the server, the reason and the remedy."""
 
     def __init__(self, reason: Reason, text: str) -> None:
         super().__init__(text)
@@ -88,8 +87,8 @@ class HandshakeError(Exception):
 
 
 class LinkError(Exception):
-    """The link is broken. The text has the reason. `refused`: the other server has closed it with an
-    error."""
+    """A link between servers is broken. `refused` means that the other server closed it with an
+    error status."""
 
     def __init__(self, text: str, *, refused: bool = False) -> None:
         super().__init__(text)

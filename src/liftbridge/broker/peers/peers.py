@@ -1,12 +1,12 @@
 """Opens and accepts the links between this server and all others.
 
-Every server opens a control link to each known server that has not opened one itself. Messages use whichever
-link is open. The broker of followers opens a data link for all partitions that it follows from one other
-broker.
+Every server opens a control link to each known server that has not already opened one, and
+messages use whichever link is open. A server with followers opens one data link to each server
+that leads their partitions.
 
 `run` has a task for each server that it connects to, and `follow` is one task. Links that others open run in
-the tasks of their gRPC calls. After a loss, a link is opened again with growing pauses, and at once when the
-address has changed.
+the tasks of their gRPC calls. A lost link is reopened with exponential backoff, or immediately if the address
+has changed.
 """
 
 from __future__ import annotations
@@ -27,22 +27,24 @@ from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.raft import Message
 from liftbridge.net.rpc import RawCall, RawService, StatusCode, rpc_error
 from liftbridge.net.sockets import Turn
+from liftbridge.util.backoff import Backoff
 
 from . import link_limits
 from .call_pipe import SERVICE, AcceptedCall, DialedCall, HandshakeMessages, dial
-from .control import Answer, ControlLink
+from .control import ControlLink, RequestHandler
 from .data import FollowLink, LeadLink
 from .handshake import Handshake, check_certificate, check_identity
-from .link import Link
+from .link import PeerLink
 from .model import LEVEL, AddressBook, HandshakeError, LinkError, Purpose, Reason, ServerIdentity
 from .reachability import ReachabilityCheck
-from .registry import Registry
+from .registry import LinkRegistry
 
 logger = logging.getLogger("liftbridge.peers")
 
-_LOG_AGAIN_SECONDS = 30.0
-# Another server answers. One of several addresses may well lead there: `localhost` does in a container.
-_ANOTHER = (Reason.ITSELF, Reason.SERVER)
+_FAILURE_LOG_INTERVAL = 30.0
+# These failures mean that the wrong server responded. That is normal for some of a server's addresses, such
+# as `localhost` in a container.
+_WRONG_SERVER = (Reason.ITSELF, Reason.SERVER)
 _STATUS = {
     Reason.SECRET: StatusCode.UNAUTHENTICATED,
     Reason.CERTIFICATE: StatusCode.UNAUTHENTICATED,
@@ -54,24 +56,24 @@ _STATUS = {
 
 
 class Peers:
-    """The links of this server.
+    """The manager of all control and data links between this server and the others.
 
     Arguments:
-        own: returns the identity of this server. None while it has no cluster. It can then only exchange
-            cluster ids.
+        own: returns the identity of this server, or None while it has no cluster. Without one, the server can
+            only exchange cluster ids.
         secret: the cluster secret, or empty.
         ssl_context: for connections to other servers, None for plaintext. Without a secret it has to verify
             certificates and hosts.
         whereabouts: finds the addresses of other servers.
         deliver: processes Raft messages for this server.
-        answer: answers a request, given the id of the other server, the kind of the request and its payload.
-            UnansweredError means that nothing was done. After any other error, the other server has to assume
-            that the request may have had an effect.
+        answer: handles a request, given the sender's id, the request kind and the payload. It raises
+            UnansweredError if it did nothing. After any other error, the sender must assume that the request
+            may have had an effect.
         window: the credit in bytes that this server grants as a follower.
         level: the protocol level. Tests use a lower one for mixed versions.
-        turn: the turns of the readers, if others share them; also an attribute.
-        revisions: those of the data directories. None to say nothing of them.
-        timeouts: decide when a silent link is closed. None for the defaults.
+        turn: pass this to share read cycles with other connections.
+        revisions: the known revisions of the servers' data directories, or None to exchange none.
+        timeouts: determines when a silent link is closed. None for the defaults.
 
     Attributes:
         dropped: the number of Raft messages that were dropped because there was no link or its queue was
@@ -87,7 +89,7 @@ class Peers:
         ssl_context: ssl.SSLContext | None,
         whereabouts: AddressBook,
         deliver: Callable[[Message], None],
-        answer: Answer,
+        answer: RequestHandler,
         window: int = link_limits.WINDOW,
         level: int = LEVEL,
         turn: Turn | None = None,
@@ -108,13 +110,13 @@ class Peers:
         self._revisions = revisions
         self._timeouts = timeouts or Timeouts()
         self._accept: Callable[[LeadLink], Awaitable[None]] | None = None
-        self._links = Registry()
+        self._links = LinkRegistry()
         self._reach = ReachabilityCheck(whereabouts, self._links, self._try_to_reach)
         self._handshakes: Counter[str] = Counter()  # running handshakes by address
         self._demanded: dict[str, float] = {}  # when the last message for a server without a link was sent
         self._demand = trio.Event()
         self._dialing: set[str] = set()
-        self._logged: dict[tuple[str, str], float] = {}  # when each failure was met last
+        self._logged: dict[tuple[str, str], float] = {}  # when each failure last occurred
         self._tls = ssl_context
         if ssl_context is not None:
             self.use_tls(ssl_context)
@@ -160,11 +162,11 @@ class Peers:
                         self._dialing.add(server_id)
                         nursery.start_soon(self._keep, server_id)
                 self._demand = trio.Event()
-                with trio.move_on_after(link_limits.SEARCH_SECONDS):
+                with trio.move_on_after(link_limits.PEER_POLL_INTERVAL):
                     await self._demand.wait()
 
     def _wanted(self) -> list[str]:
-        """Return the servers that need a control link. None while this server has no cluster."""
+        """Return the servers that need a control link. The list is empty while this server has no cluster."""
         if self._own() is None:
             return []
         since = trio.current_time() - link_limits.DEMAND_SECONDS
@@ -174,23 +176,28 @@ class Peers:
     async def _keep(self, server_id: str) -> None:
         """Keep a control link to a server while it is needed."""
         try:
-            pause = _Pause()
+            backoff = Backoff(link_limits.FIRST_RECONNECT_DELAY, link_limits.MAX_RECONNECT_DELAY)
             while True:
                 while self._links.control_of(server_id) is not None:
                     await self._links.wait_changed()
-                    pause.begin_anew()
+                    backoff.reset()
                 own = self._own()
                 if own is None or server_id not in self._wanted():
                     return
                 addresses = self._address_book.by_server(server_id)
                 if not await self._dial(server_id, addresses, partial(self._control, own)):
-                    pause.begin_anew()
-                await pause.wait(partial(self._have_changed, server_id, addresses))
+                    backoff.reset()
+                await self._wait_to_redial(backoff, server_id, addresses)
         finally:
             self._dialing.discard(server_id)
 
-    def _have_changed(self, server_id: str, addresses: Sequence[tuple[str, int]]) -> bool:
-        return self._address_book.by_server(server_id) != addresses
+    async def _wait_to_redial(
+        self, backoff: Backoff, server_id: str, tried: Sequence[tuple[str, int]]
+    ) -> None:
+        """Sleep for the next backoff delay, with jitter, or until the server's addresses change."""
+        end = trio.current_time() + backoff.next_delay() * random.uniform(0.5, 1.0)  # noqa: S311  # jitter
+        while self._address_book.by_server(server_id) == tried and (now := trio.current_time()) < end:  # noqa: ASYNC110
+            await trio.sleep_until(min(end, now + link_limits.ADDRESS_POLL_INTERVAL))
 
     async def _control(self, own: ServerIdentity, server_id: str, pipe: DialedCall) -> None:
         """Open a control link, and run it until it is lost."""
@@ -200,8 +207,7 @@ class Peers:
         await self._run(link, answered=False)
 
     def send(self, message: Message) -> None:
-        """Send a Raft message to its target. It is dropped and counted if there is no link or its queue is
-        full."""
+        """Send a Raft message, or drop and count it if there is no link or the link's queue is full."""
         link = self._links.control(message.target)
         if link is None:
             self.dropped += 1
@@ -217,12 +223,12 @@ class Peers:
             self._demand.set()
 
     async def ask(self, node: int, kind: str, payload: bytes) -> bytes:
-        """Send a request to the server with a Raft node, and return the answer. Waits a short time for a
-        link.
+        """Send a request to the server that runs a Raft node, waiting briefly for a link, and
+        return the response.
 
         Raises UnreachableError if the request had no effect, LostError if it may have had one.
         """
-        with trio.move_on_after(link_limits.LINK_WAIT_SECONDS):
+        with trio.move_on_after(link_limits.LINK_WAIT_TIMEOUT):
             while (link := self._links.control(node)) is None:
                 self._want(node)
                 await self._links.wait_changed()
@@ -233,7 +239,7 @@ class Peers:
     async def ask_anybody(self, kind: str, payload: bytes) -> bytes:
         """Send a request to one of `AddressBook.anybody()`. Raises as `ask` does."""
         link: ControlLink | None = None
-        with trio.move_on_after(link_limits.LINK_WAIT_SECONDS):
+        with trio.move_on_after(link_limits.LINK_WAIT_TIMEOUT):
             while (link := self._any_link()) is None:
                 self._demand.set()
                 await self._links.wait_changed()
@@ -244,7 +250,7 @@ class Peers:
     def _any_link(self) -> ControlLink | None:
         links = [self._links.control_of(server_id) for server_id in self._address_book.anybody()]
         open_ones = [link for link in links if link is not None]
-        return random.choice(open_ones) if open_ones else None  # noqa: S311  # spreads load, no secret
+        return random.choice(open_ones) if open_ones else None  # noqa: S311 # only spreads the load
 
     async def cluster_of(self, server_id: str) -> uuid.UUID | None:
         """Connect to a server and return its cluster. None if it has none or does not answer."""
@@ -252,7 +258,8 @@ class Peers:
         return None if found is None else found.cluster_id
 
     async def cluster_or_failure(self, server_id: str) -> uuid.UUID | str:
-        """Do as `cluster_of`, but describe a failure, with the addresses that were tried."""
+        """Return a server's cluster like `cluster_of`, or a description of the failure and the
+        addresses tried."""
         addresses = self._address_book.by_server(server_id)
         found, reason = await self._ask_identity(server_id, addresses)
         if found is not None:
@@ -268,8 +275,10 @@ class Peers:
         return (await self._ask_identity(server_id, addresses))[0]
 
     async def claimed_cluster(self, server_id: str, addresses: Sequence[tuple[str, int]]) -> uuid.UUID | None:
-        """Return the cluster of which a server says that it is a member. It may have another secret, so this
-        proves nothing. None if it has none or does not answer."""
+        """Return the cluster that a server claims to belong to, or None if it has none or does not respond.
+
+        The claim is not authenticated, so this also works if the server has a different secret.
+        """
         found: list[ServerIdentity] = []
 
         async def ask(server_id: str, pipe: DialedCall) -> None:
@@ -281,7 +290,7 @@ class Peers:
         return found[0].cluster_id if found else None
 
     async def _try_to_reach(self, server_id: str) -> str:
-        """Connect to a server where it has to be reachable. Returns the reason of a failure, or ""."""
+        """Connect to a server at its advertised addresses. Return the reason for a failure, or ""."""
         return (await self._ask_identity(server_id, self._address_book.advertised(server_id)))[1]
 
     async def _ask_identity(
@@ -308,15 +317,15 @@ class Peers:
         `session` runs for each link and is cancelled when the link is lost. When it returns, the link is
         closed and opened again. Its errors are passed on, except LinkError.
         """
-        pause = _Pause()
+        backoff = Backoff(link_limits.FIRST_RECONNECT_DELAY, link_limits.MAX_RECONNECT_DELAY)
         while True:
             addresses = self._address_book.by_server(leader)
             own = self._own()
             if own is not None:
                 work = partial(self._follow, own, session)
                 if not await self._dial(leader, addresses, work, Purpose.DATA):
-                    pause.begin_anew()
-            await pause.wait(partial(self._have_changed, leader, addresses))
+                    backoff.reset()
+            await self._wait_to_redial(backoff, leader, addresses)
 
     async def _follow(
         self,
@@ -344,37 +353,27 @@ class Peers:
         work: Callable[[str, DialedCall], Awaitable[None]],
         purpose: Purpose = Purpose.CONTROL,
     ) -> str:
-        """Try the addresses of a server until one accepts a link. Returns "", or why the first one, which is
-        the most likely, does not."""
+        """Try a server's addresses until one accepts a link, and run `work` on it.
+
+        Returns "" on success, and otherwise the error for the first address, which is the most
+        likely to be right.
+        """
         reasons = []
         for address in addresses:
-            reason = await self._dial_one(server_id, address, work, purpose, only=len(addresses) == 1)
-            if not reason:
-                return ""
-            reasons.append(reason)
-        return reasons[0] if reasons else "its address is not known"
-
-    async def _dial_one(
-        self,
-        server_id: str,
-        address: tuple[str, int],
-        work: Callable[[str, DialedCall], Awaitable[None]],
-        purpose: Purpose,
-        *,
-        only: bool,
-    ) -> str:
-        try:
-            await dial(address, self._tls, purpose, partial(work, server_id), self.turn)
-        except LinkError as error:
-            logger.debug("no link to server %s at %s:%d: %s", server_id, *address, error)
-            return str(error) or type(error).__name__
-        except HandshakeError as error:
-            if only or error.reason not in _ANOTHER:
-                self._note(server_id, error)
+            try:
+                await dial(address, self._tls, purpose, partial(work, server_id), self.turn)
+            except LinkError as error:  # noqa: PERF203
+                logger.debug("no link to server %s at %s:%d: %s", server_id, *address, error)
+                reasons.append(str(error) or type(error).__name__)
+            except HandshakeError as error:
+                if len(addresses) == 1 or error.reason not in _WRONG_SERVER:
+                    self._record_failure(server_id, error)
+                else:
+                    logger.debug("server %s is not at %s:%d: %s", server_id, *address, error)
+                reasons.append(str(error))
             else:
-                logger.debug("server %s is not at %s:%d: %s", server_id, *address, error)
-            return str(error)
-        return ""
+                return ""
+        return reasons[0] if reasons else "its address is not known"
 
     async def _shake_hands(
         self, own: ServerIdentity, server_id: str, pipe: DialedCall, purpose: Purpose
@@ -418,7 +417,7 @@ class Peers:
                 return
             self._links.make_room(link)  # other links may have been accepted since the last check
         except HandshakeError as error:
-            self._note(address, error)
+            self._record_failure(address, error)
             raise rpc_error(_STATUS.get(error.reason, StatusCode.FAILED_PRECONDITION), str(error)) from error
         except LinkError as error:
             raise rpc_error(StatusCode.CANCELLED, str(error)) from error
@@ -429,20 +428,21 @@ class Peers:
         call.uncount()
         work = None
         if isinstance(link, LeadLink):
-            assert self._accept is not None, "it would not have been let in"
+            assert self._accept is not None, "`_accept_link` refuses data links without a handler"
             work = partial(self._accept, link)
         await self._run(link, work, answered=True)
         raise rpc_error(StatusCode.UNAVAILABLE, f"the link is over: {link.lost}")
 
     def _check_handshakes(self, address: str) -> None:
-        """Limit the number of concurrent handshakes, so that a stranger cannot block other servers."""
+        """Limit the number of concurrent handshakes, so that an unauthenticated client cannot
+        lock out other servers."""
         all_of_them, same = self._handshakes.total(), self._handshakes[address]
         if all_of_them > link_limits.MAX_HANDSHAKES or same > link_limits.MAX_HANDSHAKES_PER_ADDRESS:
             raise HandshakeError(
                 Reason.TOO_MANY, f"{all_of_them - 1} handshakes are in progress, {same - 1} of {address}"
             )
 
-    async def _accept_link(self, purpose: Purpose, call: RawCall) -> Link | None:
+    async def _accept_link(self, purpose: Purpose, call: RawCall) -> PeerLink | None:
         """Perform the handshake. Returns the link, or None if the call needs none. Raises HandshakeError."""
         own = self._own()
         if purpose is not Purpose.CLUSTER and own is None:
@@ -459,7 +459,7 @@ class Peers:
             assert own is not None, purpose
             assert other is not None, purpose
             self._check(own, other, call)
-            link: Link
+            link: PeerLink
             if purpose is Purpose.DATA:
                 if not link_limits.MIN_WINDOW <= handshake.window <= link_limits.MAX_WINDOW:
                     raise HandshakeError(Reason.MALFORMED, f"a window of {handshake.window} bytes")
@@ -486,7 +486,7 @@ class Peers:
     # Both directions
 
     async def _run(
-        self, link: Link, work: Callable[[], Awaitable[None]] | None = None, *, answered: bool
+        self, link: PeerLink, work: Callable[[], Awaitable[None]] | None = None, *, answered: bool
     ) -> None:
         self._links.add(link, answered=answered)
         kind = "control" if isinstance(link, ControlLink) else "data"
@@ -497,13 +497,14 @@ class Peers:
             self._links.remove(link, answered=answered)
             logger.info("%s link with server %s is over: %s", kind, link.other.server_id, link.lost)
 
-    def _note(self, who: str, error: HandshakeError) -> None:
-        """Count and log a failed handshake, once for each server and cause while it goes on."""
+    def _record_failure(self, who: str, error: HandshakeError) -> None:
+        """Count a failed handshake, and log it unless the same failure has occurred recently."""
         self.refusals[error.reason] += 1
         now = trio.current_time()
-        # The text names the server: several may share an address. That of TOO_MANY has changing numbers.
+        # Key on the message, because several servers may share an address. The message of TOO_MANY is
+        # unsuitable, since it contains changing numbers.
         key = who, error.reason.value if error.reason is Reason.TOO_MANY else str(error)
-        self._logged = {key: at for key, at in self._logged.items() if at + _LOG_AGAIN_SECONDS > now}
+        self._logged = {key: at for key, at in self._logged.items() if at + _FAILURE_LOG_INTERVAL > now}
         if key not in self._logged:
             if len(self._logged) >= link_limits.MAX_LOGGED:
                 return
@@ -513,30 +514,10 @@ class Peers:
 
 
 def _member(other: ServerIdentity | None) -> ServerIdentity:
-    """Return the identity of a server that has answered. Raises LinkError if it has none yet: then it may be
-    any server, also this one, and the next address may be the right one."""
+    """Return the identity of a responding server, or raise LinkError if it has no cluster yet.
+
+    Such a server could be any server, including this one, so the caller should try the next address.
+    """
     if other is None:
         raise LinkError("the server there belongs to no cluster yet")
     return other
-
-
-class _Pause:
-    """The pause between two connection attempts. It grows each time, with jitter."""
-
-    def __init__(self) -> None:
-        self._next = link_limits.PAUSE_SECONDS
-
-    def begin_anew(self) -> None:
-        """Reset the pause after a link was open."""
-        self._next = link_limits.PAUSE_SECONDS
-
-    async def wait(self, early: Callable[[], bool]) -> None:
-        """Wait. Returns early when `early` is true."""
-        seconds = self._next * random.uniform(0.5, 1.0)  # noqa: S311  # spreads load, no secret
-        self._next = min(2 * self._next, link_limits.MAX_PAUSE_SECONDS)
-        end = trio.current_time() + seconds
-        while not early():
-            now = trio.current_time()
-            if now >= end:
-                return
-            await trio.sleep_until(min(end, now + link_limits.LOOK_SECONDS))

@@ -2,7 +2,7 @@
 
 A long message is split into pieces, and more urgent messages are sent between them. A Raft heartbeat
 therefore waits for at most one piece, however large a snapshot is. Messages of the same priority stay in
-order. A piece is a gRPC message. Its first byte has the priority and marks the last piece.
+order. A piece is a gRPC message. Its first byte holds the priority and a flag that marks the last piece.
 
 Invariants:
 - At the sender, the queue of each priority has a size limit, but it always accepts one message.
@@ -24,42 +24,42 @@ from .model import LinkError
 _LAST = 0x80
 
 
-class Priority(IntEnum):
-    """The priorities, the most urgent first."""
+class MessagePriority(IntEnum):
+    """The priority of a message on a control link. Lower values are more urgent."""
 
     CONSENSUS = 0
     """Raft messages without entries or snapshots."""
-    QUESTIONS = 1
+    REQUESTS = 1
     ENTRIES = 2
     SNAPSHOTS = 3
 
 
-_MOST = {
-    Priority.CONSENSUS: link_limits.MAX_RAFT_BYTES,
-    Priority.QUESTIONS: link_limits.MAX_QUESTION_BYTES,
-    Priority.ENTRIES: link_limits.MAX_RAFT_BYTES,
-    Priority.SNAPSHOTS: link_limits.MAX_RAFT_BYTES,
+_MAX_MESSAGE_BYTES = {
+    MessagePriority.CONSENSUS: link_limits.MAX_RAFT_BYTES,
+    MessagePriority.REQUESTS: link_limits.MAX_REQUEST_BYTES,
+    MessagePriority.ENTRIES: link_limits.MAX_RAFT_BYTES,
+    MessagePriority.SNAPSHOTS: link_limits.MAX_RAFT_BYTES,
 }
 
 
 # The first byte of a piece, by whether it is the last one, and by priority.
-_FIRST_BYTES = [[bytes([priority | last]) for priority in Priority] for last in (0, _LAST)]
+_FIRST_BYTES = [[bytes([priority | last]) for priority in MessagePriority] for last in (0, _LAST)]
 
 
-class SendQueues:
-    """The messages that wait to be sent. `waiting` is set while there are any."""
+class PrioritySendQueues:
+    """The outgoing messages of a control link, by priority. `waiting` is set while any are queued."""
 
     def __init__(self) -> None:
         self.waiting = trio.Event()
-        self._queues: list[deque[bytes]] = [deque() for _ in Priority]
-        self._sizes = [0] * len(Priority)
-        self._sent = [0] * len(Priority)  # how much of the first message was sent
+        self._queues: list[deque[bytes]] = [deque() for _ in MessagePriority]
+        self._sizes = [0] * len(MessagePriority)
+        self._sent = [0] * len(MessagePriority)  # how much of the first message was sent
         self._room = trio.lowlevel.ParkingLot()
 
-    def put(self, priority: Priority, message: bytes) -> bool:
+    def put(self, priority: MessagePriority, message: bytes) -> bool:
         """Queue a message. Returns False if the queue is full or the message is too long."""
         size = len(message)
-        if size > _MOST[priority] or (
+        if size > _MAX_MESSAGE_BYTES[priority] or (
             self._queues[priority] and self._sizes[priority] + size > link_limits.QUEUE_BYTES[priority]
         ):
             return False
@@ -68,9 +68,9 @@ class SendQueues:
         self.waiting.set()
         return True
 
-    async def put_when_there_is_room(self, priority: Priority, message: bytes) -> None:
+    async def put_when_there_is_room(self, priority: MessagePriority, message: bytes) -> None:
         """Queue a message, and wait for space if necessary. The message must not be too long."""
-        assert len(message) <= _MOST[priority], len(message)
+        assert len(message) <= _MAX_MESSAGE_BYTES[priority], len(message)
         while not self.put(priority, message):
             await self._room.park()
 
@@ -99,18 +99,18 @@ class SendQueues:
         return b"".join(parts)
 
 
-class Reassembler:
-    """Joins pieces to messages."""
+class MessageReassembler:
+    """A buffer that reassembles control link messages from their pieces."""
 
     def __init__(self) -> None:
-        self._parts: list[bytearray | None] = [None] * len(Priority)
+        self._parts: list[bytearray | None] = [None] * len(MessagePriority)
 
-    def add(self, piece: bytes) -> tuple[Priority, bytes] | None:
+    def add(self, piece: bytes) -> tuple[MessagePriority, bytes] | None:
         """Add a piece. Returns the message that it completes, or None. Raises LinkError."""
         number = piece[0] & ~_LAST
-        if number >= len(Priority) or len(piece) > link_limits.MAX_PIECE + 1:
+        if number >= len(MessagePriority) or len(piece) > link_limits.MAX_PIECE + 1:
             raise LinkError(f"a piece of {len(piece)} bytes of priority {number}")
-        priority = Priority(number)
+        priority = MessagePriority(number)
         part = self._parts[priority]
         if part is None:
             if piece[0] & _LAST:
@@ -118,8 +118,10 @@ class Reassembler:
             part = self._parts[priority] = bytearray()
         with memoryview(piece) as view:
             part += view[1:]
-        if len(part) > _MOST[priority]:
-            raise LinkError(f"a message of priority {priority.name} has more than {_MOST[priority]} bytes")
+        if len(part) > _MAX_MESSAGE_BYTES[priority]:
+            raise LinkError(
+                f"a message of priority {priority.name} has more than {_MAX_MESSAGE_BYTES[priority]} bytes"
+            )
         if not piece[0] & _LAST:
             return None
         self._parts[priority] = None

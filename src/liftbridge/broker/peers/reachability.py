@@ -2,7 +2,8 @@
 
 Both ends can use a control link, whichever server has opened it, and servers also try addresses that clients
 do not know. A server with a wrong address therefore looks healthy until clients are directed to it. To detect
-this early, each server now and then connects to the advertised addresses at which it has opened no link.
+this early, each server periodically connects to the advertised addresses of servers to which it has no
+outgoing link.
 
 Tests: tests/cli/test_cli_health.py.
 """
@@ -15,13 +16,13 @@ import trio
 
 from . import link_limits
 from .model import AddressBook
-from .registry import Registry
+from .registry import LinkRegistry
 
-Try = Callable[[str], Awaitable[str]]
+ConnectAttempt = Callable[[str], Awaitable[str]]
 
 
 class ReachabilityCheck:
-    """Tests the addresses of other servers. Call `run`.
+    """A task (`run`) that periodically tests the advertised addresses of the other servers.
 
     Arguments:
         connect: connects to a server. Returns the reason of a failure, or "".
@@ -30,7 +31,7 @@ class ReachabilityCheck:
         failures: the unreachable servers with the reasons.
     """
 
-    def __init__(self, address_book: AddressBook, links: Registry, connect: Try) -> None:
+    def __init__(self, address_book: AddressBook, links: LinkRegistry, connect: ConnectAttempt) -> None:
         self.failures: dict[str, str] = {}
         self._address_book = address_book
         self._links = links
@@ -50,11 +51,15 @@ class ReachabilityCheck:
                         self.failures.pop(server_id, None)
                     elif self._is_due(server_id):
                         nursery.start_soon(self._try, server_id)
-            with trio.move_on_after(link_limits.REACH_AGAIN_SECONDS):
+            with trio.move_on_after(link_limits.REACHABILITY_RETRY_DELAY):
                 await self._links.wait_changed()
 
     def _is_due(self, server_id: str) -> bool:
-        pause = link_limits.REACH_AGAIN_SECONDS if server_id in self.failures else link_limits.REACH_SECONDS
+        pause = (
+            link_limits.REACHABILITY_RETRY_DELAY
+            if server_id in self.failures
+            else link_limits.REACHABILITY_INTERVAL
+        )
         return self._tried.get(server_id, -pause) + pause <= trio.current_time()
 
     async def _try(self, server_id: str) -> None:

@@ -1,4 +1,4 @@
-"""The open links, and the rules for new ones.
+"""Tracks the open links to other servers, and decides whether new ones are allowed.
 
 Invariants:
 - All links with one server id belong to the same process, and so do all links with one Raft node. A process
@@ -18,21 +18,23 @@ import trio
 from . import link_limits
 from .control import ControlLink
 from .data import LeadLink
-from .link import Link
+from .link import PeerLink
 from .model import HandshakeError, Reason, ServerIdentity
 
 _Key = TypeVar("_Key", str, int)
-_Link = TypeVar("_Link", bound=Link)
+_Link = TypeVar("_Link", bound=PeerLink)
 
 
-class Registry:
-    """The open links. A lost link no longer counts, even if its tasks are still running. `count` is the
-    number of links that other servers have opened."""
+class LinkRegistry:
+    """The table of open links to other servers. `count` is the number of incoming links.
+
+    Lookups skip a link as soon as it is lost, even if its tasks are still running.
+    """
 
     def __init__(self) -> None:
-        self._links: dict[str, list[Link]] = {}
+        self._links: dict[str, list[PeerLink]] = {}
         self._controls: dict[int, list[ControlLink]] = {}
-        self._answered: dict[str, list[Link]] = {}  # the links that other servers have opened
+        self._answered: dict[str, list[PeerLink]] = {}  # the links that other servers have opened
         self.count = 0
         self._changed = trio.Event()
 
@@ -56,7 +58,7 @@ class Registry:
         return None
 
     def reaches(self, server_id: str, addresses: Collection[tuple[str, int]]) -> bool:
-        """Whether this server has an open link that it has opened itself at one of the addresses."""
+        """Return whether there is an open outgoing link to the server at one of these addresses."""
         return any(link.lost is None and link.dialed in addresses for link in self._links.get(server_id, ()))
 
     async def wait_changed(self) -> None:
@@ -67,22 +69,16 @@ class Registry:
         """Check whether a link to an authenticated server is permitted. Raises HandshakeError."""
         for link in self._links.get(other.server_id, ()):
             if link.lost is None and link.other.incarnation != other.incarnation:
-                raise HandshakeError(
-                    Reason.DUPLICATE,
-                    _duplicate_text(other, f"the id {other.server_id}", link.other.incarnation),
-                )
+                raise _duplicate_error(other, f"the id {other.server_id}", link.other.incarnation)
         for control in self._controls.get(other.node_id, ()):
             if control.lost is None and control.other.server_id != other.server_id:
-                raise HandshakeError(
-                    Reason.DUPLICATE,
-                    _duplicate_text(other, f"node {other.node_id:#x}", control.other.incarnation),
-                )
+                raise _duplicate_error(other, f"node {other.node_id:#x}", control.other.incarnation)
 
-    def make_room(self, link: Link) -> None:
+    def make_room(self, link: PeerLink) -> None:
         """Check a new `link` that another server has opened, before it is added.
 
-        A server has too many links if it has lost some that this server still considers open. The oldest one
-        is then closed. Raises HandshakeError.
+        If the other server is at its limit, it must have lost a link that this server still considers open,
+        so the oldest one is closed. Raises HandshakeError.
         """
         self.check(link.other)
         opened = self._answered.get(link.other.server_id, ())
@@ -96,7 +92,7 @@ class Registry:
                 f"{self.count} links of other servers are open, of at most {link_limits.MAX_LINKS}",
             )
 
-    def add(self, link: Link, *, answered: bool) -> None:
+    def add(self, link: PeerLink, *, answered: bool) -> None:
         server_id = link.other.server_id
         self._links.setdefault(server_id, []).append(link)
         if isinstance(link, ControlLink):
@@ -104,9 +100,9 @@ class Registry:
         if answered:
             self._answered.setdefault(server_id, []).append(link)
             self.count += 1
-        self._tell()
+        self._notify()
 
-    def remove(self, link: Link, *, answered: bool) -> None:
+    def remove(self, link: PeerLink, *, answered: bool) -> None:
         server_id = link.other.server_id
         _remove(self._links, server_id, link)
         if isinstance(link, ControlLink):
@@ -114,9 +110,9 @@ class Registry:
         if answered:
             _remove(self._answered, server_id, link)
             self.count -= 1
-        self._tell()
+        self._notify()
 
-    def _tell(self) -> None:
+    def _notify(self) -> None:
         self._changed.set()
         self._changed = trio.Event()
 
@@ -127,8 +123,9 @@ def _remove(links: dict[_Key, list[_Link]], key: _Key, link: _Link) -> None:
         del links[key]
 
 
-def _duplicate_text(other: ServerIdentity, what: str, incarnation: uuid.UUID) -> str:
-    return (
+def _duplicate_error(other: ServerIdentity, what: str, incarnation: uuid.UUID) -> HandshakeError:
+    return HandshakeError(
+        Reason.DUPLICATE,
         f"two running processes have {what}, {incarnation} and now {other.incarnation}: stop one, or give it "
-        "a data directory and a clustering.server.id of its own"
+        "a data directory and a clustering.server.id of its own",
     )

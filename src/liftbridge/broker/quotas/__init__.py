@@ -1,1 +1,1 @@
-"""Quotas: how much each client may publish and read, and each stream may take, per second."""
+"""Quotas, which limit the publish and read rates of each client and the publish rate of each stream."""

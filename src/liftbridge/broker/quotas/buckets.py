@@ -1,12 +1,13 @@
 """Token buckets: one for each client or stream that a quota applies to.
 
-A bucket has one number, the time until which its quota is spent. A call may go on when that time has come,
-and then moves it by what it takes. So a message is never too large for a quota: the next call waits for it.
-Unused time counts for up to `BURST_SECONDS`. Nothing refills buckets, so an idle one costs no CPU time. The
-arithmetic is in native/wire/quota.pxi, where the publish pipeline uses it.
+A bucket stores a single number: the time until which its quota is spent. A call may proceed once
+that time has passed, and then advances it in proportion to the amount taken. No message is
+therefore too large for a quota; it only delays the next call. Unused time accumulates up to
+`BURST_SECONDS`. Buckets need no refilling, so an idle one costs no CPU time. The arithmetic is in
+native/wire/quota.pxi, which the publish pipeline shares.
 
 Invariants:
-- In any period, a bucket gives at most its rate for that period and `BURST_SECONDS`, and one more take.
+- Over any period, a bucket grants at most its rate times (the period + `BURST_SECONDS`), plus one more take.
 - Calls of one sender pass in the order of their arrival. Different senders take turns.
 - A call that is cancelled while it waits has taken nothing.
 """
@@ -19,26 +20,26 @@ import trio
 
 from liftbridge.native._wire import BURST_SECONDS, Buckets
 
-# Calls take batches in pieces of this time, so that others get their turns and messages flow evenly.
+# Batches are charged in slices worth this much time, so that calls alternate and messages flow evenly.
 SLICE_SECONDS = 0.02
 # How long a client or a stream counts as slowed down after its last wait.
 RECENT_SECONDS = 10.0
 
 
 @dataclass(slots=True)
-class _Line:
-    """The waiting calls of one sender."""
+class _SenderQueue:
+    """The calls from one sender that are waiting for a quota, in order of arrival."""
 
     lock: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
     calls: int = 0
 
 
 @dataclass(slots=True)
-class _Queue:
-    """The calls that wait for one bucket. The first call of each line waits for `turn`."""
+class _BucketWaiters:
+    """The calls that are waiting for one token bucket. The first call of each sender competes for `turn`."""
 
     delayed_at: float
-    lines: dict[str, _Line] = field(default_factory=dict)
+    lines: dict[str, _SenderQueue] = field(default_factory=dict)
     turn: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
 
     def is_slowed(self, now: float) -> bool:
@@ -46,11 +47,13 @@ class _Queue:
 
 
 class Quota(Buckets):
-    """A rate that holds for each of many owners: clients or streams. One with the rate 0 must not be used.
+    """A rate limit that applies separately to each owner, which is a client or a stream.
+
+    A quota with rate 0 is disabled and must not be used.
 
     Attributes:
-        key: of the configuration.
-        delays, delay_seconds: how often calls have waited, and how long in all.
+        key: the configuration key that sets the rate.
+        delays, delay_seconds: how many calls have had to wait, and their total waiting time.
     """
 
     def __init__(
@@ -61,30 +64,30 @@ class Quota(Buckets):
         self.slice = max(1, min(int(rate * SLICE_SECONDS), 1 << 30))
         self.delays = 0
         self.delay_seconds = 0.0
-        self._queues: dict[str, _Queue] = {}
+        self._queues: dict[str, _BucketWaiters] = {}
 
     def available(self, owner: str) -> float:
         """Return how much an owner has left now. Below 0, calls have to wait."""
         return self.available_at(owner, trio.current_time())
 
     def charge(self, owner: str, amount: int) -> None:
-        """Count what a call has taken."""
+        """Charge an amount to an owner without waiting."""
         self.charge_at(owner, amount, trio.current_time())
 
     def take_at_once(self, owner: str, amount: int) -> bool:
-        """Take an amount if that needs no wait."""
+        """Take an amount if that is possible without waiting, and return whether it was."""
         free = self.available(owner) >= 0
         if free:
             self.charge(owner, amount)
         return free
 
     async def take(self, owner: str, amount: int, sender: str) -> None:
-        """Wait for the turn of a sender, and take an amount."""
+        """Wait until the owner's quota allows it, taking turns with other senders, and take an amount."""
         if self.take_at_once(owner, amount):
             return
         bucket, began = self.buckets[owner], trio.current_time()
-        queue = self._queues.setdefault(owner, _Queue(began))
-        line = queue.lines.setdefault(sender, _Line())
+        queue = self._queues.setdefault(owner, _BucketWaiters(began))
+        line = queue.lines.setdefault(sender, _SenderQueue())
         line.calls += 1
         bucket.waiting += 1
         self.delays += 1
@@ -108,7 +111,7 @@ class Quota(Buckets):
         return [owner for owner, queue in self._queues.items() if queue.is_slowed(now)]
 
     def forget_idle(self) -> None:
-        """Forget the owners whose buckets are like new ones."""
+        """Drop the buckets that are full and have no waiting calls."""
         self._queues = {owner: self._queues[owner] for owner in self.slowed()}
         full_since = trio.current_time() - BURST_SECONDS
         for owner, bucket in list(self.buckets.items()):

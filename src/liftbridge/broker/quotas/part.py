@@ -1,10 +1,10 @@
-"""The part of the server that has the quotas, and reports whom they slow down.
+"""The service that owns the quotas and reports which clients and streams they throttle.
 
 Without quotas, `publishing` is None and `reader` returns None.
 
-Programs that publish to NATS do not pass this server, so nothing can slow them down. The leaders count their
-messages, and this part reports the streams where these alone exceed the quota. They do not use up the quota
-of gRPC clients, which would then never get a turn.
+Programs that publish directly to NATS cannot be throttled. Partition leaders count their messages, and this
+service reports streams for which those alone exceed the quota. They are not charged to the quota, because
+they could then starve gRPC clients.
 
 Tests: tests/system/server/test_server_quotas.py.
 """
@@ -33,7 +33,7 @@ from liftbridge.net.rpc import CallContext, Request, client_address
 from liftbridge.proto import cluster_pb2
 from liftbridge.util.prometheus import Families
 
-LOOK_SECONDS = 2.0
+POLL_INTERVAL = 2.0
 # The maximum number of clients or streams that are named for one quota.
 MAX_NAMED = 20
 
@@ -41,7 +41,7 @@ logger = logging.getLogger("liftbridge.quotas")
 
 
 class Quotas(Part):
-    """See the module."""
+    """The service that owns the publish and read quotas, and reports who exceeds them."""
 
     def __init__(self, parts: Parts) -> None:
         self._authorizer = parts[Access].authorizer
@@ -52,8 +52,8 @@ class Quotas(Part):
         self._of_streams = publishing.stream_bytes
         self._all = [quota for quota in (*publishing.active, self._read) if quota.rate]
         self.publishing = publishing if publishing.active else None
-        self._from_nats: dict[PartitionKey, int] = {}  # bytes at the last look
-        self._exceeded: dict[str, tuple[float, int]] = {}  # by stream: when last, and bytes per second
+        self._from_nats: dict[PartitionKey, int] = {}  # byte counts at the last poll
+        self._exceeded: dict[str, tuple[float, int]] = {}  # by stream: (time last exceeded, bytes per second)
         self._excess = 0
 
     async def start(self) -> None:
@@ -69,7 +69,7 @@ class Quotas(Part):
         return self._paths.recorders(subject) if self._of_streams.rate else ()
 
     def reader(self, request: Request) -> PacedReader | None:
-        """Return the pace of a call that reads messages. None without a quota."""
+        """Return the throttle for a call that reads messages, or None if there is no read quota."""
         if not self._read.rate:
             return None
         return PacedReader(self._read, self._client_of(request.context), request)
@@ -78,7 +78,7 @@ class Quotas(Part):
         logged: set[tuple[str, str, bool]] = set()
         while True:
             began = trio.current_time()
-            await trio.sleep(LOOK_SECONDS)
+            await trio.sleep(POLL_INTERVAL)
             if self._of_streams.rate:
                 await self._count_from_nats(trio.current_time() - began)
             for quota in self._all:
@@ -129,7 +129,7 @@ class Quotas(Part):
             "quota_slowed", "Clients or streams that a quota has slowed down in the last 10 s."
         )
         delays = found.counter("quota_delays_total", "How often calls have waited for a quota.")
-        seconds = found.counter("quota_delay_seconds_total", "How long they have waited in all.")
+        seconds = found.counter("quota_delay_seconds_total", "Total time that calls have waited for a quota.")
         for quota in self._all:
             limit.add(quota.rate, quota=quota.key)
             slowed.add(len(quota.slowed()), quota=quota.key)
@@ -139,11 +139,8 @@ class Quotas(Part):
         found.counter("quota_refusals_total", text, self._publishing.refused)
         text = "Bytes that programs have published directly to NATS, which no quota can slow down."
         found.counter("quota_from_nats_bytes_total", text, self._streams.counts.bytes_from_nats)
-        found.counter(
-            "quota_from_nats_excess_bytes_total",
-            "Of these, those above the quota of their stream.",
-            self._excess,
-        )
+        text = "Bytes published directly to NATS in excess of the stream's quota."
+        found.counter("quota_from_nats_excess_bytes_total", text, self._excess)
 
 
 @lru_cache(4096)

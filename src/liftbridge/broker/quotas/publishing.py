@@ -1,16 +1,16 @@
-"""Slows down the calls that publish, to the quotas of their clients and streams.
+"""Throttles publish calls to the quotas of their clients and streams.
 
 A message waits before it is sent to NATS or stored, so quotas also hold for messages without acks. While
 `PublishAsync` waits, the server takes no requests from it, and the window of its HTTP/2 stream stops the
-client. Other calls on the connection go on. A unary call has delivered its message already, so the size of
-those that wait is limited.
+client. Other calls on the connection continue. A waiting unary call already holds its message in memory, so
+the total size of such calls is limited.
 
 The size of a message is that of its request.
 
 Invariants:
-- Quotas are the last step of the publish pipeline, so a message that it refuses counts for nothing.
+- Quotas are the last step of the publish pipeline, so a message that an earlier step rejects is not charged.
   Otherwise any client could use up the quota of any stream.
-- A call that waits for a stream holds up no call to another stream.
+- A call that is waiting for one stream's quota does not delay calls to other streams.
 - A message that is refused because of a quota was not published.
 
 Tests: tests/system/server/test_server_quotas.py.
@@ -31,12 +31,12 @@ from liftbridge.net.rpc import CallContext, Request, RpcFailedError, StatusCode,
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
-# Metadata of a PublishAsync call whose client wants to know when its messages wait.
+# The request metadata key with which a PublishAsync client asks to be notified of throttling.
 DELAYS = "liftbridge-delays"
-# How often that client is told.
-NOTICE_SECONDS = 0.25
-# A unary call waits for this part of its time at most, so that there is time for the ack or the refusal.
-WAITING_PART = 0.8
+# The interval between such notifications.
+NOTICE_INTERVAL = 0.25
+# A unary call waits for at most this fraction of its timeout, which leaves time for the ack or the error.
+MAX_WAIT_FRACTION = 0.8
 
 Charge = tuple[Quota, str, int]
 """A quota, the client or stream, and the amount."""
@@ -46,11 +46,11 @@ class PublishQuotas:
     """The three quotas for publishers.
 
     Arguments:
-        client_of: returns the name under which a call counts.
+        client_of: returns the client name to which a call is charged.
 
     Attributes:
-        active: those that are set.
-        refused: the number of unary calls that could not wait.
+        active: the quotas that are configured.
+        refused: the number of unary calls that were rejected because they could not wait.
     """
 
     def __init__(self, config: Config, client_of: Callable[[CallContext], str]) -> None:
@@ -83,7 +83,8 @@ class PublishQuotas:
     async def take(self, context: CallContext, charge: Charge, size: int) -> None:
         """Take from one quota for a unary call, whose request holds `size` bytes while it waits.
 
-        Raises RpcFailedError RESOURCE_EXHAUSTED if its deadline comes first, or too much waits.
+        Raises RpcFailedError RESOURCE_EXHAUSTED if its deadline comes first, or too many bytes
+        are already waiting.
         """
         quota, owner, amount = charge
         if quota.take_at_once(owner, amount):
@@ -96,7 +97,9 @@ class PublishQuotas:
             raise self._refusal(charge, "too many messages wait already")
         self._hold(client, size)
         try:
-            with trio.move_on_after(max(0, context.deadline - trio.current_time()) * WAITING_PART) as waiting:
+            with trio.move_on_after(
+                max(0, context.deadline - trio.current_time()) * MAX_WAIT_FRACTION
+            ) as waiting:
                 await quota.take(owner, amount, context.peer)
         finally:
             self._hold(client, -size)
@@ -111,7 +114,7 @@ class PublishQuotas:
 
     def _refusal(self, charge: Charge, why: str) -> RpcFailedError:
         self.refused += 1
-        # Clients know by the last words that nothing was stored.
+        # Clients match the suffix "publish again" to learn that nothing was stored.
         return rpc_error(StatusCode.RESOURCE_EXHAUSTED, f"{_explain(charge)}, and {why}; publish again")
 
 
@@ -123,8 +126,10 @@ def _explain(charge: Charge) -> str:
 
 
 class PacedCall:
-    """Lets the requests of one `PublishAsync` call wait. A client that has asked for it is told why, so that
-    it does not take the missing acks for lost ones."""
+    """The throttle for one `PublishAsync` call.
+
+    On request, it notifies the client of delays, so that the client does not mistake late acks for lost ones.
+    """
 
     def __init__(self, request: Request) -> None:
         self._request = request
@@ -144,5 +149,5 @@ class PacedCall:
             await trio.sleep_until(self._notice_at)
             delay = api_pb2.PublishDelay(reason=_explain(charge), correlationId=correlation_id)
             notice = message_frame(api_pb2.PublishResponse(delay=delay).SerializeToString())
-            self._request.outlet.send_at_once(notice)  # a client without room reads no notices either
-            self._notice_at = trio.current_time() + NOTICE_SECONDS
+            self._request.outlet.send_at_once(notice)  # dropped if the client is not reading
+            self._notice_at = trio.current_time() + NOTICE_INTERVAL

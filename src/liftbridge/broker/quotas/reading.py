@@ -1,8 +1,8 @@
-"""Slows down what the server sends to one call, to the read quota of its client.
+"""Throttles the messages that a call receives to the read quota of its client.
 
 Messages leave in two ways: the task of the call sends batches, and a commit sends new messages at once
-through the outlet of the call. The outlet takes only what the client has left. Beyond that the task takes
-over, as it does for a client that reads slowly. What a filter leaves out does not count.
+through the outlet of the call. The outlet accepts only as much as remains of the quota. Beyond that, the task
+takes over, as it does for a slow client. Messages that a filter skips are not charged.
 
 Tests: tests/system/server/test_server_quotas.py.
 """
@@ -21,7 +21,8 @@ _LARGEST_MESSAGE = (1 << 32) - 1
 
 
 class PacedReader:
-    """The `Outlet` of a call within a quota, and the waits of its task."""
+    """The read throttle of one call. It wraps the call's `Outlet`, and delays the batches that
+    its task sends."""
 
     def __init__(self, quota: Quota, client: str, request: Request) -> None:
         self._quota = quota
@@ -42,7 +43,7 @@ class PacedReader:
         return True
 
     def charge(self, size: int) -> bool:
-        """Count bytes that cannot wait. Returns whether more may follow without `wait`."""
+        """Charge bytes that were sent without waiting. Return whether more may follow without `wait`."""
         self._quota.charge(self._client, size)
         return self._quota.available(self._client) >= 0
 
@@ -51,8 +52,10 @@ class PacedReader:
         await self._quota.take(self._client, size, self._peer)
 
     async def paced(self, batches: AsyncGenerator[Frames, None]) -> AsyncGenerator[Frames, None]:
-        """Yield the batches of a subscription in pieces, each when it may be sent. The handshake does not
-        wait, because clients have a time limit for it."""
+        """Yield a subscription's batches in slices, at the rate of the quota.
+
+        The handshake is not delayed, because clients apply a timeout to it.
+        """
         async with aclosing(batches):
             yield await anext(batches)
             async for frames in batches:

@@ -453,8 +453,7 @@ class NatsConnection:
             self._discovered = discovered_servers(link.info, link.opened.address)
 
     def on_error(self, link: NatsLink, text: str) -> None:
-        """Handle an -ERR line. NATS closes the connection after most errors other than permission
-        violations."""
+        """Handle an -ERR line. After most errors except permission violations, NATS disconnects."""
         if link.retired:
             self._log.debug("the NATS server at %s says: %s", link.opened.address, text)
             return
@@ -622,8 +621,7 @@ class NatsConnection:
         silent.close()
 
     async def _hand_over(self, old: NatsLink, new: NatsLink) -> None:
-        """Subscribe on the new link, and switch the send buffer once all NATS servers know the
-        subscriptions."""
+        """Subscribe on the new link, and switch the send buffer once the subscriptions have propagated."""
         arrival = _ProbeReceiver()
         subject = f"{self.inboxes}.{secrets.token_hex(11)}"
         passage = self._subscriptions.add(subject, "", arrival.sink, lambda _: None)

@@ -61,8 +61,10 @@ class Connection:
         on_uncount: "Callable[[], None] | None" = None,
     ) -> None:
         """If `over_limit` is given, the connection exceeds a connection limit and accepts only calls from
-        other servers; the function returns the error message for clients. `uncount` calls `on_uncount`
-        once."""
+        other servers. That function returns the error message for clients.
+
+        `on_uncount` is called when `uncount` exempts the connection from the limits.
+        """
         self.limits = limits
         self._deadlines = deadlines
         self._counted = True  # counts against the connection limits for clients

@@ -136,8 +136,7 @@ class RequestDecoder:
         return head
 
     def _head(self, fields: "list[tuple[bytes, bytes]]") -> RequestHead:
-        """Call `parse_request` through a cache that ignores the timeout, which often is the only
-        difference."""
+        """Call `parse_request` through a cache that ignores the timeout, often the only difference."""
         timeout = None
         key = fields
         for position, (name, value) in enumerate(fields):

@@ -70,8 +70,7 @@ class Limits:
     max_resets: int = 2_000
     """Stream resets allowed per `abuse_period`."""
     max_control_frames: int = 10_000
-    """Control frames (PING, SETTINGS, empty DATA and others) allowed per `abuse_period`; see
-    `FloodDetector`."""
+    """Control frames, such as PING and SETTINGS, allowed per `abuse_period`; see `FloodDetector`."""
     abuse_period: float = 10.0
 
     def __post_init__(self) -> None:
