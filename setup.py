@@ -1,4 +1,4 @@
-"""Builds the C cores: log, wire, load generator. Everything else about the package is in pyproject.toml."""
+"""Build the Cython extensions. The rest of the packaging configuration is in pyproject.toml."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ EXTENSIONS = [
         [f"src/liftbridge/{name.replace('.', '/')}.pyx"],
         include_dirs=["src/liftbridge"],
         extra_compile_args=FLAGS,
-        # What a fuzzer's coverage calls is in the library that is preloaded, and the sanitizers are too.
+        # A fuzzing build gets its coverage hooks and sanitizers from a preloaded library instead.
         extra_link_args=FLAGS if "sanitize" in FLAGS[-1] and "fuzzer" not in FLAGS[-1] else [],
         depends=[str(path) for path in SHARED],
     )

@@ -3,12 +3,12 @@ from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 
 
 cdef class BatchBuilder:
-    # A batch that is being built, in one growing buffer: space for its header, then records.
+    # The batch is built in one growing buffer: space for the header, followed by the records.
     cdef uint8_t* buf            # NULL before the first record
     cdef size_t length           # bytes used, with the header
     cdef size_t capacity
     cdef readonly uint32_t count  # records added
-    cdef uint32_t skipped        # offsets without a record before and between the records
+    cdef uint32_t skipped        # the number of skipped offsets before and between the records
     cdef readonly int64_t base_timestamp  # of the first record
     cdef readonly int64_t max_timestamp  # the largest
     cdef uint16_t attributes     # BATCH_TOMBSTONES, BATCH_EXPIRY, BATCH_IDS and BATCH_NUMBERS
@@ -19,8 +19,8 @@ cdef class BatchBuilder:
 
     # Add a record. `key_len` is -1 without a key. `value` is NULL for a tombstone, and not NULL for an empty value.
     # `headers` has encoded entries of field 9 of the client's Message. `expiry` is 0 for never. Timestamps are in ns
-    # since the epoch. `place` is the one of the message among those of its `producer`; both are 0 without a number.
-    # Raises MemoryError; ValueError if a subject is longer than 65535 bytes, or the batch longer than
+    # since the epoch. `place` is the packed producer number (PLACE_NUMBER in batch.h); it and `producer` are 0 if there
+    # is none. Raises MemoryError; ValueError if a subject is longer than 65535 bytes, or the batch longer than
     # BATCH_MAX. The batch is unchanged then.
     cdef int add(
         self,
@@ -43,7 +43,7 @@ cdef class Appender:
     cdef public uint64_t _written_bytes    # since the log was opened
     cdef public uint64_t _synced_bytes
     cdef public uint64_t _next_checkpoint  # the end of the active segment from which a sync writes its index
-    # Between `begin_sync` and `end_sync`: the segment, and the next offset and the written bytes at the beginning.
+    # Set between `begin_sync` and `end_sync`: the segment, and the next offset and byte count when the sync began.
     cdef object syncing
     cdef int64_t syncing_offset
     cdef uint64_t syncing_bytes
@@ -71,17 +71,17 @@ cdef class KnownMessages:
     cdef int64_t find(self, const uint8_t* headers, size_t length, int64_t now) noexcept nogil
     # Return whether the message before an offset has this id, however old it is.
     cdef bint precede(self, const uint8_t* data, size_t length, int64_t offset) noexcept nogil
-    # Return the beginning of the id of the message before an offset, as far as it is known.
+    # Return the stored prefix of the id of the message before `offset`.
     cdef const uint8_t* newest(self, int64_t offset, size_t* length) noexcept nogil
-    # Add the id in these headers behind all others.
+    # Record the id in these headers. The message must be the newest one.
     cdef void add(self, const uint8_t* headers, size_t length, int64_t offset, int64_t timestamp) noexcept nogil
     # Return the offset of the message with this number, or NUMBER_NEXT and so on (`producers.h`).
     cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil
     # Return whether the producers of all messages since a time (ns) are known.
     cdef bint knows_since(self, int64_t time) noexcept nogil
-    # Add the number of the message behind all others.
+    # Record the producer number of a message, which must be the newest one.
     cdef void add_number(self, uint64_t producer, uint64_t place, int64_t offset, int64_t timestamp) noexcept nogil
-    # The message with this number will never be stored.
+    # Record that this producer number will never be stored.
     cdef void pass_number(self, uint64_t producer, uint64_t place, int64_t now) noexcept nogil
 
 

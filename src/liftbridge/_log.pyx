@@ -203,7 +203,7 @@ cdef uint64_t FIRST_POSITION = SEGMENT_HEADER_BYTES
 
 
 class LogError(Exception):
-    """The base of all errors of logs."""
+    """The base class of errors raised by a log."""
 
 
 class CorruptBatchError(LogError):
@@ -211,7 +211,7 @@ class CorruptBatchError(LogError):
 
     Attributes:
         path, position, reason: where the damage begins, and what is wrong.
-        first_offset, next_offset: the lost offsets, from the first on and below the second. -1 if unknown.
+        first_offset, next_offset: the half-open range of lost offsets, or -1 if it is unknown.
     """
 
     def __init__(self, path, position, reason, first_offset=-1, next_offset=-1):
@@ -235,7 +235,7 @@ cdef uint32_t crc32c_update(uint32_t crc, const uint8_t* data, size_t length) no
 
 
 def crc32c(const uint8_t[::1] data not None, uint32_t crc=0):
-    """Return the CRC-32C of `data`. `crc` is that of the data before it."""
+    """Return the CRC-32C of `data`. To continue a checksum, pass the CRC of the preceding data as `crc`."""
     cdef size_t length = data.shape[0]
     if length == 0:
         return crc
@@ -245,7 +245,7 @@ def crc32c(const uint8_t[::1] data not None, uint32_t crc=0):
 
 
 def crc32c_software(const uint8_t[::1] data not None, uint32_t crc=0):
-    """As `crc32c`, without the instruction of the processor."""
+    """Compute `crc32c` with lookup tables instead of the CPU's CRC instruction."""
     cdef size_t length = data.shape[0]
     if length == 0:
         return crc
@@ -262,10 +262,10 @@ def xxh64(const uint8_t[::1] data not None):
 
 
 cdef class ClockErrors:
-    """The errors of this machine's clock (`liftbridge.log.clock`).
+    """The periods in which this machine's clock was wrong (`liftbridge.log.clock`).
 
     Arguments:
-        errors: at most MAX_CLOCK_ERRORS tuples of the first time, the last time, and by how many ns it was slow.
+        errors: at most MAX_CLOCK_ERRORS tuples of (first time shown, last time shown, ns by which the clock was slow).
     """
 
     cdef clock_errors known
@@ -273,7 +273,7 @@ cdef class ClockErrors:
     def __cinit__(self, errors=()):
         cdef int i
         if len(errors) > CLOCK_ERRORS_MAX:
-            raise ValueError(f"{len(errors)} errors of the clock are too many")
+            raise ValueError(f"too many clock errors: {len(errors)}, the limit is {CLOCK_ERRORS_MAX}")
         self.known.count = <int>len(errors)
         for i in range(self.known.count):
             self.known.errors[i].first, self.known.errors[i].last, self.known.errors[i].behind = errors[i]
@@ -283,17 +283,17 @@ cdef class ClockErrors:
         return clock_stored(&self.known, timestamp, bound)
 
 
-cdef ClockErrors clock_known = ClockErrors()
+cdef ClockErrors current_clock_errors = ClockErrors()
 
 
 def set_clock_errors(ClockErrors errors not None):
     """Use these errors to decide which records have expired, in all logs."""
-    global clock_known
-    clock_known = errors
+    global current_clock_errors
+    current_clock_errors = errors
 
 
 cdef class BatchBuilder:
-    """Builds a batch.
+    """A buffer in which the records of one batch are encoded.
 
     The first record allocates the buffer, and the next batches reuse it. After an unusually large batch, it shrinks.
     """
@@ -391,7 +391,7 @@ cdef class BatchBuilder:
         uint64_t producer=0,
         uint64_t number=0,
     ):
-        """Add a record of the server itself.
+        """Add a record from Python. Published messages use the C method `add` instead.
 
         Arguments:
             value: the payload, or None for a tombstone.
@@ -444,7 +444,7 @@ cdef class BatchBuilder:
 
 
 cdef bytes encode_body(codec, const uint8_t* records, batch_info* info):
-    """Return the body for a batch with these records, and change its attributes."""
+    """Compress and encrypt records with `codec`. Returns the batch body, and updates the attributes in `info`."""
     cdef bytes body
     info.attributes, body = codec.encode(
         PyMemoryView_FromMemory(<char*> records, info.raw_length, PyBUF_READ),
@@ -455,7 +455,7 @@ cdef bytes encode_body(codec, const uint8_t* records, batch_info* info):
 
 
 cdef bytes decode_body(codec, const uint8_t* batch, const batch_info* info):
-    """Return the records of a batch."""
+    """Decrypt and decompress the body of a batch, and return its records."""
     return codec.decode(
         PyMemoryView_FromMemory(<char*> batch + BATCH_HEADER, info.length - BATCH_HEADER, PyBUF_READ),
         attributes=info.attributes, base_offset=info.base_offset, epoch=info.epoch, count=info.count,
@@ -480,22 +480,22 @@ cdef struct epoch_entry:
     int64_t start  # the first offset that can belong to the epoch
 
 
-cdef class _Bodies:
-    """The context of a read that needs records: errors of the clock, codec, and the bodies that it has opened."""
+cdef class _ReadContext:
+    """The objects that must stay alive while records are read: the clock errors, the codec and the decoded bodies."""
 
     cdef ClockErrors clock
     cdef object codec
     cdef list opened
 
     def __cinit__(self, codec):
-        self.clock = clock_known
+        self.clock = current_clock_errors
         self.codec = codec
         self.opened = []
 
 
 cdef const uint8_t* open_body(window* w, const uint8_t* batch, const batch_info* info) noexcept with gil:
-    """The `opener` of windows: let the codec open the body of a batch."""
-    cdef _Bodies bodies = <_Bodies> w.context
+    """Decode the body of a batch with the segment's codec. This is the `opener` callback of a window."""
+    cdef _ReadContext bodies = <_ReadContext> w.context
     cdef bytes body
     w.reason = b"its body could not be opened"
     if bodies.codec is None:
@@ -521,7 +521,7 @@ cdef const uint8_t* open_body(window* w, const uint8_t* batch, const batch_info*
 
 
 cdef Py_ssize_t read_range(window* w, uint8_t* to, size_t length, uint64_t position) noexcept with gil:
-    """The `read_range` of windows: read from the source of a segment that is not a local file."""
+    """Read from a segment that is not a local file. This is the `read_range` callback of a window."""
     cdef const uint8_t[::1] data
     if w.nowait:
         return -EAGAIN
@@ -547,23 +547,23 @@ cdef int _raise_for(window* w, path) except -1:
 
 cdef enum:
     SMALL_WRITE = 2048
-    MANY_SMALL_SYNCS = 256
-    AHEAD_OF_SMALL_WRITES = 262144
+    SMALL_SYNCS_LIMIT = 256  # after this many small synced writes in a row, the file is preallocated
+    SMALL_WRITE_PREALLOCATION = 262144
 
 
 cdef class Segment:
     """An open segment with its sparse index.
 
-    A new Segment has no data, until `scan` or `load` find it. Its file is closed with the last reference. So everybody
-    who has a Segment can read it, even after the file was deleted.
+    A new Segment is empty until `scan` or `load` is called. Its file is closed when the last reference goes away, so a
+    reader can keep using a Segment after the file was deleted.
 
     Arguments:
-        source: where the bytes are. A file descriptor, which the Segment closes, or for a segment elsewhere an
-            object with `read(position, length)` and `size` (`ByteSource` in `_log.pyi`); -1 for neither.
-        path: for messages.
+        source: a file descriptor, which the Segment closes; a `ByteSource` (see `_log.pyi`) for a segment that is not a
+            local file; or -1 for neither.
+        path: the path to show in error messages.
         base_offset: the first offset of the segment.
-        last_timestamp, last_epoch, last_crc: those of the batch before the segment, which its first batch has to
-            follow. -1 for an unknown `last_crc`.
+        last_timestamp, last_epoch, last_crc: the values of the batch that precedes the segment. `last_crc` is
+            -1 if it is unknown.
         end_offset: the end of the range of a sparse segment, which compaction or repair has written, and in which
             offsets may be missing. Otherwise -1.
         codec: compresses and encrypts bodies (`liftbridge.log.batch_codec`). None leaves them unchanged.
@@ -580,14 +580,14 @@ cdef class Segment:
     cdef readonly uint64_t last_position  # of the last batch, 0 without batches
     cdef readonly uint64_t count          # records
     cdef readonly int64_t first_timestamp  # of the records in this file, 0 without records
-    cdef readonly int64_t last_timestamp  # the largest of the log up to here
+    cdef readonly int64_t last_timestamp  # the largest timestamp in the log up to this segment's end
     cdef readonly uint64_t last_epoch
     cdef readonly int64_t last_crc
     cdef readonly uint16_t attributes     # of all batches combined
     cdef readonly bint failed             # the remains of a failed write could not be truncated
     cdef readonly list holes              # see `skip`
     cdef readonly int64_t proven_offset   # the scanned batches prove that all offsets below it were on disk once
-    cdef public int64_t synced_offset     # of the log; new batches store it
+    cdef public int64_t synced_offset     # the log's synced offset, which is recorded in new batches
     cdef public int64_t created           # when the file was created, ns since the epoch; INT64_MAX if unknown
     cdef public int64_t stored_until         # all records were stored before this time; INT64_MAX if unknown
     cdef bint encodes                       # whether the codec changes new batches
@@ -595,7 +595,7 @@ cdef class Segment:
     cdef bint after_hole
     cdef uint64_t preallocate             # maximum space to allocate after the data
     cdef uint64_t allocated               # end of the allocated space
-    cdef uint32_t small_syncs             # how many small writes in a row came after a sync
+    cdef uint32_t small_syncs             # how many consecutive small writes each followed a sync
     cdef index_entry* index
     cdef size_t index_count
     cdef size_t index_capacity
@@ -648,7 +648,7 @@ cdef class Segment:
 
     @property
     def size(self):
-        """The size of the file in bytes, also of what is not valid data. Raises OSError."""
+        """The size of the file in bytes, including any bytes after the valid data. Raises OSError."""
         return os.fstat(self.fd).st_size if self.source is None else self.source.size
 
     # ---- writing ----
@@ -694,7 +694,7 @@ cdef class Segment:
         self._write(batch, BATCH_HEADER, &info)
 
     def append_gap(self, int64_t next_offset):
-        """Append a gap: no records up to an offset. Raises the errors of `append`."""
+        """Skip to `next_offset` by appending control batches. Raises the same errors as `append`."""
         cdef batch_info info
         cdef uint8_t batch[80]
         while self.next_offset < next_offset:
@@ -707,7 +707,7 @@ cdef class Segment:
             self._write(batch, BATCH_HEADER, &info)
 
     def append_received(self, ReceivedBatches received not None, size_t first, size_t stop, opener):
-        """Append received batches from the number `first` on and below `stop`. They have no gaps between them.
+        """Append the received batches with the indexes `first` to `stop - 1`, which must have no gaps between them.
 
         Their records are not changed, and their headers get the checksum of the batch before and the synced offset of
         this log. There is one write to the page cache, or one per batch in an encrypted segment. `opener` opens
@@ -786,7 +786,7 @@ cdef class Segment:
         return 0
 
     cdef int _check_follows(self, const batch_info* info, size_t length) except -1:
-        """Raise unless a batch can follow the last one. `length` is the size of the write."""
+        """Raise an error if a batch cannot follow the last one. `length` is the size of the write."""
         if self.failed:
             raise LogError(f"{self.path}: an earlier write left the file in an unknown state; reopen the log")
         if info.base_offset != self.next_offset:
@@ -794,20 +794,20 @@ cdef class Segment:
         if info.epoch < self.last_epoch:
             raise ValueError(f"leader epoch {info.epoch} is older than the log's {self.last_epoch}")
         if self.end_offset >= 0 or self.holes:
-            raise ValueError(f"{self.path}: a sparse or damaged segment takes nothing; roll it first")
+            raise ValueError(f"{self.path}: cannot append to a sparse or damaged segment; roll it first")
         if self.end + length > UINT32_MAX:
             raise ValueError(f"{self.path}: the segment would be longer than 4 GiB; roll it first")
         return 0
 
     cdef int _put(self, const uint8_t* data, size_t length) except -1:
-        """Write batches after the data. The caller then adds them to the index."""
+        """Write batches at the end of the data. The caller then adds them to the index."""
         cdef int error, cut = 0
         with nogil:
             if length > SMALL_WRITE:
                 self.small_syncs = 0
-            elif self.synced_offset == self.next_offset and self.small_syncs < MANY_SMALL_SYNCS:
+            elif self.synced_offset == self.next_offset and self.small_syncs < SMALL_SYNCS_LIMIT:
                 self.small_syncs += 1
-            if self.end + length > self.allocated and (self.preallocate or self.small_syncs == MANY_SMALL_SYNCS):
+            if self.end + length > self.allocated and (self.preallocate or self.small_syncs == SMALL_SYNCS_LIMIT):
                 self._allocate(self.end + length)
             error = write_all(self.fd, data, length, self.end)
             if error:
@@ -821,10 +821,10 @@ cdef class Segment:
     cdef void _allocate(self, uint64_t needed) noexcept nogil:
         """Allocate space after the data, at most as much as there is data, so that small files stay small.
 
-        A sync of a file that has not grown needs no commit of the file system's journal. That halves the time for small
-        writes, so they get some space without a setting. Large writes would become slower.
+        Syncing a file that has not grown needs no commit of the file system's journal. That halves the sync time of
+        small writes, so they get some preallocation even if none is configured. Large writes would become slower.
         """
-        cdef uint64_t ahead = min(self.end, self.preallocate or <uint64_t> AHEAD_OF_SMALL_WRITES)
+        cdef uint64_t ahead = min(self.end, self.preallocate or <uint64_t> SMALL_WRITE_PREALLOCATION)
         cdef uint64_t start = self.allocated if self.allocated > self.end else self.end
         if allocate_to(self.fd, start, needed + ahead) == 0:
             self.allocated = needed + ahead
@@ -846,7 +846,7 @@ cdef class Segment:
         self.allocated = 0
 
     cdef int _reserve(self, size_t more) except -1 nogil:
-        """Allocate index entries and epochs for so many more batches."""
+        """Reserve index and epoch entries for `more` further batches."""
         cdef size_t capacity
         cdef void* grown
         if self.index_count + more > self.index_capacity:
@@ -867,7 +867,7 @@ cdef class Segment:
         return 0
 
     cdef void _note(self, const batch_info* info, uint64_t position) noexcept nogil:
-        """Add a batch that is in the file. `_reserve` was called."""
+        """Index a batch that is in the file. The caller has called `_reserve`."""
         cdef index_entry* entry
         if (
             self.index_count == 0 or self.after_hole
@@ -901,8 +901,8 @@ cdef class Segment:
     def scan(self, uint64_t size, bint last=True):
         """Check the batches from `end` up to byte `size` of the file, and add them.
 
-        `last` says that the data ends there. Returns what is wrong with the bytes at the new `end`. "" means that the
-        data ends there, with the file or with zeros. Raises OSError.
+        `last` is true if `size` is the end of the segment. Returns the reason why the bytes at the new `end` are not a
+        valid batch, or "" if the data ends cleanly, at the end of the file or at zeros. Raises OSError.
         """
         cdef window w
         cdef bint done = False
@@ -926,7 +926,8 @@ cdef class Segment:
             free(w.data)
 
     cdef bint _scan_one(self, window* w) except -1 nogil:
-        """Add the batch at `end`. Returns whether there is none, with w.reason unless the data ends there."""
+        """Index the batch at `end`. Returns True if there is no valid one; w.reason is then set unless
+        the data just ends."""
         cdef batch_info info
         cdef const char* wrong = NULL
         cdef uint64_t left = w.end - self.end
@@ -961,7 +962,7 @@ cdef class Segment:
         return False
 
     def skip(self, uint64_t position, reason):
-        """Skip damage. The next `scan` begins at `position`, where an undamaged batch is.
+        """Skip damaged bytes, so that the next `scan` begins with the undamaged batch at `position`.
 
         The bytes between become a hole. `holes` has for each the first lost offset, the offset after it, the position
         in the file, the position after it, and the reason. Reads there raise CorruptBatchError. Raises
@@ -995,9 +996,9 @@ cdef class Segment:
     def find_batch(self, uint64_t start, uint64_t size):
         """Return the first position from `start` on with a whole, valid batch, or -1.
 
-        The file has `size` bytes. Batches with offsets below `next_offset` do not count, and neither do those inside
-        of a damaged batch at `start`. So this tells an unfinished last write, which has no batch behind it, from
-        damage in the middle. Raises OSError.
+        The file has `size` bytes. Batches with offsets below `next_offset` do not count, and neither do those inside of
+        a damaged batch at `start`. This distinguishes a torn last write, which no batch follows, from damage in the
+        middle. Raises OSError.
         """
         cdef window w
         cdef uint64_t position
@@ -1012,7 +1013,7 @@ cdef class Segment:
             free(w.data)
 
     def batch_at(self, uint64_t position):
-        """Return (base offset, offset behind it, leader epoch, timestamp of the first record, size) of the batch at a
+        """Return (base offset, next offset, leader epoch, timestamp of the first record, size) of the batch at a
         position. Raises CorruptBatchError, OSError."""
         cdef window w
         cdef batch_info info
@@ -1049,7 +1050,7 @@ cdef class Segment:
         return PyBytes_FromStringAndSize(<char*>self.index, self.index_count * sizeof(index_entry))
 
     cpdef bint is_old(self, int64_t now, int64_t max_age) noexcept:
-        """Return whether a new segment has to begin at a time, because the first record is `max_age` ns old.
+        """Return whether the segment must be rolled because its first record is `max_age` ns old at `now`.
 
         0 means no maximum age.
         """
@@ -1058,7 +1059,7 @@ cdef class Segment:
         if self.count == 0:
             return False
         if self.index_count and self.last_timestamp > future and self.last_timestamp > self.index[0].before:
-            return True  # the clock was set back: the creation of the next segment shows the age of this one
+            return True  # the clock was set back; the next segment's creation time will bound this one's age
         return 0 < max_age <= now - begun
 
     @property
@@ -1071,7 +1072,7 @@ cdef class Segment:
         uint64_t last_position, uint64_t count, int64_t first_timestamp, int64_t last_timestamp,
         uint64_t last_epoch, int64_t last_crc, uint16_t attributes,
     ):
-        """Set the index to a result of `index_bytes`, and the attributes with these names to their values then.
+        """Restore the index from a result of `index_bytes`, and the attributes from the values they had at that time.
 
         Raises ValueError if they are not consistent.
         """
@@ -1132,7 +1133,7 @@ cdef class Segment:
 
     # ---- reading ----
 
-    cdef void _open_window(self, window* w, uint64_t end, size_t ahead, bint nowait, _Bodies bodies) noexcept:
+    cdef void _open_window(self, window* w, uint64_t end, size_t ahead, bint nowait, _ReadContext bodies) noexcept:
         """Initialize a window. A caller that reads records needs `bodies`, and has to keep a reference."""
         memset(w, 0, sizeof(window))
         w.fd = self.fd
@@ -1151,7 +1152,7 @@ cdef class Segment:
         w.sparse = self.end_offset >= 0
 
     cdef uint64_t _begin_at(self, window* w, size_t entry) noexcept nogil:
-        """Return the position of an index entry. The window expects its batch there."""
+        """Return the file position of an index entry, and make the window expect that entry's offset."""
         w.expected = self.base_offset + <int64_t>self.index[entry].relative
         return self.index[entry].position
 
@@ -1167,7 +1168,7 @@ cdef class Segment:
         return low
 
     cdef uint64_t _stop_of(self, size_t entry):
-        """Return the end of the bytes between an index entry and the next one, or of those before a hole."""
+        """Return the file position of the next index entry, or of a hole that comes before it."""
         cdef uint64_t stop = self.index[entry + 1].position if entry + 1 < self.index_count else self.end
         for hole in self.holes:
             if self.index[entry].position < hole[2] < stop:
@@ -1175,7 +1176,7 @@ cdef class Segment:
         return stop
 
     cdef int64_t _readable_until(self, int64_t offset, int64_t limit) except -1:
-        """Return the end of a read from `offset`, which is before the next hole. Raises CorruptBatchError in a hole."""
+        """Lower `limit` to the first hole after `offset`. Raises CorruptBatchError if `offset` is in a hole."""
         for first, following, position, _, reason in self.holes:
             if first <= offset < following:
                 raise CorruptBatchError(self.path, position, reason, first, following)
@@ -1184,7 +1185,8 @@ cdef class Segment:
         return limit
 
     cdef int64_t _readable_from(self, int64_t offset, int64_t floor) except -1:
-        """As `_readable_until`, for a reverse read."""
+        """Raise `floor` to the end of the last hole before `offset`. Raises CorruptBatchError if
+        `offset` is in a hole."""
         for first, following, position, _, reason in self.holes:
             if first <= offset < following:
                 raise CorruptBatchError(self.path, position, reason, first, following)
@@ -1204,8 +1206,8 @@ cdef class Segment:
             prefix: encoded fields of Message that every message gets.
             max_bytes: approximate size of the result. It has at least one record, and usually whole batches.
             nowait: raise BlockingIOError instead of waiting for the disk.
-            now: without records that have expired at this time (ns). 0 for the current time.
-            only: without records that do not pass this filter. The read then checks a few times `max_bytes` at most.
+            now: omit records that have expired at this time (ns). 0 means the current time.
+            only: omit records that do not pass this filter. The read then scans at most a few times `max_bytes`.
 
         The result may be empty although the range continues. Raises CorruptBatchError if the first record is damaged.
         Records before damage are returned.
@@ -1217,7 +1219,7 @@ cdef class Segment:
         cdef int64_t next_offset
         cdef uint64_t position
         cdef int rc
-        cdef _Bodies bodies
+        cdef _ReadContext bodies
         if offset < self.base_offset:
             offset = self.base_offset
         if limit > self.next_offset:
@@ -1229,7 +1231,7 @@ cdef class Segment:
         if self.index_count == 0:
             return b"", limit
         next_offset = offset
-        bodies = _Bodies(self.codec)
+        bodies = _ReadContext(self.codec)
         self._open_window(&w, self.end, soft, nowait, bodies)
         position = self._begin_at(&w, self._entry_at(offset))
         w.now = now
@@ -1259,7 +1261,7 @@ cdef class Segment:
         cdef size_t total = 0
         cdef int64_t place = offset
         cdef bint found = False
-        cdef _Bodies bodies = _Bodies(self.codec)
+        cdef _ReadContext bodies = _ReadContext(self.codec)
         cdef list described = [], decoded = []
         if self.holes:
             self._readable_until(offset, INT64_MAX)
@@ -1336,7 +1338,7 @@ cdef class Segment:
     ):
         """Return records from `offset` down to `floor`, the newest first, and the offset at which to continue.
 
-        If that offset is below `floor`, there are no more. Otherwise as `read_frames`.
+        If the returned offset is below `floor`, there are no more records. The other arguments are as in `read_frames`.
         """
         cdef window w
         cdef record_list found
@@ -1346,7 +1348,7 @@ cdef class Segment:
         cdef int64_t next_offset
         cdef uint64_t position, stop
         cdef int rc
-        cdef _Bodies bodies
+        cdef _ReadContext bodies
         if offset >= self.next_offset:
             offset = self.next_offset - 1
         if floor < self.base_offset:
@@ -1362,14 +1364,14 @@ cdef class Segment:
         stop = self._stop_of(last)
         while first > 0 and not self.holes and stop - self.index[first - 1].position <= soft:
             first -= 1
-        bodies = _Bodies(self.codec)
+        bodies = _ReadContext(self.codec)
         self._open_window(&w, stop, 0, nowait, bodies)
         w.now = now
         memset(&found, 0, sizeof(found))
         try:
             if only is not None:
                 w.filter = &only.state
-                first = self._affordable(&w, first, last, soft * FILTER_WORK)
+                first = self._first_entry_within_budget(&w, first, last, soft * FILTER_WORK)
             while True:
                 if only is not None:
                     only.reset()
@@ -1396,15 +1398,16 @@ cdef class Segment:
             free(w.data)
             free(found.refs)
 
-    cdef size_t _affordable(self, window* w, size_t first, size_t last, size_t most) noexcept:
-        """Return the index entry from `first` to `last` after which a filter has work for about `most` bytes."""
+    cdef size_t _first_entry_within_budget(self, window* w, size_t first, size_t last, size_t most) noexcept:
+        """Return the index entry in `first`..`last` from which filtering up to the window's end costs
+        about `most` bytes."""
         cdef uint64_t position = self.index[first].position, stop = w.end
         cdef size_t cost = 0
         if not self.attributes & BATCH_CODED:
             return first
         with nogil:
             window_at(w, position, stop - position)
-        if w.error or w.reason != NULL:  # the read finds the cause again
+        if w.error or w.reason != NULL:  # the actual read will hit the same error and report it
             w.error, w.reason = 0, NULL
             return last
         while last > first:
@@ -1436,7 +1439,7 @@ cdef class Segment:
         cdef size_t low = 0, high = self.index_count, middle
         cdef uint64_t position, stop
         cdef int64_t found = -1
-        cdef _Bodies bodies
+        cdef _ReadContext bodies
         if self.count == 0 or self.last_timestamp < timestamp:
             return -1
         # Find the last entry with only older records before it. The result is between it and the next one.
@@ -1446,7 +1449,7 @@ cdef class Segment:
                 low = middle
             else:
                 high = middle
-        bodies = _Bodies(self.codec)
+        bodies = _ReadContext(self.codec)
         self._open_window(&w, self.end, INDEX_INTERVAL, False, bodies)
         try:
             while True:
@@ -1469,7 +1472,7 @@ cdef class Segment:
                         position += info.length
                 if w.reason != NULL or w.error:
                     _raise_for(&w, self.path)
-                # The record was removed or is lost. The result is the next one.
+                # The record was compacted away or lost, so continue with the next index entry.
                 low += 1
                 if found != -1 or low == self.index_count:
                     return found
@@ -1489,7 +1492,7 @@ cdef class Segment:
         cdef const uint8_t* records
         cdef uint64_t position = FIRST_POSITION
         cdef int64_t latest = 0, expiry
-        cdef _Bodies bodies = _Bodies(self.codec)
+        cdef _ReadContext bodies = _ReadContext(self.codec)
         if self.holes or not self.attributes & BATCH_EXPIRY:
             return INT64_MAX
         self._open_window(&w, self.end, WINDOW_AHEAD, False, bodies)
@@ -1512,7 +1515,8 @@ cdef class Segment:
             free(w.data)
 
     def learn_known(self, KnownMessages known not None, int64_t ids_since, int64_t numbers_since):
-        """Add the ids of the messages that were stored since a time (ns), and the numbers of producers since another.
+        """Load into `known` the message ids stored since `ids_since` and the producer numbers
+        since `numbers_since` (ns).
 
         Raises CorruptBatchError, OSError.
         """
@@ -1524,7 +1528,7 @@ cdef class Segment:
         cdef size_t entry
         cdef uint16_t kinds
         cdef int64_t since = min(ids_since, numbers_since)
-        cdef _Bodies bodies = _Bodies(self.codec)
+        cdef _ReadContext bodies = _ReadContext(self.codec)
         if not self.attributes & (BATCH_IDS | BATCH_NUMBERS):
             return
         self._open_window(&w, self.end, WINDOW_AHEAD, False, bodies)
@@ -1556,7 +1560,7 @@ cdef class Segment:
             free(w.data)
 
     def boundary(self, int64_t offset):
-        """Return the position and the first offset of the batch with an offset: where a truncation has to cut.
+        """Return the file position and base offset of the batch that contains `offset`, where a truncation has to cut.
 
         The control batches at the first offset are cut, too: a follower gets them again. If no batch has the offset,
         the result is the next batch, or the end. Raises CorruptBatchError, OSError.

@@ -1,4 +1,4 @@
-"""Types of the load generator's hot loops; what each thing does is documented in `_load*.pxi`."""
+"""Types of the load generator. `_load.pyx` and `_load_*.pxi` document the classes."""
 
 from typing import Final
 

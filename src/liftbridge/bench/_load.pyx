@@ -1,25 +1,24 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True
-"""The load generator's hot loops: subscribers that count, publishers that check every ack.
+"""The hot loops of the load generator: subscribers that count messages, and publishers that check every ack.
 
-What a benchmark measures is the slower of the two ends, so this end must cost next to nothing. One call runs a whole
-replay or publishes a whole run: the GIL is released, bytes are received and sent in large pieces, what is sent is a
-template with a serial number and a time patched in, what is received is walked where it lies.
+A benchmark measures the slower of client and server, so this client must cost almost nothing. One call runs a whole
+replay or publish run without the GIL. It reads and writes in large chunks, sends a template with a serial number and a
+time patched in, and parses responses in place.
 
-The parts, each in a file of its own that is included below:
+The included files define these classes:
 
 * `Histogram` counts times in the buckets of an HdrHistogram.
-* `Acks` knows which messages are outstanding: each gets exactly one ack, and how long it took is counted.
-* `Stamps` knows which messages of a run have arrived, and how long they took.
-* `Receiver` is the loop that receives. `GrpcReceiver` is one on HTTP/2, `SubscribeCounter` counts what a subscription
-  brings, `JetStreamCounter` what an ordered consumer of JetStream does.
-* `Publisher` is the loop that sends and receives, at a rate or as fast as a window of outstanding acks lets it;
-  `NatsPublisher` speaks NATS, to servers with either kind of acks, `GrpcPublisher` PublishAsync and unary Publish.
+* `Acks` tracks outstanding messages, checks that each gets exactly one ack, and records the latency.
+* `Stamps` tracks which messages of a run were delivered, and records the latency.
+* `Receiver` is the receive loop. `SubscribeCounter` (through `GrpcReceiver`) counts the messages of a gRPC
+  subscription, and `JetStreamCounter` those of a JetStream ordered consumer.
+* `Publisher` is the publish loop, limited by a rate or by a window of outstanding acks. `NatsPublisher` publishes
+  through NATS, and `GrpcPublisher` through PublishAsync or unary Publish.
 
 Invariants:
 
-- Bytes may arrive cut anywhere: the counts depend on the stream of bytes, not on how it was split.
-- Nothing received is trusted: lengths are checked before they are used, and what breaks a protocol is a
-  `ProtocolError` that says how.
+- The results do not depend on how the received bytes are split into reads.
+- Received data is untrusted: lengths are checked before use, and a protocol violation raises `ProtocolError`.
 - Flow control is obeyed and enforced: a server that sends more than the window is reported.
 - Times are CLOCK_MONOTONIC in ns, which is one clock for all processes of a machine.
 """
@@ -65,7 +64,7 @@ cdef extern from *:
     #endif
     }
 
-    /* Wait for bytes: 1 there are some (or the end), 0 time is up, -1 with errno. */
+    /* Returns 1 if the socket is readable or closed, 0 on timeout, or -1 with errno. */
     static int wait_readable(int fd, int timeout_ms) {
         struct pollfd p;
         p.fd = fd;
@@ -74,8 +73,8 @@ cdef extern from *:
         return poll(&p, 1, timeout_ms);
     }
 
-    /* Wait for bytes, or for room if `room`, for `timeout_ns` at most; -1 with errno, else a sum of 1 (there are bytes,
-       an end or an error) and 2 (there is room). */
+    /* Waits until the socket is readable or, if `room` is set, writable. Returns -1 with errno, or a mask of
+       1 (readable, closed or failed) and 2 (writable). */
     static int wait_ready(int fd, int room, long long timeout_ns) {
         struct pollfd p;
         int count;
@@ -94,9 +93,9 @@ cdef extern from *:
         return ((p.revents & ~POLLOUT) ? 1 : 0) | ((p.revents & POLLOUT) ? 2 : 0);
     }
 
-    /* Linux rounds the time-outs of a thread up to 50 us; at a rate of 10,000 messages a second that is half of the
-       time between two of them. */
-    static void wake_in_time(void) {
+    /* Reduces the thread's timer slack. The default of 50 us on Linux is half the interval between messages at
+       10,000 messages per second. */
+    static void reduce_timer_slack(void) {
     #ifdef __linux__
         prctl(PR_SET_TIMERSLACK, 1000UL, 0, 0, 0);
     #endif
@@ -115,7 +114,7 @@ cdef extern from *:
     long long process_cpu(int pid) nogil
     int wait_readable(int fd, int timeout_ms) nogil
     int wait_ready(int fd, int room, long long timeout_ns) nogil
-    void wake_in_time() nogil
+    void reduce_timer_slack() nogil
     long long monotonic_ns() nogil
     long long thread_cpu_ns() nogil
     int bits_of(uint64_t value) nogil
@@ -127,7 +126,7 @@ cdef extern from *:
 cdef enum:
     RECEIVE_BYTES = 1 << 20
     SEND_BYTES = 1 << 18
-    # The parts of a refusal that are reported.
+    # The maximum number of bytes of a server's error response that are reported.
     MAX_DETAIL = 1024
 
 cdef enum:
@@ -136,7 +135,7 @@ cdef enum:
 
 
 class ProtocolError(Exception):
-    """The server broke HTTP/2 or gRPC; the text says how."""
+    """The server violated HTTP/2, gRPC or the NATS protocol."""
 
 
 def process_cpu_ns(int pid):
@@ -144,7 +143,7 @@ def process_cpu_ns(int pid):
 
     Raises:
         ProcessLookupError: there is no such process.
-        OSError: this system does not tell.
+        OSError: the system does not report it.
     """
     cdef long long used = process_cpu(pid)
     if used < 0:

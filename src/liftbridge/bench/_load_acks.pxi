@@ -1,4 +1,4 @@
-# Which messages are outstanding, what their acks say, and how long they took. Included by _load.pyx.
+# The error codes of the load generator, the tracking of outstanding messages, and the decoding of acks.
 
 cdef enum:
     OK = 0
@@ -18,35 +18,38 @@ cdef enum:
     OUT_OF_ORDER
     NO_SERIAL
     NOT_OUTSTANDING
-    # Not a breach of the protocol: the server says no, `detail` has its words.
+    # These two are not protocol violations: the server refused a message or ended the call.
     REFUSED
     CALL_ENDED
 
 _ERRORS = {
-    BAD_LENGTH: "a frame's length does not fit its type or its padding",
+    BAD_LENGTH: "a frame has an invalid length for its type or padding",
     BAD_STREAM: "a frame belongs to no stream of ours",
-    BAD_ORDER: "frames come in an order that HTTP/2 forbids",
-    BAD_PREFIX: "a gRPC message says that it is compressed, which was not offered",
+    BAD_ORDER: "frames arrived in an order that HTTP/2 forbids",
+    BAD_PREFIX: "a gRPC message is compressed, although compression was not negotiated",
     OVER_WINDOW: "the server sent more than the flow-control window allows",
     OVER_FRAME_SIZE: "a frame is longer than SETTINGS_MAX_FRAME_SIZE allows",
     TOO_MUCH_CONTROL: "the server floods the connection with control frames",
-    PUSHED: "the server pushes, which was switched off",
+    PUSHED: "the server pushes a stream, although push is disabled",
     TOO_LONG: "a message is longer than anything that was asked for",
     BAD_PROTOBUF: "a message cannot be decoded",
-    BAD_LINE: "what came is not the NATS protocol",
+    BAD_LINE: "the received data is not the NATS protocol",
     BAD_STAMP: "a message was delivered that no publisher of this run has sent",
     DELIVERED_TWICE: "a message was delivered twice",
     OUT_OF_ORDER: "a message is missing, or came out of order",
-    NO_SERIAL: "an ack does not say which message it is for",
-    NOT_OUTSTANDING: "an ack came for a message that is not outstanding: never sent, or acked before",
+    NO_SERIAL: "an ack does not identify which message it is for",
+    NOT_OUTSTANDING: "an ack came for a message that is not outstanding: it was never sent, or already acked",
     REFUSED: "the server refuses a message",
     CALL_ENDED: "the server ended the call",
 }
 
 
 class RefusedError(Exception):
-    """The server does not want what it was sent; `detail` has its answer as it came, `kind` says what it is:
-    "ack" (protobuf `Ack`), "response" (`PublishResponse`), "json", "text" or "call" (see `header_blocks`)."""
+    """The server refused a message or ended the call.
+
+    `detail` is the server's raw response, and `kind` is its format: "ack" (protobuf `Ack`), "response"
+    (`PublishResponse`), "json", "text", or "call" (see `header_blocks`).
+    """
 
     def __init__(self, message, kind, detail):
         super().__init__(message)
@@ -55,10 +58,10 @@ class RefusedError(Exception):
 
 
 cdef class Acks:
-    """The messages of one publisher that wait for an ack: a ring with the time of each.
+    """The unacked messages of one publisher, as a ring buffer of send times.
 
-    A message leaves the ring with its ack, so a second ack, and one for what was never sent, is found out.
-    `window` bounds how far the newest message may be ahead of the oldest without an ack.
+    An ack removes its message from the ring, so duplicate acks and acks for unsent messages are detected. `window`
+    limits how far the newest message may be ahead of the oldest unacked one.
     """
 
     cdef readonly int64_t sent
@@ -73,7 +76,7 @@ cdef class Acks:
 
     def __cinit__(self, int64_t window, uint64_t first_serial):
         if not 1 <= window <= 1 << 24:
-            raise ValueError(f"a window lies between 1 and {1 << 24} messages, not {window}")
+            raise ValueError(f"the window must be between 1 and {1 << 24} messages, not {window}")
         self.window = window
         self.first_serial = first_serial
         self.latency = Histogram()
@@ -88,12 +91,12 @@ cdef class Acks:
         return self.sent - self.oldest >= self.window
 
     cdef void send(self, int64_t at_ns) noexcept nogil:
-        """A message is sent whose time counts from `at_ns`; the window must not be full."""
+        """Add a message whose latency is measured from `at_ns`. The window must not be full."""
         self.ring[self.sent % self.window] = at_ns
         self.sent += 1
 
     cdef int take(self, uint64_t serial, int64_t offset) noexcept nogil:
-        """The ack of a message came, received at `now`."""
+        """Record the ack of a message, received at `self.now`. Returns OK or NOT_OUTSTANDING."""
         cdef int64_t index = <int64_t> (serial - self.first_serial)
         cdef int64_t* slot
         if not self.oldest <= index < self.sent:
@@ -110,19 +113,19 @@ cdef class Acks:
         return OK
 
     cdef int take_oldest(self) noexcept nogil:
-        """An answer came that names no message, to the only one outstanding."""
+        """Record a response that names no message as the ack of the only outstanding one."""
         if self.oldest == self.sent:
             return NOT_OUTSTANDING
         return self.take(self.first_serial + <uint64_t> self.oldest, 0)
 
 
-# Protobuf, as far as acks and messages need it
+# Minimal protobuf decoding for acks and messages.
 
 cdef struct Field:
     uint32_t number
     uint32_t wire
-    uint64_t value          # of a varint; the length of bytes
-    const uint8_t* data     # of bytes
+    uint64_t value          # the value of a varint, or the length of a bytes field
+    const uint8_t* data     # the content of a bytes field
 
 
 cdef extern from "native/shared/varint.h" nogil:
@@ -130,7 +133,7 @@ cdef extern from "native/shared/varint.h" nogil:
 
 
 cdef const uint8_t* get_field(const uint8_t* p, const uint8_t* end, Field* field) noexcept nogil:
-    """Read a field; returns where the next begins, NULL if this is none."""
+    """Read a protobuf field. Returns its end, or NULL if it is invalid."""
     cdef uint64_t tag = 0
     p = varint_read(p, end, &tag)
     if p == NULL:
@@ -152,7 +155,7 @@ cdef const uint8_t* get_field(const uint8_t* p, const uint8_t* end, Field* field
 
 
 cdef int take_ack(Acks acks, const uint8_t* p, size_t size) noexcept nogil:
-    """Take the ack of a message: protobuf `Ack`."""
+    """Decode a protobuf `Ack` and record it in `acks`."""
     cdef const uint8_t* end = p + size
     cdef Field field
     cdef uint64_t serial = 0
@@ -172,7 +175,7 @@ cdef int take_ack(Acks acks, const uint8_t* p, size_t size) noexcept nogil:
 
 
 cdef bint get_serial(const uint8_t* p, size_t size, uint64_t* serial) noexcept nogil:
-    """Read a serial number, which is exactly 16 hexadecimal digits; false if it is none."""
+    """Read a serial number, which is exactly 16 hexadecimal digits; return False for anything else."""
     cdef uint64_t value = 0
     cdef uint8_t digit
     cdef int i
@@ -192,7 +195,7 @@ cdef bint get_serial(const uint8_t* p, size_t size, uint64_t* serial) noexcept n
 
 
 cdef void put_serial(uint8_t* p, uint64_t serial) noexcept nogil:
-    """Write a serial number."""
+    """Write a serial number as 16 hexadecimal digits."""
     cdef int i
     cdef const char* digits = b"0123456789abcdef"
     for i in range(SERIAL_DIGITS):

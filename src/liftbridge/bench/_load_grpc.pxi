@@ -1,7 +1,7 @@
-# Publishers that speak gRPC: one call for all messages, or a call for each. Included by _load.pyx.
+# The gRPC publisher: one PublishAsync call for all messages, or one unary call for each.
 
 cdef class PublishResponses(GrpcReceiver):
-    """What comes back: protobuf `PublishResponse`s, with the acks of the messages."""
+    """The parser of the `PublishResponse` messages that carry a publisher's acks."""
 
     cdef Acks acks
     cdef const uint8_t* refusal
@@ -24,24 +24,24 @@ cdef class PublishResponses(GrpcReceiver):
             if p == NULL:
                 return BAD_PROTOBUF
             if field.wire == 2 and field.number == 2:
-                return REFUSED  # with an empty ack
+                return REFUSED  # an error response, whose ack is empty
             if field.wire == 2 and field.number == 1:
                 ack = field.data
                 ack_size = <size_t> field.value
-        # Without an ack it is what a call gets that wants none.
+        # A response without an ack belongs to a call that did not request one.
         return self.acks.take_oldest() if ack == NULL else take_ack(self.acks, ack, ack_size)
 
 
 cdef class GrpcPublisher(Publisher):
     """A `Publisher` whose template is a `PublishRequest` with its gRPC prefix.
 
-    The connection has sent preface and settings. With `unary` each message is a call of its own, with `headers` in
-    front; without, the caller has sent the headers of one `PublishAsync` on stream 1. One message is one DATA frame, as
-    gRPC libraries have it, and more only where frame size or flow control ask for that.
+    The caller has sent the preface and settings. If `headers` is given, each message is its own unary call; otherwise
+    the caller has sent the headers of one `PublishAsync` on stream 1. As in gRPC libraries, each message is one DATA
+    frame unless the frame size or flow control requires more.
 
     Args:
         headers: a header block without references to a compression table, so that it is the same for each call.
-        receive_window: what the caller has granted, in bytes, for connection and stream.
+        receive_window: the window in bytes that the caller has granted for the connection and the stream.
         max_frame: SETTINGS_MAX_FRAME_SIZE as the caller has announced it.
     """
 
@@ -50,8 +50,8 @@ cdef class GrpcPublisher(Publisher):
     cdef size_t headers_size
     cdef bint unary
     cdef size_t placed
-    cdef bint begun     # the headers of a unary call are out
-    cdef bint in_call   # and the whole request
+    cdef bint begun     # whether the headers of a unary call were written
+    cdef bint in_call   # whether its whole request was written and awaits the response
 
     def __cinit__(
         self, bytes template, *, int64_t receive_window, int64_t max_frame=16384, bytes headers=b"", **other
@@ -59,7 +59,7 @@ cdef class GrpcPublisher(Publisher):
         self.responses = PublishResponses(self.acks, receive_window, max_frame)
         self.unary = len(headers) > 0
         if self.unary and self.acks.window != 1:
-            raise ValueError("there is one unary call at a time")
+            raise ValueError("unary calls require a window of 1")
         if len(headers) > HTTP2_FRAME:
             raise ValueError("these headers are too long for a frame")
         self.headers_size = len(headers)
@@ -73,7 +73,7 @@ cdef class GrpcPublisher(Publisher):
 
     @property
     def header_blocks(self):
-        """The header blocks of the call that ended last or has not ended."""
+        """The header blocks of the current call, or of the last one if it has ended."""
         return self.responses.header_blocks
 
     cdef void answer(self) noexcept nogil:

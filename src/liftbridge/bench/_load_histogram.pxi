@@ -1,29 +1,23 @@
-# Times, counted in the buckets of an HdrHistogram. Included by _load.pyx.
+# A latency histogram with the bucket layout of HdrHistogram.
 #
-# The layout is that of HdrHistogram with three significant digits: 2,048 buckets one ns wide, then 1,024 for each
-# doubling, so that a bucket is never wider than a thousandth of what is in it. Counting is what the hot loops do, so it
-# is here, where it takes a shift and an addition; reading percentiles off the counts is a loop over an array, which
-# needs no library. The tests compare both with the package hdrhistogram.
+# With three significant digits, there are 2,048 buckets of 1 ns and then 1,024 for each doubling, so no bucket is wider
+# than a thousandth of its values. The hot loops record values, which takes a shift and an addition here, and
+# percentiles need only a loop over the counts. The tests compare both with the hdrhistogram package.
 
 cdef enum:
     HALF_BITS = 10
     HALF = 1 << HALF_BITS
-    # Up to 2^42 ns, 73 minutes; what is longer counts as that long, and `max` tells it exactly.
+    # The range ends at 2^42 ns (73 minutes). Longer times go into the last bucket, but `max` stays exact.
     DOUBLINGS = 32
     BUCKETS = (DOUBLINGS + 1) * HALF
 
 
 cdef class Histogram:
-    """How often each time occurred, in ns, to three significant digits.
-
-    Attributes:
-        total: how many were recorded.
-        max: the longest, exactly; 0 if there is none.
-    """
+    """A histogram of latencies in ns, with three significant digits."""
 
     cdef int64_t* counts
-    cdef readonly int64_t total
-    cdef readonly int64_t max
+    cdef readonly int64_t total  # the number of recorded values
+    cdef readonly int64_t max  # the exact maximum, or 0 if the histogram is empty
 
     def __cinit__(self):
         self.counts = <int64_t*> calloc(BUCKETS, sizeof(int64_t))
@@ -49,7 +43,7 @@ cdef class Histogram:
         self.add(value)
 
     def merge(self, Histogram other not None):
-        """Count everything that `other` has counted."""
+        """Add the counts of another histogram."""
         cdef int i
         for i in range(BUCKETS):
             self.counts[i] += other.counts[i]
@@ -57,7 +51,7 @@ cdef class Histogram:
         self.max = max(self.max, other.max)
 
     def percentile(self, double percent):
-        """Return the time in ns that `percent` of all do not exceed, to the width of its bucket; 0 if there is none."""
+        """Return a percentile in ns, rounded up to the end of its bucket, or 0 if the histogram is empty."""
         cdef int64_t wanted = max(1, <int64_t> (percent * <double> self.total / 100.0 + 0.5))
         cdef int64_t seen = 0
         cdef int i
@@ -68,11 +62,11 @@ cdef class Histogram:
         return self.max
 
     def buckets(self):
-        """Return what was counted as a list of (longest time of a bucket in ns, count), shortest first."""
+        """Return the nonempty buckets in ascending order, as (upper bound in ns, count)."""
         return [(min(highest(i), self.max), self.counts[i]) for i in range(BUCKETS) if self.counts[i]]
 
 
 cdef int64_t highest(int64_t index) noexcept:
-    """The longest time that bucket `index` stands for."""
+    """Return the upper bound of bucket `index`."""
     cdef int64_t doubling = max(<int64_t> 0, (index >> HALF_BITS) - 1)
     return ((index - (doubling << HALF_BITS) + 1) << doubling) - 1

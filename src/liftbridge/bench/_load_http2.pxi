@@ -1,12 +1,12 @@
-# The receiving half of an HTTP/2 connection with one gRPC call at a time. Included by _load.pyx.
+# The receiving half of an HTTP/2 connection with one gRPC call at a time.
 
 cdef enum:
     FRAME_HEADER = 9
     PREFIX = 5
-    # What is collected of frames that are not DATA, and of answers to them; a peer that needs more is broken.
+    # Limits on buffered non-DATA frames and header blocks. A server that exceeds them is treated as broken.
     MAX_CONTROL = 65536
     MAX_BLOCKS = 8
-    # Of a message that has to be looked at whole.
+    # The maximum size of a message that has to be reassembled.
     MAX_MESSAGE = 1 << 24
     HTTP2_WINDOW = 65535
     HTTP2_FRAME = 16384
@@ -37,26 +37,15 @@ cdef inline uint32_t big_endian(const uint8_t* p) noexcept nogil:
 
 
 cdef class GrpcReceiver(Receiver):
-    """The receiving half of one HTTP/2 connection with one gRPC call at a time, the first on stream 1.
+    """The receiving half of an HTTP/2 connection with one gRPC call at a time, starting on stream 1.
 
-    It counts the messages of the call; one that is made with `whole` hands each to `take_message` as well.
-
-    Args:
-        window: flow-control window in bytes, as the caller has granted it for the stream and, if it is above
-            65535, for the connection.
-        max_frame: SETTINGS_MAX_FRAME_SIZE in bytes, as the caller has announced it.
-
-    Attributes:
-        message_bytes: bytes of the messages, without their prefixes.
-        data_frames: DATA frames begun, whose bytes, padding included, are `data_bytes`.
-        reset_code: error code of the RST_STREAM that ended it, -1 without one.
-        goaway_code: error code of the last GOAWAY, -1 without one.
+    It counts the messages of the call. If a subclass sets `whole`, each message is also passed to `take_message`.
     """
 
-    cdef readonly int64_t message_bytes
-    cdef readonly int64_t data_frames
-    cdef readonly int64_t reset_code
-    cdef readonly int64_t goaway_code
+    cdef readonly int64_t message_bytes  # bytes of the messages, without their prefixes
+    cdef readonly int64_t data_frames  # the number of DATA frames; `data_bytes` is their size with padding
+    cdef readonly int64_t reset_code  # error code of the RST_STREAM that ended the call, -1 without one
+    cdef readonly int64_t goaway_code  # error code of the last GOAWAY, -1 without one
 
     # The frame that is being received
     cdef uint8_t head[FRAME_HEADER]
@@ -71,7 +60,7 @@ cdef class GrpcReceiver(Receiver):
     cdef uint8_t prefix[PREFIX]
     cdef int prefix_have
     cdef int64_t message_left
-    # Frames other than DATA, and what is to be answered
+    # Frames other than DATA
     cdef uint8_t* control
     cdef uint32_t control_have
     cdef uint8_t* blocks
@@ -85,13 +74,13 @@ cdef class GrpcReceiver(Receiver):
     cdef int64_t max_frame
     cdef int64_t credit
     cdef int64_t consumed
-    # What the server lets us send: it concerns those who publish
+    # The server's limits on what a publisher may send
     cdef int64_t send_window
     cdef int64_t stream_send_window
     cdef int64_t initial_send_window
     cdef int64_t send_frame
     cdef uint32_t stream
-    # Messages that are looked at
+    # Reassembly of messages, if `whole` is set
     cdef bint whole
     cdef uint8_t* message
     cdef size_t message_have
@@ -115,11 +104,11 @@ cdef class GrpcReceiver(Receiver):
         free(self.message)
 
     cdef offer(self, int64_t window, int64_t max_frame):
-        """Set what the server may send, before it sends anything."""
+        """Set the flow-control window and SETTINGS_MAX_FRAME_SIZE that the caller has announced to the server."""
         if not 1 <= window < 1 << 31:
-            raise ValueError(f"a flow-control window lies between 1 and 2147483647 bytes, not {window}")
+            raise ValueError(f"the flow-control window must be between 1 and 2147483647 bytes, not {window}")
         if not 16384 <= max_frame < 1 << 24:
-            raise ValueError(f"the longest frame lies between 16384 and 16777215 bytes, not {max_frame}")
+            raise ValueError(f"the maximum frame size must be between 16384 and 16777215 bytes, not {max_frame}")
         self.window = window
         self.credit = window
         self.max_frame = max_frame
@@ -134,10 +123,10 @@ cdef class GrpcReceiver(Receiver):
             start = self.block_ends[i]
         return found
 
-    # The walk over what was received
+    # Parsing
 
     cdef int walk(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Take received bytes; returns OK or what is wrong with them."""
+        """Parse received bytes, and return OK or an error code."""
         cdef const uint8_t* end = p + size
         cdef size_t piece
         cdef int error
@@ -167,7 +156,7 @@ cdef class GrpcReceiver(Receiver):
         return self.grant()
 
     cdef int begin_frame(self) noexcept nogil:
-        """A frame's header is complete."""
+        """Validate a complete frame header."""
         cdef uint32_t length = big_endian(self.head) >> 8
         self.frame_left = length
         self.frame_type = self.head[3]
@@ -211,7 +200,7 @@ cdef class GrpcReceiver(Receiver):
             left -= 1
             if self.padding > left:
                 return BAD_LENGTH
-        # `left` bytes of the frame begin at p, the last `padding` of which carry nothing.
+        # `left` bytes of the frame begin at p, of which the last `padding` are padding.
         body = min(size, left - self.padding) if left > self.padding else 0
         while body:
             if self.message_left < 0:
@@ -245,7 +234,7 @@ cdef class GrpcReceiver(Receiver):
         return OK
 
     cdef int collect(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Take a piece of a message; `message_left` bytes of it begin at p. The last piece completes it."""
+        """Buffer part of a message that has `message_left` bytes left, and pass the message on when it is complete."""
         cdef size_t left = <size_t> self.message_left
         cdef uint8_t* moved
         cdef int error
@@ -268,11 +257,11 @@ cdef class GrpcReceiver(Receiver):
         return error
 
     cdef int take_message(self, const uint8_t* p, size_t size) noexcept nogil:
-        """A message is complete."""
+        """Handle a complete message."""
         return OK
 
     cdef void next_call(self) noexcept nogil:
-        """The next call begins, on the stream that follows."""
+        """Prepare for the next call, on the next stream id."""
         self.stream += 2
         self.ended = False
         self.messages = 0
@@ -289,7 +278,7 @@ cdef class GrpcReceiver(Receiver):
         return OK
 
     cdef int end_frame(self) noexcept nogil:
-        """A frame is complete."""
+        """Handle a complete frame."""
         cdef uint8_t kind = self.frame_type
         if kind == DATA:
             if self.frame_flags & END_STREAM:
@@ -328,7 +317,7 @@ cdef class GrpcReceiver(Receiver):
         return PUSHED if kind == PUSH_PROMISE else OK  # unknown frames are ignored
 
     cdef int take_settings(self) noexcept nogil:
-        """The server's settings came: what they allow us, and an acknowledgement."""
+        """Apply and acknowledge the server's SETTINGS."""
         cdef const uint8_t* p = self.control
         cdef int64_t value
         if self.control_have % 6:
@@ -344,7 +333,7 @@ cdef class GrpcReceiver(Receiver):
         return self.answer(0, SETTINGS, ACK, 0, NULL)
 
     cdef int end_headers(self) noexcept nogil:
-        """A HEADERS or CONTINUATION frame is complete: keep its piece of the block."""
+        """Append a complete HEADERS or CONTINUATION frame to the current header block."""
         cdef size_t start = 0
         cdef size_t stop = self.control_have
         if self.frame_stream != self.stream:
@@ -373,7 +362,7 @@ cdef class GrpcReceiver(Receiver):
             self.ended = self.ended or self.ends_after_block
         return OK
 
-    # What is answered
+    # Replies
 
     cdef int answer(
         self, uint32_t length, uint8_t kind, uint8_t flags, uint32_t stream, const uint8_t* payload
@@ -397,7 +386,7 @@ cdef class GrpcReceiver(Receiver):
         return OK
 
     cdef int grant(self) noexcept nogil:
-        """Give the server room again once half of the window has been consumed."""
+        """Send window updates once half of the window has been consumed."""
         cdef uint8_t increment[4]
         cdef int error
         if self.consumed * 2 < self.window:

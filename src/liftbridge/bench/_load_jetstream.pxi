@@ -1,13 +1,13 @@
-# An ordered consumer of JetStream that counts. Included by _load.pyx.
+# A JetStream ordered consumer that counts messages.
 
 cdef enum:
-    # What is kept of the answer to the call that makes the consumer.
+    # The maximum stored size of the response to the request that creates the consumer.
     MAX_ANSWER = 65536
-    # A line has at most so many words, and the subject that would ack a message so many dots.
+    # The maximum number of words in a MSG or HMSG line, and the number of dots in an ack subject.
     MAX_WORDS = 6
     ACK_DOTS = 8
     CONSUMER_SEQUENCE = 6
-    # No PUB of a reply is longer.
+    # The maximum size of a PUB command that this consumer sends.
     MAX_PUB = 1024
 
 
@@ -17,31 +17,26 @@ cdef struct Word:
 
 
 cdef class JetStreamCounter(Receiver):
-    """The receiving half of a NATS connection with one ordered consumer, which does what ordered consumers of NATS
-    clients do: it notices a message that is missing by the consumer's sequence, and keeps the flow going.
+    """A counter of the messages of one JetStream ordered consumer. Like the ordered consumers of NATS clients, it
+    detects missing messages by the consumer sequence and responds to flow control.
 
-    The connection has subscribed with the id 1 to where messages come, and with the id 2 to where the answer comes to
-    the call that makes the consumer. A push consumer asks for an answer to its flow control now and then; a pull
-    consumer is asked for the next `batch` messages whenever less than half of as many are still to come.
+    The caller has subscribed with sid 1 to the delivery subject, and with sid 2 to the reply subject of the request
+    that creates the consumer. A push consumer replies to flow-control requests. A pull consumer requests the next
+    `batch` messages whenever fewer than half that many are outstanding.
 
     Args:
-        stamped: how many messages there are whose values begin with a stamp; 0 does not look at values.
-
-    Attributes:
-        stamps: what the stamps say.
-        pending: how many messages the server had still to deliver behind the last one.
-        answered: whether the call was answered.
+        stamped: the number of messages whose values begin with a stamp (see `Stamps`). With 0, values are not parsed.
     """
 
     cdef readonly Stamps stamps
-    cdef readonly int64_t pending
-    cdef readonly bint answered
-    cdef bint look
+    cdef readonly int64_t pending  # how many messages the server had left to deliver after the last one
+    cdef readonly bint answered  # whether the request that creates the consumer was answered
+    cdef bint reads_stamps
     cdef uint8_t* answer_data
     cdef size_t answer_size
     cdef uint8_t detail[MAX_DETAIL]
     cdef size_t detail_size
-    # Of a pull consumer
+    # The state of a pull consumer
     cdef bytes pull_text
     cdef const uint8_t* pull_data
     cdef size_t pull_size
@@ -49,7 +44,7 @@ cdef class JetStreamCounter(Receiver):
     cdef int64_t asked
 
     def __cinit__(self, *, int64_t stamped=0):
-        self.look = stamped > 0
+        self.reads_stamps = stamped > 0
         self.stamps = Stamps(stamped)
         self.answer_data = <uint8_t*> malloc(MAX_ANSWER)
         if self.answer_data == NULL:
@@ -60,18 +55,13 @@ cdef class JetStreamCounter(Receiver):
 
     @property
     def answer(self):
-        """The answer to the call that makes the consumer."""
+        """The response to the request that creates the consumer."""
         return self.answer_data[:self.answer_size]
 
     def pull(self, bytes request, int64_t batch):
-        """Ask for messages from now on.
-
-        Args:
-            request: a whole PUB that asks for `batch` messages.
-            batch: at least 1.
-        """
+        """Start pulling messages. `request` is a complete PUB command that requests `batch` of them."""
         if not 0 < len(request) <= MAX_PUB or batch < 1:
-            raise ValueError(f"a request has at most {MAX_PUB} bytes and asks for one message at least")
+            raise ValueError(f"a pull request must have 1 to {MAX_PUB} bytes, and batch must be at least 1")
         self.pull_text = request
         self.pull_data = request
         self.pull_size = len(request)
@@ -108,7 +98,7 @@ cdef class JetStreamCounter(Receiver):
         return self.ask() if error == OK else error
 
     cdef int ask(self) noexcept nogil:
-        """Ask a pull consumer for more, if it is time to."""
+        """Queue pull requests while fewer than half a batch of messages are outstanding."""
         while self.batch and 2 * (self.asked - self.messages) < self.batch:
             if self.reply_have + self.pull_size > MAX_REPLY:
                 return TOO_MUCH_CONTROL
@@ -118,7 +108,7 @@ cdef class JetStreamCounter(Receiver):
         return OK
 
     cdef int control(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Take a line that is no message."""
+        """Handle a control line."""
         if size == 4 and memcmp(p, b"PING", 4) == 0:
             return self.add(b"PONG\r\n", 6)
         if size >= 4 and memcmp(p, b"-ERR", 4) == 0:
@@ -128,7 +118,8 @@ cdef class JetStreamCounter(Receiver):
         return BAD_LINE
 
     cdef int take(self, const uint8_t* line, size_t size, const uint8_t* p, size_t length) noexcept nogil:
-        """Take a message: MSG or HMSG, subject, id, perhaps where a reply goes, lengths."""
+        """Handle a message. Its line has MSG or HMSG, the subject, the sid, an optional reply subject,
+        and the lengths."""
         cdef Word words[MAX_WORDS]
         cdef bint headers = line[0] == c'H'
         cdef int count = split(line, size, words)
@@ -148,11 +139,13 @@ cdef class JetStreamCounter(Receiver):
             return OUT_OF_ORDER
         self.messages += 1
         self.data_bytes += <int64_t> (size + 2 + length + 2)
-        return self.stamps.take(p, length, self.now) if self.look else OK
+        return self.stamps.take(p, length, self.now) if self.reads_stamps else OK
 
     cdef bint in_order(self, Word* ack) noexcept nogil:
-        """Whether a message is the next one of the consumer, as $JS.ACK.<stream>.<consumer>.<deliveries>.
-        <stream's sequence>.<consumer's sequence>.<time>.<pending> says."""
+        """Return whether a message is the consumer's next one, according to its reply subject.
+
+        The subject is $JS.ACK.<stream>.<consumer>.<deliveries>.<stream seq>.<consumer seq>.<time>.<pending>.
+        """
         cdef const uint8_t* p = ack.data
         cdef const uint8_t* end = p + ack.size
         cdef int64_t number = 0
@@ -171,7 +164,7 @@ cdef class JetStreamCounter(Receiver):
         return dots == ACK_DOTS and sequence == self.messages + 1
 
     cdef int status(self, Word* reply, bint replies, const uint8_t* p, size_t length) noexcept nogil:
-        """Take what the server says of the consumer: 100 is a sign of life, and may want an answer."""
+        """Handle a status message. Status 100 is a heartbeat or a flow-control request, and may need a reply."""
         cdef const uint8_t* stalled
         cdef const uint8_t* end
         if length < 12 or memcmp(p, b"NATS/1.0 100", 12) != 0:
@@ -200,14 +193,14 @@ cdef class JetStreamCounter(Receiver):
         return OK
 
     cdef int refuse(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Keep what a refusal says."""
+        """Save the server's error response for `RefusedError`."""
         self.detail_size = min(size, <size_t> MAX_DETAIL)
         memcpy(self.detail, p, self.detail_size)
         return REFUSED
 
 
 cdef int split(const uint8_t* p, size_t size, Word* words) noexcept nogil:
-    """Cut a line at its spaces; returns how many words it has, one more than there is room for if they are too many."""
+    """Split a line at spaces. Returns the number of words, or MAX_WORDS + 1 if there are too many."""
     cdef const uint8_t* end = p + size
     cdef const uint8_t* space
     cdef int count = 0

@@ -1,4 +1,4 @@
-# A publisher that speaks NATS, to a server that acks in one way or the other. Included by _load.pyx.
+# The NATS publisher, which understands both Liftbridge's and JetStream's acks.
 
 cdef enum:
     # nats-server's own limit is 4096.
@@ -26,12 +26,11 @@ ENVELOPE_MAGIC[:] = [0xB9, 0x0E, 0x43, 0xB4, 0]
 cdef class NatsPublisher(Publisher):
     """A `Publisher` whose template is a whole PUB, payload and line end included.
 
-    The connection has said CONNECT and subscribed to where acks go. `acks` says what these look like:
+    The caller has sent CONNECT and subscribed to the ack inbox. `acks` selects the ack format:
 
-    * "envelope": Liftbridge's. The payload is an envelope with a protobuf `Ack`; its correlation id is the serial
-    number.
+    * "envelope": Liftbridge's format, an envelope with a protobuf `Ack` whose correlation id is the serial number.
     * "json": JetStream's. The last 16 characters of the subject are the serial number, the payload is JSON with either
-      `"seq"` or `"error"`. An answer with NATS headers is a refusal too: nobody listens to the subject.
+      `"seq"` or `"error"`. A reply with NATS headers is also a refusal, since it means "no responders".
     """
 
     cdef int kind
@@ -39,7 +38,7 @@ cdef class NatsPublisher(Publisher):
 
     def __cinit__(self, bytes template, *, str acks="envelope", **other):
         if acks not in ("envelope", "json"):
-            raise ValueError(f"acks are envelope or json, not {acks}")
+            raise ValueError(f"acks must be envelope or json, not {acks}")
         self.kind = JSON_ACKS if acks == "json" else ENVELOPE_ACKS
 
     cdef void answer(self) noexcept nogil:
@@ -82,7 +81,7 @@ cdef class NatsPublisher(Publisher):
         return error
 
     cdef int control(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Take a line that is no message."""
+        """Handle a control line."""
         if size == 4 and memcmp(p, b"PING", 4) == 0:
             self.pongs_due += 1
             return OK if self.pongs_due < MAX_LINE else TOO_MUCH_CONTROL
@@ -97,7 +96,7 @@ cdef class NatsPublisher(Publisher):
         return OK if size >= 3 and (memcmp(p, b"+OK", 3) == 0 or memcmp(p, b"INF", 3) == 0) else BAD_LINE
 
     cdef int take(self, const uint8_t* line, size_t size, const uint8_t* p, size_t length) noexcept nogil:
-        """Take a message: an ack."""
+        """Handle a received message, which must be an ack."""
         cdef int error
         if line[0] == c'H' or self.kind == JSON_ACKS:
             return self.take_json(line, size, p, length)
@@ -128,22 +127,22 @@ cdef class NatsPublisher(Publisher):
         return self.acks.take(serial, offset)
 
 
-# The NATS protocol, as far as publishers and consumers need it
+# Minimal NATS protocol parsing for publishers and consumers.
 
 cdef int nats_item(
     const uint8_t* p, size_t size, int64_t limit, size_t* line, size_t* payload
 ) noexcept nogil:
-    """Look at the line at `p`: its length without its end goes to `line`, that of the payload behind it to `payload`.
+    """Classify the protocol line at `p`. Sets `line` to its length without CRLF, and `payload` to its payload size.
 
-    Returns NATS_MESSAGE for a message that is there with its payload, NATS_CONTROL for a line that is none,
-    NATS_INCOMPLETE while something is missing, NATS_BROKEN for what no NATS server sends, or a payload above `limit`.
+    Returns NATS_MESSAGE for a complete message, NATS_CONTROL for any other line, NATS_INCOMPLETE if more bytes are
+    needed, or NATS_BROKEN for invalid data or a payload above `limit`.
     """
     cdef const uint8_t* newline = <const uint8_t*> memchr(p, c'\n', size)
     cdef int64_t length
     if newline == NULL:
         return NATS_BROKEN if size > MAX_LINE else NATS_INCOMPLETE
     line[0] = <size_t> (newline - p) - 1
-    if newline - p < 2 or newline[-1] != c'\r' or line[0] > MAX_LINE:
+    if newline - p < 2 or (newline - 1)[0] != c'\r' or line[0] > MAX_LINE:
         return NATS_BROKEN
     if line[0] < 4 or (memcmp(p, b"MSG ", 4) != 0 and memcmp(p, b"HMSG", 4) != 0):
         return NATS_CONTROL
@@ -157,7 +156,7 @@ cdef int nats_item(
 
 
 cdef int64_t last_number(const uint8_t* line, size_t size) noexcept nogil:
-    """The number at the end of a line, behind a space; -1 if there is none."""
+    """Return the last space-separated token of a line as a number, or -1 if it is not one."""
     cdef size_t start = size
     cdef int64_t value = 0
     while start > 0 and c'0' <= line[start - 1] <= c'9':
@@ -170,7 +169,7 @@ cdef int64_t last_number(const uint8_t* line, size_t size) noexcept nogil:
 
 
 cdef const uint8_t* find(const uint8_t* p, size_t size, const char* word, size_t length) noexcept nogil:
-    """The first occurrence of a word, or NULL."""
+    """Return the first occurrence of `word`, or NULL."""
     cdef const uint8_t* end = p + size
     while p < end:
         p = <const uint8_t*> memchr(p, word[0], <size_t> (end - p))
@@ -183,7 +182,7 @@ cdef const uint8_t* find(const uint8_t* p, size_t size, const char* word, size_t
 
 
 cdef int64_t number_after(const uint8_t* p, size_t size, const char* word, size_t length) noexcept nogil:
-    """The number that follows a word and perhaps spaces, -1 if there is none."""
+    """Return the number that follows `word` and optional spaces, or -1 if there is none."""
     cdef const uint8_t* end = p + size
     cdef int64_t value = 0
     cdef int digits = 0

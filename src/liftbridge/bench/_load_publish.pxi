@@ -1,7 +1,7 @@
-# The loop of a publisher: what it sends and when. Included by _load.pyx.
+# The publish loop of the load generator, which decides what to send and when.
 
 cdef enum:
-    # What `close` may add to a buffer that is full.
+    # Extra space in the output buffer, so that `close` can write even if the buffer is full.
     CLOSE_BYTES = 16
 
 cdef enum:
@@ -10,28 +10,22 @@ cdef enum:
     CLOSED
 
 cdef class Publisher:
-    """One connection that publishes `messages` messages and takes their acks; a subclass speaks the protocol.
+    """The base of publishers that send `messages` messages on one connection and check their acks.
 
-    A message is `template` with up to two things patched in: at `serial_at` its serial number, 16 hexadecimal digits,
-    by which its ack is known, and at `stamp_at` 16 bytes, the time that counts in ns and the serial number, both in the
-    machine's own byte order; -1 leaves them out.
+    Each message is `template` with up to two fields patched in. At `serial_at` goes the serial number that identifies
+    its ack, as 16 hexadecimal digits. At `stamp_at` goes a 16-byte stamp: the send time in ns and the serial number, in
+    native byte order. A position of -1 omits the field.
 
-    With an `interval_ns` it is an open loop: each message has a time at which it is to be sent, and its latency counts
-    from then, so that waiting for a server that has fallen behind counts as well. Without, it sends when the
-    window has room, and latency counts from there.
-
-    Attributes:
-        acks: what is outstanding, and the latencies.
-        first_ns, sent_ns, end_ns: when the first message was due to be sent, when the last one had been, and when the
-            last ack was there (without acks: when the server had taken everything).
-        cpu_ns: CPU time of the loop.
+    With `interval_ns`, the load is open-loop: latency is measured from each message's scheduled send time, so
+    it includes any wait for a slow server. Otherwise a message is sent, and its latency measured, as soon as
+    the window has room.
     """
 
     cdef readonly Acks acks
-    cdef readonly int64_t first_ns
-    cdef readonly int64_t sent_ns
-    cdef readonly int64_t end_ns
-    cdef readonly int64_t cpu_ns
+    cdef readonly int64_t first_ns  # when the first message was due
+    cdef readonly int64_t sent_ns  # when the last message was sent
+    cdef readonly int64_t end_ns  # when the last ack arrived or, without acks, the server confirmed receipt
+    cdef readonly int64_t cpu_ns  # cPU time of the loop
     cdef int64_t messages
     cdef int64_t count
     cdef bint acked
@@ -44,7 +38,7 @@ cdef class Publisher:
     cdef Py_ssize_t serial_at
     cdef Py_ssize_t stamp_at
     cdef bint patched
-    # What is to be sent, what has come
+    # The output and input buffers
     cdef uint8_t* out
     cdef size_t out_room
     cdef size_t out_have
@@ -52,7 +46,7 @@ cdef class Publisher:
     cdef uint8_t* inp
     cdef size_t inp_have
     cdef int phase
-    # Of a refusal
+    # The server's error response
     cdef uint8_t detail[MAX_DETAIL]
     cdef size_t detail_size
     cdef str detail_kind
@@ -77,7 +71,7 @@ cdef class Publisher:
         if not -1 <= stamp_at <= <Py_ssize_t> self.size - STAMP_BYTES:
             raise ValueError(f"a stamp at {stamp_at} lies outside of a message of {self.size} bytes")
         if messages < 1 or first_serial < 0 or interval_ns < 0:
-            raise ValueError("there is at least one message, serial numbers and intervals are not negative")
+            raise ValueError("messages must be at least 1, and first_serial and interval_ns must not be negative")
         self.messages = messages
         self.acked = acked
         self.serial_at = serial_at
@@ -109,12 +103,12 @@ cdef class Publisher:
 
         Args:
             fd: a connected socket.
-            silence_ms: how long to wait, in ms, for a server that neither takes nor sends anything.
+            silence_ms: how long to wait, in ms, for a server that neither reads nor writes.
 
         Raises:
-            RefusedError: the server does not want a message.
-            ProtocolError: what it sent breaks its protocol, or an ack is not for a message that waits for one.
-            TimeoutError: nothing moved for `silence_ms`.
+            RefusedError: the server refused a message.
+            ProtocolError: the server violated its protocol, or acked a message that is not outstanding.
+            TimeoutError: there was no progress for `silence_ms`.
             ConnectionError: the server closed the connection.
             OSError: the socket failed.
         """
@@ -122,10 +116,10 @@ cdef class Publisher:
         cdef int failure = 0
         cdef int64_t silence_ns = <int64_t> silence_ms * 1000000
         with nogil:
-            wake_in_time()
+            reduce_timer_slack()
             self.cpu_ns = -thread_cpu_ns()
             while error == OK and self.phase != CLOSED:
-                failure = self.turn(fd, silence_ns, &error)
+                failure = self.poll_once(fd, silence_ns, &error)
                 if failure:
                     break
             self.cpu_ns += thread_cpu_ns()
@@ -138,10 +132,7 @@ cdef class Publisher:
             raise OSError(failure, os.strerror(failure))
 
     def feed(self, data):
-        """Take received bytes, and return what is to be sent after them: what `run` does without a socket.
-
-        Raises as `run`.
-        """
+        """Process received bytes like `run`, but without a socket. Returns the bytes to send next."""
         cdef Py_buffer view
         cdef size_t done = 0
         cdef size_t piece
@@ -171,9 +162,11 @@ cdef class Publisher:
             raise RefusedError(_ERRORS[error], kind, self.detail[:self.detail_size])
         raise ProtocolError(_ERRORS[error])
 
-    cdef int turn(self, int fd, int64_t silence_ns, int* error) noexcept nogil:
-        """Send what may be sent, wait, receive. Returns 0, an errno, -1 at the end of the connection, or -2 when
-        nothing moved for too long; and what is wrong with what came."""
+    cdef int poll_once(self, int fd, int64_t silence_ns, int* error) noexcept nogil:
+        """Send, wait and receive once. Sets `error` to the result of parsing.
+
+        Returns 0, an errno, -1 if the connection was closed, or -2 on timeout.
+        """
         cdef int64_t wait_ns
         cdef ssize_t done
         cdef int ready
@@ -210,21 +203,21 @@ cdef class Publisher:
         return 0
 
     cdef int64_t idle_ns(self) noexcept nogil:
-        """How long there will be nothing to send, in ns; -1 while only the server can change that."""
+        """Return the ns until the next message is due, or -1 if sending has to wait for the server."""
         if self.out_have:
             return -1
-        if self.patched:  # it did not fit into what was being sent, which has gone now
+        if self.patched:  # the message did not fit into the output buffer, which is empty now
             return -1 if self.blocked() else 0
         if self.count == self.messages or (self.acked and self.acks.full()) or self.busy():
             return -1
         return max(<int64_t> 0, self.due_ns() - monotonic_ns()) if self.interval_ns else 0
 
     cdef int64_t due_ns(self) noexcept nogil:
-        """When the next message is to be sent, at a rate."""
+        """Return the scheduled send time of the next message."""
         return self.first_ns + <int64_t> (<double> self.count * self.interval_ns)
 
     cdef int fill(self) noexcept nogil:
-        """Encode what may be sent now."""
+        """Append all messages that may be sent now to the output buffer."""
         cdef int64_t now = monotonic_ns()
         cdef int64_t due
         self.answer()
@@ -249,7 +242,7 @@ cdef class Publisher:
         return OK
 
     cdef void patch(self, int64_t due) noexcept nogil:
-        """Make the template the next message."""
+        """Patch the serial number and the stamp of the next message into the template."""
         cdef uint64_t serial = self.first_serial + <uint64_t> self.count
         if self.serial_at >= 0:
             put_serial(self.template + self.serial_at, serial)
@@ -262,37 +255,37 @@ cdef class Publisher:
         self.patched = True
 
     cdef void closed(self) noexcept nogil:
-        """Everything is done."""
+        """Mark the run as finished."""
         self.phase = CLOSED
         if not self.acked:
             self.end_ns = monotonic_ns()
 
     cdef int refuse(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Keep what a refusal says."""
+        """Save the server's error response for `RefusedError`."""
         self.detail_size = min(size, <size_t> MAX_DETAIL)
         memcpy(self.detail, p, self.detail_size)
         return REFUSED
 
-    # What a subclass does
+    # Methods that subclasses override to implement the protocol.
 
     cdef void answer(self) noexcept nogil:
-        """Add to what is sent what the protocol wants to be answered."""
+        """Append the replies that the protocol requires, such as PONG, to the output buffer."""
 
     cdef bint put(self) noexcept nogil:
-        """Add the message to what is sent, or what fits of it; true once all of it is there."""
+        """Append as much of the current message as fits to the output buffer. Returns True once all of it is there."""
         return True
 
     cdef bint busy(self) noexcept nogil:
-        """Whether the server has to end something before a message can begin, or before there is an end."""
+        """Return whether a call is in progress that must finish before the next message or the close."""
         return False
 
     cdef bint blocked(self) noexcept nogil:
-        """Whether the server has to allow more before anything can be sent."""
+        """Return whether flow control prevents sending."""
         return False
 
     cdef void close(self) noexcept nogil:
-        """Everything is acked, or sent where there are no acks: ask the server whether it has everything."""
+        """Ask the server to confirm that it has received everything. Called after the last ack, or the last send."""
 
     cdef int receive(self) noexcept nogil:
-        """Take what has come, and leave in `inp` only what is incomplete."""
+        """Parse the input buffer, leaving only an incomplete item in it. Returns OK or an error code."""
         return OK

@@ -1,29 +1,23 @@
-# The loop of those who receive and count. Included by _load.pyx.
+# The receive loop of the load generator's subscribers.
 
 cdef enum:
-    # A whole message of what NATS and gRPC servers take by default, and a read behind it.
+    # Room for one message of the default maximum size of NATS and gRPC servers, plus one read.
     RECEIVE_ROOM = 3 * RECEIVE_BYTES
     MAX_REPLY = 65536
 
 
 cdef class Receiver:
-    """The receiving half of a connection that brings messages; a subclass knows the protocol.
+    """The base of subscribers that count received messages. A subclass implements the protocol."""
 
-    Attributes:
-        messages: messages received whole.
-        data_bytes: bytes that they took, with what the protocol adds to each.
-        ended: whether the server has said that there will be no more.
-    """
-
-    cdef readonly int64_t messages
-    cdef readonly int64_t data_bytes
-    cdef readonly bint ended
-    # When what is being looked at was received
+    cdef readonly int64_t messages  # the number of complete messages received
+    cdef readonly int64_t data_bytes  # their size, including protocol overhead
+    cdef readonly bint ended  # whether the server has ended the stream
+    # When the bytes being parsed were received.
     cdef int64_t now
-    # What was received; `kept` bytes at its beginning are of an earlier read, the beginning of something incomplete
+    # The receive buffer. Its first `kept` bytes are an incomplete item from an earlier read.
     cdef uint8_t* received
     cdef size_t kept
-    # What is to be answered
+    # Pending replies to the server.
     cdef uint8_t* reply
     cdef size_t reply_have
 
@@ -37,16 +31,16 @@ cdef class Receiver:
         free(self.reply)
 
     def receive(self, int fd, int64_t messages, int timeout_ms):
-        """Receive until `messages` messages have been counted since the start, or there will be no more.
+        """Receive until `messages` messages have been counted since the start, or the stream ends.
 
         Args:
             fd: a connected blocking socket.
             messages: the count at which to return; it may be exceeded by what came in the same read.
-            timeout_ms: how long to wait for the next message, in ms. What a server sends to show that it lives is none.
+            timeout_ms: how long to wait for the next message, in ms. Keepalives do not count.
 
         Raises:
-            ProtocolError: what was received breaks the protocol.
-            TimeoutError: nothing came for `timeout_ms`.
+            ProtocolError: the server violated the protocol.
+            TimeoutError: no message arrived for `timeout_ms`.
             ConnectionError: the server closed the connection too early.
             OSError: the socket failed.
         """
@@ -99,7 +93,7 @@ cdef class Receiver:
             raise ConnectionError("the server closed the connection in the middle of the call")
 
     def feed(self, data):
-        """Take received bytes, and return what is to be sent after them: what `receive` does without a socket.
+        """Process received bytes like `receive`, but without a socket. Returns the bytes to send in reply.
 
         Raises:
             ProtocolError: the bytes break the protocol.
@@ -133,7 +127,7 @@ cdef class Receiver:
             raise ProtocolError(_ERRORS[error])
 
     cdef bint send_reply(self, int fd) noexcept nogil:
-        """Send what is to be answered; false, with errno, when the socket fails."""
+        """Send the pending replies. Returns False, with errno set, if the socket fails."""
         cdef size_t done = 0
         cdef ssize_t count
         while done < self.reply_have:
@@ -146,13 +140,15 @@ cdef class Receiver:
         self.reply_have = 0
         return True
 
-    # What a subclass does
+    # Methods that subclasses override.
 
     cdef bint waiting(self, int64_t messages) noexcept nogil:
-        """Whether what is wanted has not come yet."""
+        """Return whether `receive` has to keep reading."""
         return self.messages < messages
 
     cdef int walk(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Take received bytes; returns OK or what is wrong with them. What is incomplete goes to the beginning of
-        `received`, and its size to `kept`."""
+        """Parse received bytes, and return OK or an error code.
+
+        An incomplete item is moved to the start of `received`, and `kept` is set to its size.
+        """
         return OK

@@ -1,17 +1,13 @@
-# What tells when a message was to be sent, and which one it is. Included by _load.pyx.
+# Measures delivery latency. A stamp is the first 16 bytes of a value: its scheduled send time and serial number.
 
 cdef class Stamps:
-    """The stamps of a run's messages: each message arrives once, and how long it took is counted.
+    """The delivery latencies of a run's stamped messages, with a check that each is delivered only once.
 
     Args:
         messages: how many messages there are; their serial numbers are below this.
-
-    Attributes:
-        total: stamped messages received, each of them for the first time.
-        latency: how long they took.
     """
 
-    cdef readonly int64_t total
+    cdef readonly int64_t total  # the number of distinct stamped messages received
     cdef readonly Histogram latency
     cdef int64_t messages
     cdef uint8_t* seen
@@ -27,7 +23,7 @@ cdef class Stamps:
         free(self.seen)
 
     cdef int take(self, const uint8_t* value, size_t size, int64_t now) noexcept nogil:
-        """A value was received at `now`: it begins with a stamp."""
+        """Record the stamp at the start of a value that was received at `now`."""
         cdef int64_t at_ns
         cdef uint64_t serial
         cdef uint8_t bit

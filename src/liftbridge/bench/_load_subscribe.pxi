@@ -1,17 +1,13 @@
-# A gRPC subscriber that counts, and for latency looks at the stamps in the values. Included by _load.pyx.
+# A gRPC subscriber that counts messages and optionally measures their latency.
 
 cdef class SubscribeCounter(GrpcReceiver):
-    """The receiving half of an HTTP/2 connection with a server-streaming gRPC call on stream 1, a subscription.
+    """A counter of the messages of a Subscribe call on stream 1 of an HTTP/2 connection.
 
     Args:
-        window: flow-control window in bytes, as the caller has granted it for the stream and, if it is above
-            65535, for the connection.
+        window: the flow-control window in bytes that the caller has granted for the stream and, if it is above 65535,
+            for the connection.
         max_frame: SETTINGS_MAX_FRAME_SIZE in bytes, as the caller has announced it.
-        stamped: how many messages there are whose values begin with a stamp: the time that counts, and a serial number
-            below this. 0 does not look into messages at all.
-
-    Attributes:
-        stamps: what the stamps say.
+        stamped: the number of messages whose values begin with a stamp (see `Stamps`). With 0, messages are not parsed.
     """
 
     cdef readonly Stamps stamps
@@ -22,7 +18,7 @@ cdef class SubscribeCounter(GrpcReceiver):
         self.stamps = Stamps(stamped)
 
     cdef int take_message(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Look at the stamp of a message: protobuf `Message`, whose field 3 is the value."""
+        """Record the stamp in the value (field 3) of a protobuf `Message`."""
         cdef const uint8_t* end = p + size
         cdef Field field
         while p < end:
@@ -31,4 +27,4 @@ cdef class SubscribeCounter(GrpcReceiver):
                 return BAD_PROTOBUF
             if field.number == 3 and field.wire == 2:
                 return self.stamps.take(field.data, <size_t> field.value, self.now)
-        return OK  # the empty message that says that the subscription is live
+        return OK  # the empty message that confirms the subscription

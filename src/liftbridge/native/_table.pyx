@@ -1,16 +1,14 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
-"""The C core for tables: turns gRPC messages into the columns of Apache Arrow, without a library.
+"""The C core for tables: converts gRPC messages to Apache Arrow columns, without an Arrow library.
 
 Python makes one call for each piece that it has received or read. That call creates no Python object per message,
 and releases the GIL.
 
-* `Span` cuts the messages of a partition to the range of the table.
+* `Span` selects the messages of a partition that lie in the table's range.
 * `Rows` filters them, parses their JSON, and appends them to columns.
 * `stream_capsule` offers the batches of columns to Polars, DuckDB and others.
 
 Invariants: the bounds of all input are checked before it is used. One thread at a time uses an object.
-
-Tests: tests/native/test_table_core.py.
 """
 
 from cpython.bytearray cimport PyByteArray_AS_STRING, PyByteArray_FromStringAndSize, PyByteArray_Resize
@@ -111,8 +109,8 @@ _KINDS = {
     "list": KIND_LIST, "map": KIND_MAP, "struct": KIND_STRUCT, "skipped": KIND_SKIPPED,
     "number": KIND_NUMBER, "unknown": KIND_UNKNOWN,
 }
-_OF_JSON = ("bool", "int", "uint", "float", "number", "datetime", "text", "json", "unknown", "list", "struct")
-# What a column can show, and the kinds that it may have for that.
+_JSON_KINDS = ("bool", "int", "uint", "float", "number", "datetime", "text", "json", "unknown", "list", "struct")
+# The possible sources of a column, and the column kinds that each source allows.
 _SOURCES = {
     "partition": (FROM_PARTITION, ("int32",)),
     "offset": (FROM_OFFSET, ("int",)),
@@ -121,8 +119,8 @@ _SOURCES = {
     "key": (FROM_KEY, ("bytes", "text", "base64")),
     "value": (FROM_VALUE, ("bytes", "text", "base64")),
     "headers": (FROM_HEADERS, ("map", "json")),
-    "document": (FROM_DOCUMENT, _OF_JSON),
-    "field": (FROM_FIELD, (*_OF_JSON, "skipped")),
+    "document": (FROM_DOCUMENT, _JSON_KINDS),
+    "field": (FROM_FIELD, (*_JSON_KINDS, "skipped")),
 }
 
 
@@ -145,10 +143,10 @@ cdef object _counted(tally counted):
 
 
 cdef class Rows:
-    """The columns of a table, while a batch of rows is added.
+    """A builder of Arrow record batches, which adds one row per message.
 
     Arguments:
-        columns: `Column`s of client/_tables/columns.py.
+        columns: the `Column` objects of client/_tables/columns.py.
         only: the filter for messages; None lets all pass.
         batch_bytes: the columns are full at about this size.
     """
@@ -170,7 +168,7 @@ cdef class Rows:
         self.set_filter(only)
 
     def set_filter(self, FilterRules only):
-        """Take only the messages that pass these rules from now on, or all for None."""
+        """Replace the message filter. None accepts all messages."""
         self.only = only
         self.table.filter = NULL if only is None else &only.rules
 
@@ -258,7 +256,7 @@ cdef class Rows:
         self.table.size = 0
 
     def misfits(self):
-        """Return (count, partition, offset of the first) by the path of each column with values that did not fit."""
+        """Map the path of each column with unconvertible values to (count, partition, offset of the first one)."""
         found = {}
         for i in range(self.table.root.child_count):
             self._collect(&self.table.root.children[i], self.table.root.children[i].name.decode(), found)
@@ -273,17 +271,17 @@ cdef class Rows:
 
     @property
     def no_objects(self):
-        """The same three numbers for values that are no objects of JSON, although columns show fields."""
+        """The (count, partition, first offset) of values that had to be JSON objects but were not."""
         return _counted(self.table.no_objects)
 
     @property
     def other_fields(self):
-        """The same three numbers for fields of JSON that no column shows."""
+        """The (count, partition, first offset) of JSON fields that have no column."""
         return _counted(self.table.other_fields)
 
     @property
     def untyped(self):
-        """The same three numbers for values in columns of the kind "unknown"."""
+        """The (count, partition, first offset) of values in columns of the kind "unknown"."""
         return _counted(self.table.untyped)
 
 

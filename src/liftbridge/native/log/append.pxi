@@ -1,21 +1,21 @@
-# The parts of a log that each batch passes. Part of `_log.pyx`.
+# The append and sync path that every batch takes.
 #
-# With many partitions, nearly every message is a batch of its own. So the append, and the begin and end of a plain
-# sync, run no bytecode. `LogState` (log/state.py) and `LogWriter` (log/writer.py) derive from the classes here,
-# document their attributes, and have everything that is rare: new segments, closed files and errors.
+# With many partitions, nearly every message is a batch of its own, so an append and an ordinary sync run no bytecode.
+# The subclasses `LogState` (log/state.py) and `LogWriter` (log/writer.py) document the attributes and handle the rare
+# cases: new segments, closed files and errors.
 
 
 cdef class LogTail:
-    """What an append has to know about its log."""
+    """The state of a log that an append needs: its active segment, size limits and failure flags."""
 
     cdef readonly object lock
     cdef public object failed
     cdef public object read_only
     cdef public bint closed
     cdef object _segments
-    cdef Segment active           # of `segments`
+    cdef Segment active           # `segments.active`
     cdef object _options
-    cdef uint64_t segment_bytes   # these four follow from `options`
+    cdef uint64_t segment_bytes   # this and the next three attributes are derived from `options`
     cdef uint64_t limited_bytes
     cdef double segment_messages
     cdef int64_t segment_max_age
@@ -29,7 +29,7 @@ cdef class LogTail:
 
     @segments.setter
     def segments(self, segments):
-        # Releasing the old segments may run code, and so another thread, which must find both fields changed.
+        # Releasing the old segments can run code and thus switch threads, so both fields are updated first.
         before = self._segments
         self.active = segments.active
         self._segments = segments
@@ -63,8 +63,10 @@ cdef class LogTail:
 
 
 cdef class Appender:
-    """Appends batches to a log. The subclass has the methods `_make_room`, `_appendable`, `_roll_full`,
-    `_note_failed_write` and `_fail`."""
+    """The fast path of appending to a log and syncing it.
+
+    The subclass defines `_make_room`, `_appendable`, `_roll_full`, `_note_failed_write` and `_fail`.
+    """
 
     def __init__(self, LogTail state not None):
         self._state = state
@@ -82,8 +84,9 @@ cdef class Appender:
     cpdef int64_t append(self, BatchBuilder builder, uint64_t epoch=0) except -1:
         """Append the records of a builder as one batch of a leader epoch. Returns the offset of the first.
 
-        Raises OSError if the file system refuses the write. Nothing was appended then, and the log is usable. Raises
-        LogFailedError if it is not; ValueError if the batch is empty, or if the epoch is older than the last one.
+        Raises OSError if the file system refuses the write. Nothing is appended in that case, and the log remains
+        usable. Raises LogFailedError if the log has failed, and ValueError if the batch is empty, or if the epoch is
+        older than the last one.
         """
         cdef LogTail state = <LogTail> self._state
         cdef Segment active
@@ -113,7 +116,7 @@ cdef class Appender:
         """Begin a sync that needs one fdatasync only, of the active segment. Does not block.
 
         Returns the descriptor, which stays open until the caller has synced it and called `end_sync`. Returns None if
-        more has to be done, or if another sync is in progress. Then `sync` is necessary.
+        the caller has to use `sync` instead, because more work is needed or another sync is in progress.
         """
         cdef LogTail state = <LogTail> self._state
         if not self.sync_lock.acquire(False):

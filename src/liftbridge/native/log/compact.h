@@ -1,10 +1,10 @@
 /*
  * Compaction by key: which records survive, and the map of keys that decides it.
  *
- * The map has the offset of the last record of each key. It identifies a key by two hashes of 64 bits: the XXH64 that
- * is stored with the record, and SipHash-1-3 with a secret of this run. XXH64 has no secret, so somebody can create
- * keys with the same hash. With this hash alone, compaction would remove the messages of one of them. The secret hash
- * also selects the slot in the map, so nobody can make the map slow.
+ * The map holds the offset of the last record of each key. It identifies a key by two 64-bit hashes: the XXH64 that is
+ * stored with the record, and SipHash-1-3 with a secret chosen per run. XXH64 is not keyed, so a publisher can
+ * construct colliding keys, and with that hash alone compaction would remove the messages of one of them. The keyed
+ * hash also selects the slot, which prevents hash flooding.
  *
  * Invariants:
  *
@@ -56,7 +56,7 @@ static uint64_t siphash13(const uint64_t secret[2], const uint8_t *data, size_t 
 
 typedef struct {
     uint64_t secret_hash, stored_hash;
-    int64_t behind; /* the offset after the last record of the key; 0 in a free slot */
+    int64_t next_offset; /* the offset after the last record of the key; 0 in a free slot */
 } key_slot;
 
 typedef struct {
@@ -77,7 +77,7 @@ static inline key_slot *key_find(const key_map *map, uint64_t secret_hash, uint6
     size_t at = key_home(map, secret_hash);
     for (;; at = at + 1 == map->capacity ? 0 : at + 1) {
         key_slot *slot = &map->slots[at];
-        if (slot->behind == 0 || (slot->secret_hash == secret_hash && slot->stored_hash == stored_hash))
+        if (slot->next_offset == 0 || (slot->secret_hash == secret_hash && slot->stored_hash == stored_hash))
             return slot;
     }
 }
@@ -92,8 +92,9 @@ typedef struct {
     uint8_t keyed; /* has a key that is not empty */
 } compact_record;
 
-/* The map is much larger than a CPU cache. So the slots of a group of records are fetched at the same time. */
-#define GROUP 32
+/* The map is much larger than a CPU cache. The slots for a group of this many records are
+ * therefore prefetched together. */
+#define PREFETCH_GROUP 32
 
 /* The bytes of the key, which are after the timestamp and the subjects. NULL if they are missing. */
 static inline const uint8_t *record_key(const record_ref *ref, const uint8_t *stop, uint32_t length)
@@ -147,7 +148,7 @@ typedef struct {
     int64_t last_delta;
     uint32_t left; /* records after this group */
     int count;
-    compact_record records[GROUP];
+    compact_record records[PREFETCH_GROUP];
 } record_group;
 
 static inline void group_begin(record_group *group, const uint8_t *records, const batch_info *info)
@@ -165,7 +166,7 @@ static const char *group_read(record_group *group, const key_map *map, const bat
     group->count = 0;
     if (group->left == 0)
         return group->next == group->end ? NULL : "bytes are left over after its records";
-    while (group->left && group->count < GROUP) {
+    while (group->left && group->count < PREFETCH_GROUP) {
         group->next = compact_record_check(map, group->next, group->end, info, &group->last_delta,
                                            &group->records[group->count]);
         if (group->next == NULL)
@@ -197,7 +198,7 @@ static const char *keys_note(key_map *map, const uint8_t *records, const batch_i
             if (record->offset < first || !record->keyed)
                 continue;
             key_slot *slot = key_find(map, record->secret_hash, record->stored_hash);
-            if (slot->behind == 0) {
+            if (slot->next_offset == 0) {
                 if (map->used == map->room) {
                     *stop = record->offset;
                     return NULL;
@@ -206,7 +207,7 @@ static const char *keys_note(key_map *map, const uint8_t *records, const batch_i
                 slot->secret_hash = record->secret_hash;
                 slot->stored_hash = record->stored_hash;
             }
-            slot->behind = record->offset + 1;
+            slot->next_offset = record->offset + 1;
         }
     return reason;
 }
@@ -222,7 +223,7 @@ typedef struct {
     int64_t counted_from;     /* tombstones from this offset up to the limit are counted */
     const int64_t *erased;    /* the offsets of an erasure, ascending; no other rule applies then */
     size_t erased_count;
-} survival;
+} compaction_rules;
 
 typedef struct {
     size_t length; /* bytes of records */
@@ -231,7 +232,7 @@ typedef struct {
     uint16_t attributes;
 } survivors;
 
-static inline int is_erased(const survival *rules, int64_t offset)
+static inline int is_erased(const compaction_rules *rules, int64_t offset)
 {
     size_t low = 0, high = rules->erased_count;
     while (low < high) {
@@ -244,7 +245,7 @@ static inline int is_erased(const survival *rules, int64_t offset)
     return low < rules->erased_count && rules->erased[low] == offset;
 }
 
-static inline int record_survives(const key_map *map, const survival *rules, const compact_record *record)
+static inline int record_survives(const key_map *map, const compaction_rules *rules, const compact_record *record)
 {
     if (rules->erased_count)
         return !is_erased(rules, record->offset);
@@ -257,10 +258,10 @@ static inline int record_survives(const key_map *map, const survival *rules, con
         return 1;
     if (!(record->flags & RECORD_HAS_VALUE) && record->offset < rules->tombstones_below)
         return 0;
-    return key_find(map, record->secret_hash, record->stored_hash)->behind <= record->offset + 1;
+    return key_find(map, record->secret_hash, record->stored_hash)->next_offset <= record->offset + 1;
 }
 
-static inline void survivor_count(survivors *kept, const survival *rules, const compact_record *record)
+static inline void survivor_count(survivors *kept, const compaction_rules *rules, const compact_record *record)
 {
     if (kept->count++ == 0)
         kept->first_timestamp = kept->max_timestamp = record->timestamp;
@@ -287,7 +288,7 @@ static inline uint8_t *run_copy(uint8_t *out, const uint8_t *run, const uint8_t 
  * Copies the surviving records of a checked batch to `out`, which has space for all records. With NULL, it only counts
  * them. Returns an error of the batch, or NULL.
  */
-static const char *survivors_copy(const key_map *map, const survival *rules, const uint8_t *records,
+static const char *survivors_copy(const key_map *map, const compaction_rules *rules, const uint8_t *records,
                                   const batch_info *info, uint8_t *out, survivors *kept)
 {
     const uint8_t *run = records; /* the first surviving record that was not copied yet */

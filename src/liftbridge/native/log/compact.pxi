@@ -1,10 +1,8 @@
-# Compaction by key: reads segments to collect keys, and to count or copy the surviving records. Part of `_log.pyx`.
-# native/log/compact.h decides which records survive, log/compaction.py what is compacted and when.
+# Compaction by key: reads segments to collect keys, and to count or copy the surviving records. compact.h decides which
+# records survive, and log/compaction.py decides what is compacted and when.
 #
 # A step reads about a megabyte without the GIL. Between steps, the caller can wait or stop. A compressed or encrypted
 # batch ends a step, because its codec needs the GIL.
-
-from libc.stdlib cimport calloc
 
 cdef extern from "native/log/compact.h" nogil:
     ctypedef struct key_slot:
@@ -17,7 +15,7 @@ cdef extern from "native/log/compact.h" nogil:
         uint32_t used
         uint64_t secret[2]
 
-    ctypedef struct survival:
+    ctypedef struct compaction_rules:
         int64_t limit
         int64_t tombstones_below
         int64_t expired_below
@@ -39,12 +37,12 @@ cdef extern from "native/log/compact.h" nogil:
     const char* keys_note(
         key_map* keys, const uint8_t* records, const batch_info* info, int64_t first, int64_t limit, int64_t* stop)
     const char* survivors_copy(
-        const key_map* keys, const survival* rules, const uint8_t* records, const batch_info* info, uint8_t* out,
-        survivors* kept)
+        const key_map* keys, const compaction_rules* rules, const uint8_t* records, const batch_info* info,
+        uint8_t* out, survivors* kept)
     void survivors_header(batch_info* info, const survivors* kept, bint gap)
 
 cdef enum:
-    COMPACT_PIECE = 1024 * 1024  # bytes per step and per write
+    COMPACT_STEP_BYTES = 1024 * 1024  # bytes per step and per write
 
 
 def siphash13(const uint8_t[::1] data not None, uint64_t secret_low, uint64_t secret_high):
@@ -69,7 +67,7 @@ cdef class CompactionKeys:
     """
 
     cdef key_map keys
-    cdef survival rules
+    cdef compaction_rules rules
     cdef ClockErrors clock
     cdef int64_t* erased
 
@@ -97,7 +95,7 @@ cdef class CompactionKeys:
     def decide(
         self, *, int64_t limit, int64_t tombstones_below, int64_t expired_below, int64_t now, int64_t counted_from
     ):
-        """Set the rules.
+        """Set the rules that decide which records survive.
 
         Arguments:
             limit: nothing at or above this offset is removed.
@@ -110,12 +108,13 @@ cdef class CompactionKeys:
         self.rules.tombstones_below = min(tombstones_below, limit)
         self.rules.expired_below = min(expired_below, limit)
         self.rules.now = now
-        self.clock = clock_known
+        self.clock = current_clock_errors
         self.rules.clock = &self.clock.known
         self.rules.counted_from = counted_from
 
     def erase(self, offsets):
-        """Set the only rule: the records at these offsets are removed. Call it once, with at least one offset."""
+        """Remove exactly the records at `offsets`, and apply no other rule. Call this once, with at
+        least one offset."""
         cdef list ascending = sorted(offsets)
         cdef size_t at
         assert ascending and self.erased == NULL
@@ -129,17 +128,13 @@ cdef class CompactionKeys:
 
 
 cdef class CompactionOutput:
-    """Writes the batches of a compacted segment after the header block of a new file.
+    """The writer of a compacted segment, which appends batches after the header block of a new file.
 
     Arguments:
         fd: open for writing. The caller closes it.
-        path: for messages.
+        path: the path to show in error messages.
         codec: as in `Segment`.
         last_timestamp: the largest timestamp of the log before the segment.
-
-    Attributes:
-        end: the end of the last batch.
-        count: the number of records.
     """
 
     cdef int fd
@@ -151,7 +146,7 @@ cdef class CompactionOutput:
     cdef size_t capacity
     cdef uint64_t written
     cdef int64_t last_timestamp
-    cdef readonly uint64_t count
+    cdef readonly uint64_t count  # the number of records
 
     def __cinit__(self, int fd, path, codec=None, int64_t last_timestamp=0):
         self.last_timestamp = last_timestamp
@@ -166,13 +161,14 @@ cdef class CompactionOutput:
 
     @property
     def end(self):
+        """The file position after the last batch."""
         return self.written + self.length
 
     cdef int _make_room(self, size_t size) except -1 nogil:
         cdef size_t capacity
         cdef void* grown
         if self.length + size > self.capacity:
-            capacity = max(self.length + size, <size_t>(2 * COMPACT_PIECE))
+            capacity = max(self.length + size, <size_t>(2 * COMPACT_STEP_BYTES))
             grown = realloc(self.buf, capacity)
             if grown == NULL:
                 raise MemoryError("no memory for a batch that is to be copied")
@@ -192,7 +188,7 @@ cdef class CompactionOutput:
         batch_finish(self.buf + self.length, info)
         self.length += info.length
         self.count += info.count
-        if self.length >= COMPACT_PIECE:
+        if self.length >= COMPACT_STEP_BYTES:
             self._flush()
         return 0
 
@@ -219,37 +215,35 @@ cdef class CompactionOutput:
 
 
 cdef class CompactionWalk:
-    """Reads the batches of one segment in steps. Each object is for one of the three methods.
+    """One stepwise pass over the batches of a segment. Use an instance with only one of `note`, `measure` and `copy`.
 
     Arguments:
-        segment: the segment.
         epoch: the last leader epoch before the segment.
         start: skip batches before this offset.
 
     Attributes:
         next_offset: the offset after the batches that were read.
-        kept_bytes, kept_tombstones: how many bytes of batches and how many tombstones survive.
-        removed: how many records do not.
+        kept_bytes, kept_tombstones: the size of the surviving batches, and their tombstones
+        removed: how many records do not survive
         stopped: the first offset whose key `note` did not add, or -1.
 
     Each step returns the number of bytes that it has read. Raises CorruptBatchError, OSError, MemoryError.
     """
 
     cdef Segment segment
-    cdef _Bodies bodies
+    cdef _ReadContext bodies
     cdef window w
     cdef uint64_t position
     cdef uint64_t epoch
     cdef readonly int64_t next_offset
     cdef readonly int64_t stopped
-    cdef readonly uint64_t kept_bytes
-    cdef readonly uint64_t kept_tombstones
+    cdef readonly uint64_t kept_bytes, kept_tombstones
     cdef readonly uint64_t removed
 
     def __cinit__(self, Segment segment not None, uint64_t epoch, int64_t start=-1):
         self.segment = segment
         self.epoch = epoch
-        self.bodies = _Bodies(segment.codec)
+        self.bodies = _ReadContext(segment.codec)
         segment._open_window(&self.w, segment.end, WINDOW_AHEAD, False, self.bodies)
         self.position = segment.end
         if segment.index_count:
@@ -277,12 +271,12 @@ cdef class CompactionWalk:
         return records
 
     cdef bint _pass(self, const batch_info* info, uint64_t start) noexcept nogil:
-        """Continue after a batch. Returns whether the step that began at `start` is over."""
+        """Advance past a batch. Returns whether the step that began at `start` is over."""
         self.position += info.length
         self.next_offset = batch_next(info)
         if info.epoch > self.epoch:
             self.epoch = info.epoch
-        return info.attributes & BATCH_CODED or self.position - start >= COMPACT_PIECE
+        return info.attributes & BATCH_CODED or self.position - start >= COMPACT_STEP_BYTES
 
     cdef uint64_t _end_step(self, uint64_t start) except? 0:
         self.bodies.opened.clear()
@@ -344,7 +338,8 @@ cdef class CompactionWalk:
         return self._end_step(start)
 
     cdef bint _count(self, const batch_info* info, const survivors* kept, bint gap) noexcept nogil:
-        """Count a batch without its body. Returns whether anything of it remains."""
+        """Update the statistics for a batch, except for its body size. Returns whether the batch
+        remains in the output."""
         self.removed += info.count - kept.count
         self.kept_tombstones += kept.tombstones
         if kept.count or gap or info.attributes & BATCH_CONTROL or info.epoch > self.epoch:
@@ -372,7 +367,7 @@ cdef class CompactionWalk:
                 if reason != NULL:
                     window_bad(&self.w, self.position, reason)
                     break
-                # An erased message may be the last of the log. A follower needs a gap to get behind it.
+                # An erased message may be the last of the log. A follower needs a gap batch to advance past it.
                 gap = keys.rules.erased_count or (
                     info.attributes & BATCH_CONTROL and batch_next(&info) == self.segment.next_offset)
                 if self._count(&info, &kept, gap):

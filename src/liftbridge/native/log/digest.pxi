@@ -1,4 +1,4 @@
-# Digests of messages, which show whether replicas have the same ones. Part of `_log.pyx`.
+# Message digests, which are used to check that replicas hold the same messages.
 #
 # A digest covers what subscribers get of a message: offset, time, subjects, key, value and headers. It does not depend
 # on batches, compression and encryption, so replicas may differ in these.
@@ -21,7 +21,7 @@ cdef struct digest_list:
 
 
 cdef int digests_add(digest_list* digests, const record_list* found) noexcept nogil:
-    """Append the digests of records. Returns -1 without memory."""
+    """Append the digests of records. Returns -1 if out of memory."""
     cdef size_t i, capacity
     cdef void* grown
     if digests.count + found.count > digests.capacity:
@@ -53,7 +53,7 @@ def message_digests(Segment segment not None, int64_t first, int64_t limit, size
     cdef uint64_t position
     cdef size_t taken = 0
     cdef int64_t following = first
-    cdef _Bodies bodies = _Bodies(segment.codec)
+    cdef _ReadContext bodies = _ReadContext(segment.codec)
     if limit > segment.next_offset:
         limit = segment.next_offset
     if segment.holes:
@@ -98,7 +98,7 @@ def message_digests(Segment segment not None, int64_t first, int64_t limit, size
 
 
 def differing(bytes own not None, bytes other not None):
-    """Return the offset and both digests of the messages that are in both lists and differ."""
+    """Compare two results of `message_digests`. Returns (offset, own digest, other digest) for each mismatch."""
     cdef const message_digest* a = <const message_digest*>PyBytes_AS_STRING(own)
     cdef const message_digest* b = <const message_digest*>PyBytes_AS_STRING(other)
     cdef size_t i = 0, j = 0, m = len(own) // sizeof(message_digest), n = len(other) // sizeof(message_digest)

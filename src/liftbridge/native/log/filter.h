@@ -5,22 +5,22 @@
  * Most records of a search fail on the hash of their key or on their subject. These are tried first, without decoding
  * the rest.
  *
- * Invariant: everything here handles any bytes, and record_check has accepted each record that passes.
+ * Invariant: all functions are safe on arbitrary bytes, and record_check has accepted each record that passes.
  */
 #ifndef LIFTBRIDGE_FILTER_H
 #define LIFTBRIDGE_FILTER_H
 
 #include "../shared/filter_rules.h"
 
-#define FILTER_WORK 4           /* a read ends after work for so many times the requested bytes */
-#define FILTER_CODED_FACTOR 4   /* a byte of a coded body is so much more work */
-#define FILTER_CODED_COST 16384 /* opening a coded body takes as long as checking so many bytes */
+#define FILTER_WORK 4           /* a read ends after scanning this multiple of the requested bytes */
+#define FILTER_CODED_FACTOR 4   /* the relative cost of a compressed or encrypted byte */
+#define FILTER_CODED_COST 16384 /* the fixed cost of decoding a body, in scanned bytes */
 
 typedef struct {
     const filter_rules *rules;
     int newest_only;             /* a read keeps only the last record that passes */
     int expired_deletes;         /* with newest_only: expired records are checked, too, and delete their keys */
-    int tombstone_deletes;       /* with newest_only: so do records without a value */
+    int tombstone_deletes;       /* with newest_only: records without a value delete their keys */
     /* What the current read has checked: */
     int deleted;                 /* with newest_only: the record that is kept deletes its key */
     size_t cost;                 /* the sum of batch_cost, 0 before the first batch */
@@ -44,8 +44,8 @@ static inline int key_passes(const filter_rules *filter, const uint8_t *record, 
 
 enum { RECORD_FAILS, RECORD_UNDECIDED, RECORD_SUBJECT_PASSES };
 
-/* Tries what has a fixed place in a record of `size` bytes, which is not checked yet. */
-static inline int record_glance(const filter_rules *filter, const uint8_t *record, uint32_t size)
+/* Pre-filters an unchecked record of `size` bytes, using only the fields at fixed positions. */
+static inline int record_prefilter(const filter_rules *filter, const uint8_t *record, uint32_t size)
 {
     const uint64_t continued = 0x8080808080808080u;
     uint16_t flags = load_u16(record + 8), length = load_u16(record + 10);
@@ -67,12 +67,14 @@ static inline int record_glance(const filter_rules *filter, const uint8_t *recor
     return subject_passes(filter, p + 12, length) ? RECORD_SUBJECT_PASSES : RECORD_FAILS;
 }
 
-/* Whether a checked record passes. `glance` is the result of record_glance. */
-static inline int record_passes(const filter_rules *filter, const uint8_t *record, const record_ref *ref, int glance)
+/* Whether a checked record passes. `prefiltered` is the result of record_prefilter. */
+static inline int record_passes(const filter_rules *filter, const uint8_t *record, const record_ref *ref,
+                                int prefiltered)
 {
     if (filter->keys.count && !key_passes(filter, record, ref))
         return 0;
-    if (glance != RECORD_SUBJECT_PASSES && !subject_passes(filter, ref->payload + ref->subject_at, ref->subject_len))
+    if (prefiltered != RECORD_SUBJECT_PASSES &&
+        !subject_passes(filter, ref->payload + ref->subject_at, ref->subject_len))
         return 0;
     const uint8_t *p = ref->payload;
     filter_headers headers = {p, p + ref->payload_len, {0, p + ref->subject_at, ref->subject_len},
@@ -94,7 +96,7 @@ static inline int64_t record_timestamp(const record_ref *ref)
     return (int64_t)stamp;
 }
 
-/* As batch_records, for the records that pass. */
+/* Like batch_records, but adds only the records that pass the filter. */
 static const char *filter_records(record_filter *filter, const uint8_t *records, const batch_info *info, int64_t first,
                                   int64_t limit, int64_t now, const clock_errors *clock, int64_t bound,
                                   record_list *list)
@@ -115,8 +117,8 @@ static const char *filter_records(record_filter *filter, const uint8_t *records,
         }
         last_delta = delta;
         int64_t offset = info->base_offset + delta;
-        int glance = offset < first || offset >= limit ? RECORD_FAILS : record_glance(filter->rules, p, size);
-        if (glance == RECORD_FAILS)
+        int prefiltered = offset < first || offset >= limit ? RECORD_FAILS : record_prefilter(filter->rules, p, size);
+        if (prefiltered == RECORD_FAILS)
             continue;
         if (record_check(p, end, &delta, &timestamp, &ref) == NULL) {
             wrong = "a record in it is malformed";
@@ -124,7 +126,7 @@ static const char *filter_records(record_filter *filter, const uint8_t *records,
         }
         ref.offset = offset;
         int expired = ref.expiry && clock_expiry(clock, timestamp, ref.expiry, bound) <= now;
-        if ((expired && !filter->expired_deletes) || !record_passes(filter->rules, p, &ref, glance))
+        if ((expired && !filter->expired_deletes) || !record_passes(filter->rules, p, &ref, prefiltered))
             continue;
         if (record_list_reserve(list, 1) < 0) {
             wrong = RECORDS_OUT_OF_MEMORY;

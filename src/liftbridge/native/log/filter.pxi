@@ -1,28 +1,23 @@
-# The filter of a subscription, as reads take it. Part of `_log.pyx`; `native/log/filter.h` checks the records.
+# The Python interface of subscription filters. filter.h checks the records.
 
 
 cdef class RecordFilter(FilterRules):
-    """Chooses the records of reads, and describes the last read. One read at a time may use it.
-
-    Attributes:
-        passed: how many records the last read has returned.
-        first: the lowest offset that it has checked, or -1.
-        timestamp: the time of the log where it has ended (ns), or where an earlier read has. 0 if unknown.
-    """
+    """A filter for log reads, with statistics of the last read. Only one read may use it at a time."""
 
     cdef record_filter state
-    cdef readonly size_t passed
-    cdef readonly int64_t first
-    cdef readonly int64_t timestamp
+    cdef readonly size_t passed  # how many records the last read has returned
+    cdef readonly int64_t first  # the lowest offset that the last read checked, or -1
+    cdef readonly int64_t timestamp  # the log time (ns) at which the latest read ended; 0 if unknown
 
     def __cinit__(self, subjects=(), keys=(), headers=()):
         self.state.rules = &self.rules
         self.first = -1
 
     def keep_newest(self, *, bint expired_deletes, bint tombstone_deletes):
-        """Let a reverse read return one record at most. The arguments say which records delete their key.
+        """Make a reverse read return only the newest matching record.
 
-        Such a record is returned, too, and `deleted` is then true.
+        The arguments choose whether an expired record or a tombstone deletes its key. Such a record is still returned,
+        with `deleted` set.
         """
         self.state.newest_only = True
         self.state.expired_deletes = expired_deletes
@@ -34,12 +29,12 @@ cdef class RecordFilter(FilterRules):
         return self.passed > 0 and self.state.deleted
 
     cpdef void reset(self) noexcept:
-        """Forget the last read, except its time."""
+        """Reset the statistics of the last read, except for `timestamp`."""
         self.state.cost = self.passed = 0
         self.first = -1
 
     cdef void _note(self, const record_list* found, int64_t following, bint reverse) noexcept:
-        """Describe a read that has found these records, and continues at `following`."""
+        """Record the statistics of a read that returned `found` and continues at offset `following`."""
         cdef const record_ref* last
         self.passed = found.count
         if self.state.cost:

@@ -1,5 +1,4 @@
-# The ids of the messages in a log (`message_ids.h`), and the numbers of its producers (`producers.h`). Part of
-# `_log.pyx`.
+# Deduplication by message id (message_ids.h) and by producer number (producers.h).
 
 cdef extern from "native/log/message_ids.h" nogil:
     ctypedef struct message_id:
@@ -50,10 +49,11 @@ cdef extern from "native/log/known_messages.h" nogil:
 
 
 cdef class KnownMessages:
-    """By what a leader recognises messages that are sent again: the ids of the messages that the log got within a
-    window of time, and the numbers of the newest messages of each producer.
+    """The state with which a partition leader recognises resent messages.
 
-    One thread uses it at a time: that of the event loop, or the one that opens or truncates the log.
+    It holds the ids of the messages stored within a time window, and the numbers of each producer's newest messages.
+
+    Only one thread may use it at a time: the event loop's, or the one that opens or truncates the log.
     """
 
     def __cinit__(self):
@@ -75,7 +75,7 @@ cdef class KnownMessages:
         return (<known_ids*> self.ids).table.count
 
     def configure(self, int64_t window, size_t max_bytes):
-        """Set for how long ids are known, in ns, and the maximum size of the table. 0 forgets all."""
+        """Set the deduplication window in ns and the maximum size of the id table. A window of 0 forgets all ids."""
         cdef known_ids* ids = <known_ids*> self.ids
         self.window = ids.window = window
         ids.max_bytes = max_bytes
@@ -85,12 +85,12 @@ cdef class KnownMessages:
 
     @property
     def size(self) -> int:
-        """Bytes of the table."""
+        """The size of the id table in bytes."""
         return id_memory(&(<known_ids*> self.ids).table)
 
     @property
     def dropped(self) -> int:
-        """How many ids were forgotten before their time, because the table was full."""
+        """How many ids were forgotten before their window ended, because the table was full."""
         return (<known_ids*> self.ids).dropped
 
     @property
@@ -100,8 +100,7 @@ cdef class KnownMessages:
 
     @property
     def complete_since(self) -> int:
-        """Since when (ns) the producers of all messages are known. Setting it forgets those that have no later
-        message."""
+        """The time (ns) since which every message's producer is known. Setting it forgets producers idle since then."""
         return (<known_producers*> self.producers).complete_since
 
     @complete_since.setter
@@ -114,12 +113,15 @@ cdef class KnownMessages:
         producers_truncate(<known_producers*> self.producers, offset)
 
     def purge(self, int64_t offset):
-        """Forget the ids of messages before an offset, which somebody has purged to publish them again."""
+        """Forget the ids of messages before an offset, which were purged and may be published again."""
         ids_purge(<known_ids*> self.ids, offset)
 
     def learn_ids(self, BatchBuilder builder not None, int64_t offset):
-        """Add the ids in a batch of copies, which is about to be appended at an offset, and mark the batch so that
-        followers and later starts learn them too. If the append fails, call `truncate`."""
+        """Record the ids in a batch of copied messages that is about to be appended at `offset`.
+
+        The batch is flagged so that followers and later restarts load the ids too. If the
+        append fails, call `truncate`.
+        """
         cdef batch_info info
         if not self.window or not builder.count:
             return
@@ -170,8 +172,10 @@ cdef class KnownMessages:
 
 
 cdef int learn_known(KnownMessages known, const uint8_t* records, const batch_info* info, uint16_t kinds) except -1:
-    """Add the ids and the numbers of a checked batch behind those that are known, as far as `kinds` has their
-    attributes. Raises ValueError if it is invalid."""
+    """Record the ids and producer numbers of a checked batch, as selected by the batch attributes in `kinds`.
+
+    Raises ValueError if the batch is invalid.
+    """
     cdef const char* reason
     cdef known_ids* ids = <known_ids*> known.ids if info.attributes & kinds & BATCH_IDS else NULL
     cdef known_producers* producers = NULL

@@ -1,5 +1,5 @@
 /*
- * What a log knows of its newest messages: their ids, and the numbers that their producers have given them.
+ * Loads the message ids and producer numbers of a batch into the deduplication tables.
  */
 #ifndef LIFTBRIDGE_KNOWN_MESSAGES_H
 #define LIFTBRIDGE_KNOWN_MESSAGES_H
@@ -7,8 +7,8 @@
 #include "message_ids.h"
 #include "producers.h"
 
-/* Notes the records of a checked batch behind all others. Without `ids` or `producers`, those are left out. Returns what
- * is wrong with the batch, or NULL. */
+/* Adds the records of a checked batch as the newest ones. `ids` or `producers` may be NULL to skip that table. Returns
+ * an error of the batch, or NULL. */
 static const char *known_learn(known_ids *ids, known_producers *producers, const uint8_t *records,
                                const batch_info *info)
 {

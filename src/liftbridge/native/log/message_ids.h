@@ -1,16 +1,16 @@
 /*
- * The ids of the newest messages of a partition, by which its leader recognises a message that is sent again.
+ * The ids of the newest messages of a partition, with which its leader recognises resent messages.
  *
- * An id is the value of the header `Nats-Msg-Id`. Of each one, the table has two hashes and the offset of its message.
- * Entries are in the order of offsets, in chunks of memory that are allocated and freed one by one. Buckets lead to
- * them, and each entry leads to the one before it in its bucket. The number of buckets grows by one at a time (linear
- * hashing). So no message waits for a large table to be copied.
+ * An id is the value of the header `Nats-Msg-Id`. The table stores two hashes of each id and the offset of its message.
+ * Entries are kept in offset order, in chunks that are allocated and freed individually. A bucket points to its newest
+ * entry, and each entry to the previous one in the bucket. The table grows by one bucket at a time (linear hashing), so
+ * no message waits for a full rehash.
  *
  * Invariants:
  *
- * - Offsets rise from entry to entry.
- * - A link leads to an older entry. One to an entry that was removed at the old end stays, and ends its list: the entry
- *   has left the range of numbers that are in the table.
+ * - Offsets increase from entry to entry.
+ * - A link points to an older entry. A link to an evicted entry is left in place and ends its chain, because that
+ *   entry's number is outside the range of the table.
  */
 #ifndef LIFTBRIDGE_MESSAGE_IDS_H
 #define LIFTBRIDGE_MESSAGE_IDS_H
@@ -18,7 +18,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-#include "../shared/batch.h"
+#include "../shared/filter_rules.h"
 
 #define ID_HEADER "Nats-Msg-Id"
 #define ID_HEADER_LENGTH (sizeof(ID_HEADER) - 1)
@@ -30,49 +30,24 @@ typedef struct {
     size_t length; /* 0 for none */
 } message_id;
 
-/* Reads a field of protobuf with a length. Returns the position behind it, or NULL. Skips other fields, with no data. */
-static inline const uint8_t *text_read(const uint8_t *p, const uint8_t *end, uint64_t *tag, message_id *text)
-{
-    uint64_t value;
-    text->data = NULL;
-    text->length = 0;
-    if ((p = varint_read(p, end, tag)) == NULL)
-        return NULL;
-    switch (*tag & 7) {
-    case 0:
-        return varint_read(p, end, &value);
-    case 1:
-        return end - p < 8 ? NULL : p + 8;
-    case 2:
-        if ((p = varint_read(p, end, &value)) == NULL || value > (uint64_t)(end - p))
-            return NULL;
-        text->data = p;
-        text->length = (size_t)value;
-        return p + value;
-    case 5:
-        return end - p < 4 ? NULL : p + 4;
-    }
-    return NULL;
-}
-
-/* Finds the id in the fields of a stored message. As in any map of protobuf, the last entry of a name counts. */
+/* Finds the id in the fields of a stored message. As in any protobuf map, the last entry with a name wins. */
 static message_id id_find(const uint8_t *p, const uint8_t *end)
 {
-    message_id found = {NULL, 0}, entry, text, name, value;
-    uint64_t tag;
-    while (p < end && (p = text_read(p, end, &tag, &entry)) != NULL) {
-        if (tag != TAG_HEADERS || entry.length <= ID_HEADER_LENGTH)
+    message_id found = {NULL, 0};
+    filter_field entry, field;
+    while (p < end && (p = filter_field_read(p, end, &entry)) != NULL) {
+        if (entry.tag != TAG_HEADERS || entry.length <= ID_HEADER_LENGTH)
             continue;
         const uint8_t *inner = entry.data, *stop = entry.data + entry.length;
-        name.length = value.length = 0;
-        while (inner < stop && (inner = text_read(inner, stop, &tag, &text)) != NULL) {
-            if (tag == 0x0A)
-                name = text;
-            else if (tag == 0x12)
-                value = text;
+        filter_field name = {0}, value = {0};
+        while (inner < stop && (inner = filter_field_read(inner, stop, &field)) != NULL) {
+            if (field.tag == 0x0A)
+                name = field;
+            else if (field.tag == 0x12)
+                value = field;
         }
         if (name.length == ID_HEADER_LENGTH && memcmp(name.data, ID_HEADER, ID_HEADER_LENGTH) == 0)
-            found = value;
+            found = (message_id){value.data, value.length};
     }
     return found;
 }
@@ -91,12 +66,12 @@ typedef struct {
 } id_entry;
 
 /*
- * Entries have numbers, which continue at 0 after the last one of 32 bits. The first `first` ones are removed. Chunk
- * number n is in `chunks[n & (chunk_slots - 1)]`.
+ * Entries are numbered consecutively, wrapping around at 2^32. The table holds `count` entries starting at number
+ * `first`. Chunk n is `chunks[n & (chunk_slots - 1)]`.
  */
 typedef struct {
     id_entry **chunks;
-    uint32_t *buckets; /* the newest entry of each */
+    uint32_t *buckets; /* the number of the newest entry of each bucket */
     uint32_t chunk_slots, bucket_slots;
     uint32_t level, split; /* there are level + split buckets; those below `split` were split already */
     uint32_t first, count;
@@ -113,7 +88,7 @@ static inline uint32_t *id_bucket(const id_table *table, uint64_t hash)
     return &table->buckets[at < table->split ? (uint32_t)hash & (2 * table->level - 1) : at];
 }
 
-/* Whether a link from an entry, or from a bucket (`below` is the count then), leads to one in the table. */
+/* Whether a link points to a live entry. `below` is the index of the linking entry, or the count for a bucket. */
 static inline int id_link(const id_table *table, uint32_t link, uint32_t below)
 {
     return link - table->first < below;
@@ -149,7 +124,7 @@ static const id_entry *id_lookup(const id_table *table, uint64_t hash, uint32_t 
     return NULL;
 }
 
-/* Moves the entries of one bucket to two. */
+/* Splits the next bucket into two. Returns -1 if out of memory. */
 static int id_split(id_table *table)
 {
     uint32_t buckets = table->level + table->split;
@@ -248,7 +223,7 @@ static void id_forget_last(id_table *table)
         id_release(table, last);
 }
 
-/* Adds the newest entry. Returns -1 without memory. */
+/* Adds the newest entry. Returns -1 if out of memory. */
 static int id_add(id_table *table, uint64_t hash, uint32_t crc, int64_t offset, int64_t timestamp)
 {
     if (table->level == 0 && id_begin(table) < 0)
@@ -264,18 +239,18 @@ static int id_add(id_table *table, uint64_t hash, uint32_t crc, int64_t offset, 
 
 /* ---- the ids of a partition ---- */
 
-#define ID_TEXT 256u /* so much of the newest id is kept, to name it to publishers who expect another one */
+#define ID_TEXT 256u /* how many bytes of the newest id are kept for JetStream's "wrong last msg ID" error */
 
 typedef struct {
     id_table table;
     int64_t window;   /* how long an id is known, in ns; 0 for not at all */
     size_t max_bytes; /* of the table */
-    uint64_t dropped; /* ids that were forgotten before their time */
-    id_entry gone;    /* the one that left the table last at its old end; it may become the newest again */
+    uint64_t dropped; /* ids that were forgotten before their window ended */
+    id_entry gone;    /* the last evicted entry; a truncation may make it the newest again */
     /* The newest id, which stays after its window: */
     uint64_t newest_hash;
     uint32_t newest_crc;
-    int64_t behind_newest; /* offset + 1 of its message; 0 for none */
+    int64_t after_newest; /* offset + 1 of its message; 0 for none */
     uint8_t *newest_text;  /* of ID_TEXT bytes, or NULL */
     size_t newest_length;  /* of the text; 0 when it is unknown, as after a truncation */
 } known_ids;
@@ -292,14 +267,14 @@ static int64_t ids_find(const known_ids *ids, const message_id *id, int64_t now)
 /* Whether the message before an offset has this id. */
 static int ids_precede(const known_ids *ids, const message_id *id, int64_t offset)
 {
-    return offset > 0 && ids->behind_newest == offset && ids->newest_hash == xxh64(id->data, id->length) &&
+    return offset > 0 && ids->after_newest == offset && ids->newest_hash == xxh64(id->data, id->length) &&
            ids->newest_crc == id_crc(id);
 }
 
-/* The beginning of the id of the message before an offset, as far as it is known. */
+/* The stored prefix of the id of the message before `offset`; empty if it is unknown. */
 static message_id ids_newest(const known_ids *ids, int64_t offset)
 {
-    message_id newest = {ids->newest_text, ids->behind_newest == offset ? ids->newest_length : 0};
+    message_id newest = {ids->newest_text, ids->after_newest == offset ? ids->newest_length : 0};
     return newest;
 }
 
@@ -307,7 +282,7 @@ static void ids_set_newest(known_ids *ids, uint64_t hash, uint32_t crc, int64_t 
 {
     ids->newest_hash = hash;
     ids->newest_crc = crc;
-    ids->behind_newest = offset + 1;
+    ids->after_newest = offset + 1;
     ids->newest_length = 0;
 }
 
@@ -323,7 +298,7 @@ static void ids_keep_text(known_ids *ids, const message_id *id)
 static void ids_truncate(known_ids *ids, int64_t offset)
 {
     id_table *table = &ids->table;
-    if (ids->behind_newest <= offset)
+    if (ids->after_newest <= offset)
         return;
     while (table->count && id_at(table, table->first + table->count - 1)->offset >= offset)
         id_forget_last(table);
@@ -359,7 +334,7 @@ static void ids_expire(known_ids *ids, int64_t now)
         ids_forget_first(ids);
 }
 
-/* Notes the id of a message behind all others. Without memory for it, the oldest ids are forgotten. */
+/* Adds the id of the newest message. If the table is full, the oldest ids are evicted. */
 static void ids_note(known_ids *ids, const message_id *id, int64_t offset, int64_t timestamp)
 {
     id_table *table = &ids->table;

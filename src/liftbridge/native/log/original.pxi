@@ -1,4 +1,4 @@
-# Messages from log files of the original Liftbridge server, for `liftbridge import`. Part of `_log.pyx`.
+# Messages from log files of the original Liftbridge server, for `liftbridge import`.
 #
 # Such a file has one message after the other. Integers are big-endian:
 #
@@ -15,7 +15,7 @@
 #
 # The NATS subject and reply subject are the headers `subject` and `reply`.
 #
-# Invariant: no field is used before its bounds are checked. Any bytes end in a stored message or in a reason.
+# Invariant: no field is used before its bounds are checked. Any input results in a stored message or an error reason.
 
 cdef extern from "native/shared/batch.h" nogil:
     uint8_t* varint_write(uint8_t* out, uint64_t number)
@@ -70,32 +70,25 @@ cdef const uint8_t* _original_field(const uint8_t* p, const uint8_t* end, origin
 
 
 cdef class OriginalMessages:
-    """Takes the messages of one partition from the bytes of its log files and adds them to batches.
+    """A parser that converts one partition's log files of the original Go server into batches.
 
     Arguments:
         decrypt: returns the plain form of a stored value. None if no value is encrypted.
-
-    Attributes:
-        last_offset: the offset of the last message, -1 before the first.
-        offset: that of the message which was looked at last, taken or not.
-        limit: an offset that no message has, nor a higher one.
-        count: how many messages were taken or skipped.
-        altered: how many subjects and header names were not UTF-8. They have U+FFFD for each wrong byte now.
     """
 
     cdef object decrypt
-    cdef list fitting      # texts of the current message that were not UTF-8
+    cdef list repaired      # keeps the repaired texts of the current message alive
     cdef uint8_t* headers  # encoded for a record
     cdef size_t capacity
-    cdef public int64_t last_offset
-    cdef readonly int64_t offset
-    cdef public int64_t limit
-    cdef public int64_t count
-    cdef readonly int64_t altered
+    cdef public int64_t last_offset  # the offset of the last message, -1 before the first
+    cdef readonly int64_t offset  # the offset of the last message examined, even if it was rejected
+    cdef public int64_t limit  # every valid message has an offset below this
+    cdef public int64_t count  # how many messages were taken or skipped
+    cdef readonly int64_t altered  # how many subjects and header names had invalid UTF-8 replaced with U+FFFD
 
     def __cinit__(self, decrypt=None):
         self.decrypt = decrypt
-        self.fitting = []
+        self.repaired = []
         self.last_offset = self.offset = -1
         self.limit = INT64_MAX
 
@@ -109,7 +102,7 @@ cdef class OriginalMessages:
         """Add the messages from `position` on, until the batch has `max_bytes` or the data ends within a message.
 
         Arguments:
-            builder: the batch. Missing offsets are left out in it.
+            builder: the batch to add to. Offsets that the file lacks are skipped in it.
             base_offset: the offset at which the batch will be appended. Messages before it are skipped.
 
         Returns the position after the last message taken, and what is wrong with the message there, or "".
@@ -127,7 +120,7 @@ cdef class OriginalMessages:
             if length < ORIGINAL_MIN_BYTES or length > ORIGINAL_MAX_BYTES:
                 return position, "its length is impossible"
             if not self.last_offset < offset < self.limit or (
-                # No checksum covers the offset. One that is too high would leave no place for all that follow.
+                # No checksum covers the offset, and one that is too high would invalidate all later messages.
                 offset > self.last_offset + 1 and size - position >= length + 2 * ORIGINAL_FRAME
                 and offset >= <int64_t>_big64(p + length + ORIGINAL_FRAME)
             ):
@@ -137,7 +130,7 @@ cdef class OriginalMessages:
             if offset >= base_offset:
                 missing = offset - base_offset - builder.count - builder.skipped
                 if missing > INT32_MAX or builder.skipped + missing > INT32_MAX:
-                    break  # a batch cannot leave out so many
+                    break  # a batch cannot skip this many offsets
                 if builder.count and builder.length + length > ORIGINAL_MAX_BYTES:
                     break
                 builder.skipped += <uint32_t>missing
@@ -164,7 +157,7 @@ cdef class OriginalMessages:
             p = _original_field(p, end, &value)
         if p == NULL or end - p < 2:
             return b"its key or value is longer than the message"
-        self.fitting.clear()
+        self.repaired.clear()
         subject.length = reply.length = 0
         subject.data = reply.data = p
         if not self._encode_headers(p, end, &subject, &reply, &headers):
@@ -219,18 +212,18 @@ cdef class OriginalMessages:
     cdef int _make_text(self, original_field* field) except -1:
         """Replace a field that is not UTF-8, because clients could not decode it."""
         cdef size_t i = 0
-        cdef bytes text, fitting
+        cdef bytes text, repaired
         while i < field.length and field.data[i] < 0x80:
             i += 1
         if i == field.length:
             return 0
         text = field.data[:field.length]
-        fitting = text.decode(errors="replace").encode()
-        if fitting != text:
+        repaired = text.decode(errors="replace").encode()
+        if repaired != text:
             self.altered += 1
-            self.fitting.append(fitting)
-            field.data = <const uint8_t*> PyBytes_AS_STRING(fitting)
-            field.length = len(fitting)
+            self.repaired.append(repaired)
+            field.data = <const uint8_t*> PyBytes_AS_STRING(repaired)
+            field.length = len(repaired)
         return 0
 
     cdef int _make_room(self, size_t needed) except -1:

@@ -1,15 +1,15 @@
 /*
- * The producers of a partition. By their numbers, its leader stores each message once and in order.
+ * The producer table of a partition, with which its leader stores each numbered message once and in order.
  *
- * A producer is a random id, and numbers its messages from 0. The leader stores a number only behind all lower ones
- * that the producer may still send again. Of each producer, the table has the next number, and where the messages are
- * that it may send again: those from its oldest message without an ack on.
+ * A producer has a random id and numbers its messages from 0. The leader stores a number only after all lower numbers
+ * that the producer may still resend. For each producer, the table holds the next expected number and the offsets of
+ * the messages that may be resent, which are those from its oldest unacked message on.
  *
  * Invariants:
  *
- * - A run has rising numbers at rising offsets. The runs of a producer follow each other without a gap, and the last
- *   one ends before its next number. A run with the offset MISSING has numbers that are not in the log: the leader has
- *   refused them for good, or never got them.
+ * - A run maps consecutive numbers to consecutive offsets. The runs of a producer follow each other without a gap, and
+ *   the last one ends before its next number. A run with the offset MISSING holds numbers that are not in the log,
+ *   because the leader refused them permanently or never received them.
  * - Producers are in the order of their last messages. When the table is full, the oldest one is forgotten.
  * - If a message was stored at `complete_since` or later, its producer is in the table. So an unknown producer is new,
  *   unless its message may be older.
@@ -25,10 +25,10 @@
 #include "../shared/batch.h"
 
 #define PRODUCERS_MAX (1u << 17)               /* 15 MiB */
-#define PRODUCER_KEPT (3600 * 1000000000ll)    /* ns after the last message */
-#define LONGEST_STEP (60 * 1000000000ll)       /* ns that count between two messages */
+#define PRODUCER_EXPIRY (3600 * 1000000000ll)    /* ns after the last message */
+#define MAX_CLOCK_STEP (60 * 1000000000ll)       /* the most that the table's time advances between two messages */
 #define PRODUCER_RUNS (1u << 16)               /* as many messages as a publish call may have without acks */
-#define FIRST_PRODUCERS 16u                    /* buckets */
+#define INITIAL_PRODUCER_BUCKETS 16u                    /* buckets */
 
 /* What `producers_find` returns instead of an offset. */
 #define NUMBER_NEXT (-1)    /* the next number of its producer */
@@ -46,11 +46,11 @@ typedef struct {
 typedef struct producer {
     uint64_t id, next;
     int64_t timestamp; /* of its last message */
-    int64_t used;      /* the same in the table's own time */
+    int64_t used;      /* the time of its last message, in the table's own time */
     struct producer *chain, *older, *newer;
     number_run *runs; /* `count` of them from `first` on */
     uint32_t first, count, capacity;
-    number_run only; /* `runs` as long as one is enough */
+    number_run only; /* inline storage for `runs` while one run is enough */
 } producer;
 
 typedef struct {
@@ -58,7 +58,7 @@ typedef struct {
     producer *oldest, *newest;
     uint32_t slots, count;
     int64_t complete_since; /* ns since the epoch */
-    int64_t end;            /* behind the last message */
+    int64_t end;            /* the offset after the last message */
     int64_t clock, time;    /* at the last message: its timestamp, and the table's own time */
 } known_producers;
 
@@ -116,7 +116,7 @@ static void producer_forget(known_producers *table, producer *p)
     producer_free(table, p);
 }
 
-/* Forgets the producers without a message since a time. Later messages of them may be missing from the table. */
+/* Forgets the producers whose last message is older than `since`, and marks the table complete from then on. */
 static void producers_complete_since(known_producers *table, int64_t since)
 {
     for (producer *p = table->oldest, *newer; p != NULL; p = newer) {
@@ -134,12 +134,12 @@ static void producers_clear(known_producers *table)
     table->end = 0;
 }
 
-/* Makes room for another producer. Returns -1 without memory. */
+/* Makes room for another producer. Returns -1 if out of memory. */
 static int producers_grow(known_producers *table)
 {
     if (table->count < table->slots)
         return 0;
-    uint32_t slots = table->slots ? 2 * table->slots : FIRST_PRODUCERS;
+    uint32_t slots = table->slots ? 2 * table->slots : INITIAL_PRODUCER_BUCKETS;
     producer **buckets = calloc(slots, sizeof *buckets);
     if (buckets == NULL)
         return -1;
@@ -154,7 +154,7 @@ static int producers_grow(known_producers *table)
     return 0;
 }
 
-/* Adds a new producer. Returns NULL without memory. */
+/* Adds a new producer. Returns NULL if out of memory. */
 static producer *producer_new(known_producers *table, uint64_t id)
 {
     producer *p = producers_grow(table) < 0 ? NULL : calloc(1, sizeof *p);
@@ -171,7 +171,7 @@ static producer *producer_new(known_producers *table, uint64_t id)
     return p;
 }
 
-/* Appends a run. Returns -1 without memory. */
+/* Appends a run. Returns -1 if out of memory. */
 static int producer_push(producer *p, uint64_t number, int64_t offset)
 {
     if (p->count == PRODUCER_RUNS) {
@@ -197,7 +197,7 @@ static int producer_push(producer *p, uint64_t number, int64_t offset)
     return 0;
 }
 
-/* Returns the offset of a message, or why there is none. */
+/* Returns the offset of a message, or one of the NUMBER_ codes. */
 static int64_t producers_find(const known_producers *table, uint64_t id, uint64_t number)
 {
     const producer *p = producer_find(table, id);
@@ -219,18 +219,17 @@ static int64_t producers_find(const known_producers *table, uint64_t id, uint64_
     return runs[high - 1].offset + (int64_t)(number - runs[high - 1].number);
 }
 
-/* Returns a producer that sends a message now, which becomes the newest one, and adds it if it is new. Forgets idle ones
- * for it. Returns NULL without memory. */
+/* Finds or adds a producer, marks it as the most recently used, and evicts idle ones. Returns NULL if out of memory. */
 static producer *producer_touch(known_producers *table, uint64_t id, int64_t now)
 {
     producer *p = producer_find(table, id);
     if (now > table->clock) {
         uint64_t step = (uint64_t)now - (uint64_t)table->clock;
-        table->time += step < LONGEST_STEP ? (int64_t)step : LONGEST_STEP;
+        table->time += step < MAX_CLOCK_STEP ? (int64_t)step : MAX_CLOCK_STEP;
     }
     table->clock = now;
     while (table->count && table->oldest != p &&
-           (table->time - table->oldest->used > PRODUCER_KEPT || (p == NULL && table->count >= PRODUCERS_MAX)))
+           (table->time - table->oldest->used > PRODUCER_EXPIRY || (p == NULL && table->count >= PRODUCERS_MAX)))
         producer_forget(table, table->oldest);
     if (table->complete_since - 1 > now) /* the clock was set back: whatever is forgotten was stored before now */
         table->complete_since = now + 1;
@@ -246,7 +245,7 @@ static producer *producer_touch(known_producers *table, uint64_t id, int64_t now
     return p;
 }
 
-/* Adds the message behind all others. `unacked` is how many older ones of its producer may be sent again. */
+/* Adds the newest message. `unacked` is the number of older messages that its producer may still resend. */
 static void producers_add(known_producers *table, uint64_t id, uint64_t number, uint64_t unacked, int64_t offset,
                           int64_t timestamp)
 {
@@ -276,7 +275,7 @@ static void producers_add(known_producers *table, uint64_t id, uint64_t number, 
         producer_forget(table, p);
 }
 
-/* Notes that a message will never be stored, so that the later ones are. */
+/* Records that a number will never be stored, so that later numbers are accepted. */
 static void producers_pass(known_producers *table, uint64_t id, uint64_t number, uint64_t unacked, int64_t now)
 {
     producer *p = producer_find(table, id);

@@ -1,16 +1,15 @@
-# Batches from another server, for `Segment.append_received`. Part of `_log.pyx`.
+# Batches from another server, for `Segment.append_received`.
 #
-# Invariant: the constructor of `ReceivedBatches` checks all batches and their order. So nobody has to check them again.
+# Invariant: the constructor of `ReceivedBatches` validates all batches and their order, so later code need not.
 
 cdef class ReceivedBatches:
-    """Batches from `Segment.read_batches` of another server.
+    """The validated batches that `Segment.read_batches` returned on another server.
 
     Arguments:
-        payload: the batches.
         first: the first offset of the range. Offsets in it that no batch has were removed.
 
-    An item has the first offset of a batch and of the gap before it, the offset after the batch, its leader epoch, and
-    its size. Raises ValueError with the reason if the batches are invalid.
+    Each item is a tuple of the first offset (including any gap before the batch), the offset after the batch, its
+    leader epoch and its size. Raises ValueError if the batches are invalid.
     """
 
     cdef bytes payload
@@ -84,7 +83,7 @@ cdef class ReceivedBatches:
         return self.infos[number].base_offset
 
     def stored(self, size_t number, codec, opener, int64_t earliest, int64_t latest):
-        """Return a batch for a repaired segment.
+        """Return batch `number`, re-encoded for a repaired segment.
 
         Arguments:
             codec: the codec of the segment. It encrypts the batch if the segment is encrypted.
@@ -114,8 +113,10 @@ cdef class ReceivedBatches:
         return batch
 
     def learn_known(self, KnownMessages known not None, size_t first, size_t stop, opener):
-        """Add the ids of the messages from the batch number `first` on and below `stop`, and the numbers of producers.
-        `opener` opens compressed bodies."""
+        """Load the message ids and producer numbers of the batches `first` to `stop - 1` into `known`.
+
+        `opener` is the codec for compressed bodies.
+        """
         cdef batch_info* info
         cdef bytes opened
         cdef uint16_t kinds = BATCH_NUMBERS | (BATCH_IDS if known.window else 0)

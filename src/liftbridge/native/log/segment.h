@@ -1,9 +1,8 @@
 /*
  * Reads and writes segments.
  *
- * Reads use a window, which has a part of a segment in memory. It returns a batch only after its bounds and its
- * checksum were checked. A read may move the bytes in memory. So a function with pointers into the window stops at its
- * end.
+ * Reads go through a window, a buffer that holds part of a segment. It returns a batch only after checking its bounds
+ * and checksum. Refilling the window may move its bytes, so a function that holds pointers into it stops at its end.
  *
  * Everything here runs without the GIL.
  */
@@ -24,7 +23,7 @@
 #include "filter.h"
 
 #define WINDOW_AHEAD (1024 * 1024) /* bytes a scan reads at a time */
-#define SCANNED_PER_READ 16        /* without records, a read ends after so many times the requested bytes */
+#define SCANNED_PER_READ 16        /* a read that finds nothing ends after this multiple of the requested bytes */
 
 struct window;
 
@@ -79,7 +78,7 @@ static int write_all(int fd, const uint8_t *data, size_t length, uint64_t positi
     return 0;
 }
 
-/* Allocates space up to byte `length`, which has zeros then. Returns 0 or an errno. */
+/* Allocates zero-filled space up to byte `length`. Returns 0 or an errno. */
 static int allocate_to(int fd, uint64_t from, uint64_t length)
 {
 #if defined(__linux__)
@@ -138,7 +137,8 @@ static int window_fill(window *w, size_t needed, size_t length)
             return 0;
         }
         if (n == 0 && w->nowait) {
-            /* Linux 5.9 and 5.10 may return this before the end (readv(2)). A read that waits returns the truth. */
+            /* Linux 5.9 and 5.10 may return this before the end (readv(2)). A blocking read
+             * gives the correct result. */
             w->error = EAGAIN;
             return 0;
         }
@@ -234,7 +234,7 @@ static int64_t window_now(window *w, const batch_info *info)
 
 /*
  * Returns whether a checked batch has the expected offset. Otherwise sets w->reason. A segment with an index file was
- * not scanned, so a valid batch may be in the place of another one.
+ * not scanned, so a batch with a valid checksum may still be in the wrong place.
  */
 static int window_follows(window *w, uint64_t position, const batch_info *info)
 {
@@ -299,7 +299,7 @@ static size_t window_cost(const window *w, uint64_t position, uint64_t stop)
  * Collects the records with first <= offset < limit from `position` on. Ends after a batch if the frames have `soft`
  * bytes, and inside a batch if they have `hard` bytes. Adds the size of the frames to *total, and sets *next to the
  * offset at which to continue. The list may stay empty although *next has changed. Returns 0. On failure, returns -1
- * with an empty list, and sets w->error or w->reason. With a filter, it also ends after a limited work.
+ * with an empty list, and sets w->error or w->reason. With a filter, it also ends when the work budget is used up.
  */
 static int collect_forward(window *w, uint64_t position, int64_t first, int64_t limit, size_t prefix_len,
                            size_t soft, size_t hard, record_list *list, size_t *total, int64_t *next)
@@ -309,7 +309,7 @@ static int collect_forward(window *w, uint64_t position, int64_t first, int64_t 
     while (position < w->end && *total < soft) {
         if (list->count ? !window_holds_batch(w, position) : position > give_up && *next > first)
             return 0;
-        /* The window is not filled again for a small rest of the work. */
+        /* Do not refill the window if little of the filter's work budget is left. */
         if (w->filter != NULL && *next > first &&
             w->filter->cost + (window_holds_batch(w, position) ? 0 : soft) >= soft * FILTER_WORK)
             return 0;

@@ -1,6 +1,6 @@
 /*
- * Summaries of subjects and keys. They tell a search which batches cannot have a record that passes its filter.
- * log/summaries.py keeps them in files.
+ * Summaries of subjects and keys. They let a filtered read skip batches that cannot contain a match. log/summaries.py
+ * keeps them in files.
  *
  * A summary is a sequence of blocks. A block stands for neighbouring batches with about 256 KiB of records:
  *
@@ -8,11 +8,11 @@
  *    8  u32  bytes of the Bloom filter, a multiple of 8. Without any, the block may have every record
  *   12       the Bloom filter
  *
- * Its items are the key of each record, the subject, and each token of the subject together with its place. So a subject
- * with wildcards is found by its other tokens.
+ * Its items are the key of each record, the subject, and each token of the subject together with its position, so that
+ * a wildcard pattern can be looked up by its literal tokens.
  *
  * Invariants: a block admits the rules of every filter that one of its records passes. A Bloom filter has at most a
- * tenth of the stored bytes of its batches. Reading a summary handles any bytes.
+ * tenth of the stored bytes of its batches. Reading a summary is safe on arbitrary bytes.
  */
 #ifndef LIFTBRIDGE_SUMMARY_H
 #define LIFTBRIDGE_SUMMARY_H
@@ -21,15 +21,15 @@
 
 #define SUMMARY_HEADER 12
 #define SUMMARY_BLOCK_RECORDS (256 * 1024) /* bytes after which a block ends */
-#define SUMMARY_BLOCK_STORED 4096          /* but not before it has so many in the file, if they are compressed */
+#define SUMMARY_BLOCK_STORED 4096          /* but only once it has this many stored, possibly compressed, bytes */
 #define SUMMARY_BLOOM_MAX (64 * 1024)
 #define SUMMARY_ITEMS_MAX (4 * SUMMARY_BLOOM_MAX) /* with more, a Bloom filter would admit nearly everything */
-#define SUMMARY_BITS 12                           /* for each item; about 1 in 250 others is admitted, too */
+#define SUMMARY_BITS 12                           /* bits per item; the false positive rate is about 1 in 250 */
 #define SUMMARY_PROBES 6
-#define SUMMARY_TOKENS 16 /* later tokens of a subject are no items */
+#define SUMMARY_TOKENS 16 /* later tokens of a subject are not indexed */
 #define SUMMARY_RECENT 8192
 
-/* The item of a key is its hash. These two keep subjects and tokens with the same bytes apart from it. */
+/* The item of a key is its hash. These two functions keep a subject or token with the same bytes distinct from it. */
 static inline uint64_t subject_item(uint64_t hash) { return hash ^ XXH64_P1; }
 static inline uint64_t token_item(const uint8_t *token, size_t length, uint64_t place)
 {
@@ -37,8 +37,8 @@ static inline uint64_t token_item(const uint8_t *token, size_t length, uint64_t 
 }
 
 /*
- * Writes the items of the tokens of a subject, and returns their number. Tokens have none if they and their dots are
- * within the first `known` bytes, and neither have the wildcards of a pattern.
+ * Writes the items for the tokens of a subject, and returns their number. It skips the wildcards of a pattern, and
+ * tokens that lie, with their dot, within the first `known` bytes.
  */
 static inline size_t token_items(const uint8_t *p, size_t length, size_t known, int is_pattern,
                                  uint64_t items[SUMMARY_TOKENS])
@@ -65,7 +65,7 @@ static inline uint32_t bloom_bit(uint64_t item, int probe, uint32_t size)
 typedef struct {
     size_t count, records, stored;   /* items, and bytes of the batches */
     int overflows;
-    uint64_t recent[SUMMARY_RECENT]; /* most repetitions of an item are found here */
+    uint64_t recent[SUMMARY_RECENT]; /* a cache that filters out most repeated items */
     uint64_t items[SUMMARY_ITEMS_MAX];
     uint8_t bytes[SUMMARY_HEADER + SUMMARY_BLOOM_MAX]; /* the result of block_finish */
 } summary_block;
@@ -75,7 +75,7 @@ static inline void block_begin(summary_block *b)
     b->count = b->records = b->stored = 0;
     b->overflows = 0;
     memset(b->recent, 0, sizeof b->recent);
-    b->recent[0] = 1; /* no item is in a place before it was added */
+    b->recent[0] = 1; /* item 0 belongs in this slot, and must not look as if it was added */
 }
 
 static inline void block_add(summary_block *b, uint64_t item)
@@ -105,7 +105,8 @@ static int block_add_batch(summary_block *b, const uint8_t *records, const batch
             return 0;
         block_add(b, load_u16(record + 8) & RECORD_HAS_KEY ? load_u64(record + RECORD_HEADER) : keyless);
         const uint8_t *subject = ref.payload + ref.subject_at;
-        /* What the subject before had is added. An equal hash would not do: a publisher can choose collisions. */
+        /* The prefix shared with the previous subject is already added. Compare bytes, because a publisher can
+         * make hashes collide. */
         size_t same = 0, most = before.length < ref.subject_len ? before.length : ref.subject_len;
         while (same < most && subject[same] == before.data[same])
             same++;

@@ -1,4 +1,4 @@
-# Makes and reads the summaries of subjects and keys. Part of `_log.pyx`; `native/log/summary.h` has their format.
+# Builds and reads the summaries of subjects and keys. summary.h describes their format.
 
 cdef extern from "native/log/summary.h" nogil:
     ctypedef struct summary_block:
@@ -28,9 +28,10 @@ cdef size_t first_entry_from(Segment segment, uint64_t position) noexcept:
 
 
 def chunk_at(Segment segment not None, int64_t offset, uint64_t size):
-    """Return the chunk of a segment with an offset: its number, its first offset and position, and those after it.
+    """Return the chunk that contains `offset`: (number, first offset, position, next offset, next position).
 
-    Chunk n begins at the first index entry from byte n * `size` on. The segment has a batch, and no holes.
+    Chunk n begins at the first index entry from byte n * `size` on. The segment must have at least one batch
+    and no holes.
     """
     assert segment.index_count and not segment.holes
     cdef uint64_t number = segment.index[segment._entry_at(offset)].position // size
@@ -47,13 +48,13 @@ def chunk_at(Segment segment not None, int64_t offset, uint64_t size):
 
 
 def summarise(Segment segment not None, uint64_t position, uint64_t stop):
-    """Return the summary of the batches of a chunk, by its positions. Raises CorruptBatchError, OSError."""
+    """Return the summary of the batches between two file positions. Raises CorruptBatchError, OSError."""
     cdef window w
     cdef batch_info info
     cdef const uint8_t* batch
     cdef const uint8_t* records
     cdef size_t entry = first_entry_from(segment, position), size
-    cdef _Bodies bodies = _Bodies(segment.codec)
+    cdef _ReadContext bodies = _ReadContext(segment.codec)
     cdef list blocks = []
     if entry == segment.index_count or stop > segment.end:
         raise ValueError(f"{segment.path} has no batches from byte {position} to {stop}")
@@ -66,7 +67,7 @@ def summarise(Segment segment not None, uint64_t position, uint64_t stop):
         block_begin(block)
         while position < stop:
             with nogil:
-                # An opened body is freed before the next one, because a few stored bytes can become very many.
+                # Each decoded body is freed before the next one, because decompression can expand it greatly.
                 records = NULL
                 while position < stop and not block_is_full(block):
                     batch = window_batch(&w, position, &info)
@@ -95,9 +96,9 @@ def summarise(Segment segment not None, uint64_t position, uint64_t stop):
 
 
 def admitted_ranges(const uint8_t[::1] summary not None, int64_t first, FilterRules only not None):
-    """Return the ranges of offsets in which records may pass a filter: pairs of the first one and that after the last.
+    """Return the half-open offset ranges in which records may pass a filter.
 
-    `first` is the first offset of the chunk. Raises ValueError if these bytes are no summary.
+    `first` is the first offset of the chunk. Raises ValueError if the summary is malformed.
     """
     cdef const uint8_t* p = &summary[0] if summary.shape[0] else NULL
     cdef const uint8_t* end = p + summary.shape[0]

@@ -1,10 +1,10 @@
 /*
- * A thread that syncs files without the GIL (log_sync.pxi).
+ * A thread that syncs files without the GIL (sync.pxi).
  *
- * An fdatasync writes the data of one file, then its metadata, and then empties the cache of the drive. For many files,
- * one syncfs does the same with far fewer requests. But it also waits for everything else that is unwritten on the file
- * system, and it cannot say which file has failed. So it is used only while little else is unwritten, and only its
- * success counts: otherwise each file gets its fdatasync.
+ * An fdatasync writes the data and the metadata of one file, and then flushes the drive's cache. For many files, one
+ * syncfs does the same with far fewer requests. However, syncfs also waits for all other dirty data of the file system
+ * and cannot report which file failed. It is therefore used only while there is little dirty data, and if it fails,
+ * each file gets its own fdatasync.
  *
  * Invariant: the first error of a file is its result. The kernel reports a failed write only once for each descriptor.
  * syncfs does not use up that report, but sync_file_range does.
@@ -52,8 +52,8 @@ static int sync_data(int fd) {
 #include <sys/utsname.h>
 #include <sys/vfs.h>
 
-#define SYNCFS_FILES 8          /* fewer files are synced as fast one by one */
-#define SYNCFS_KIB_PER_FILE 256 /* a disk writes about so much in the time of one fdatasync */
+#define SYNCFS_FILES 8          /* with fewer files, separate fdatasync calls are as fast */
+#define SYNCFS_KIB_PER_FILE 256 /* roughly what a disk writes in the time of one fdatasync */
 #define EXT4_MAGIC 0xEF53
 #define XFS_MAGIC 0x58465342
 
@@ -65,7 +65,7 @@ static int syncfs_reports_errors(void) {
            (major > 5 || (major == 5 && minor >= 17));
 }
 
-/* Whether all files are on one file system whose syncfs is known to be durable. That of FUSE, for example, is not. */
+/* Whether all files are on one file system whose syncfs is known to be durable. FUSE, for example, does not qualify. */
 static int share_file_system(const sync_job *job) {
     struct statfs system;
     struct stat first, each;
@@ -78,8 +78,8 @@ static int share_file_system(const sync_job *job) {
     return 1;
 }
 
-/* Whether at most so many KiB wait to be written on this machine. Linux has no such figure for one file system. */
-static int little_is_unwritten(unsigned long long most) {
+/* Whether this machine has at most `most` KiB of dirty data. Linux does not report the figure per file system. */
+static int dirty_data_is_below(unsigned long long most) {
     char text[4096];
     const char *dirty, *writeback;
     ssize_t length;
@@ -111,7 +111,7 @@ static int sync_ranges(sync_job *job, unsigned flags) {
 /* Syncs all files with one syncfs, if that is safe and faster. Returns whether all are on disk. */
 static int sync_together(sync_job *job) {
     if (job->count < SYNCFS_FILES || !syncfs_reports_errors() ||
-        !little_is_unwritten(job->count * SYNCFS_KIB_PER_FILE) || !share_file_system(job))
+        !dirty_data_is_below(job->count * SYNCFS_KIB_PER_FILE) || !share_file_system(job))
         return 0;
     /* The first call reports a failure to allocate blocks, and the last a failure to write them. */
     if (!sync_ranges(job, SYNC_FILE_RANGE_WRITE) || syncfs(job->files[0].fd) < 0 ||
@@ -135,7 +135,7 @@ static void *sync_share(void *argument) {
     return NULL;
 }
 
-/* Syncs each file that has not failed yet. If no more threads can start, this one does it all. */
+/* Syncs each file that has not failed yet. If no helper thread can start, the calling thread syncs them all. */
 static void sync_each(sync_job *job) {
     pthread_t helpers[SYNC_THREADS - 1];
     size_t started = 0;

@@ -1,6 +1,6 @@
-# Syncs of files in a thread without the GIL. Part of `_log.pyx`.
+# Syncs files in a native thread that never takes the GIL.
 #
-# A thread of Python would have to wait for the GIL twice, which takes longer than a sync on a fast disk.
+# A Python thread would have to wait for the GIL twice, which takes longer than a sync on a fast disk.
 
 cdef extern from "native/log/sync.h" nogil:
     ctypedef struct sync_file:
@@ -15,14 +15,14 @@ cdef extern from "native/log/sync.h" nogil:
 
 
 cdef class SyncThread:
-    """Syncs one list of files at a time (`native/log/sync.h`).
+    """A native thread that syncs one list of files at a time (`native/log/sync.h`).
 
     `fileno()` becomes readable when the sync that `begin` has started is over. Then `end` returns the results.
     Raises OSError if no thread or no file descriptor is available.
     """
 
-    cdef int jobs     # written to
-    cdef int results  # read from
+    cdef int jobs     # the write end of the thread's job pipe
+    cdef int results  # the read end of the thread's result pipe
 
     def __cinit__(self):
         cdef int failed

@@ -32,7 +32,7 @@
  * checksum is that of the stored body, so a file can be checked without a key.
  *
  * A control batch has no records and no body. With a last offset delta of 0, it has no offset, and marks the start of
- * its leader epoch. Otherwise it stands for so many offsets whose records were removed before this log was copied.
+ * its leader epoch. Otherwise it stands for that many offsets whose records were removed before this log was copied.
  *
  * A record:
  *
@@ -56,7 +56,7 @@
  * "subject" and "reply". In protobuf, the last entry of a map counts, so these replace the same headers of a publisher.
  *
  * Invariant: batch_check accepts a batch before anything except its length is used, and record_check accepts each
- * record. Both handle any bytes. Decompressed and decrypted bodies are checked in the same way.
+ * record. Both are safe on arbitrary bytes. Decompressed and decrypted bodies are checked in the same way.
  */
 #ifndef LIFTBRIDGE_BATCH_H
 #define LIFTBRIDGE_BATCH_H
@@ -95,7 +95,7 @@
 #define RECORD_NUMBERED 8
 #define RECORD_FLAGS (RECORD_HAS_KEY | RECORD_HAS_VALUE | RECORD_EXPIRES | RECORD_NUMBERED)
 
-/* The place of a message among those of its producer. */
+/* A "place" packs a message's producer number with the count of its producer's older unacked messages. */
 #define PLACE_BITS 40
 #define PLACE_NUMBER(place) ((place) & ((1ull << PLACE_BITS) - 1))
 #define PLACE_UNACKED(place) ((place) >> PLACE_BITS)
@@ -198,7 +198,7 @@ typedef struct {
     uint64_t epoch;
 } batch_info;
 
-/* The field at 70, which is never less than `records`. Its largest value proves nothing. */
+/* Encodes the header field at byte 70, rounding up. The value 65535 means that the count is unknown. */
 static inline uint16_t unsynced_encode(int64_t records)
 {
     if (records < 32768)
@@ -207,7 +207,7 @@ static inline uint16_t unsynced_encode(int64_t records)
     return steps < 32767 ? (uint16_t)(32768 + steps) : 65535;
 }
 
-/* Everything below this offset was on disk when the batch was written. */
+/* Decodes that field: returns the offset below which everything was on disk when the batch was written. */
 static inline int64_t unsynced_proof(uint16_t number, int64_t base_offset)
 {
     if (number == 65535)
@@ -399,9 +399,9 @@ static inline int record_list_reserve(record_list *list, size_t more)
 #define RECORDS_OUT_OF_MEMORY "memory is short"
 
 /*
- * Adds the records of a checked batch with first <= offset < limit to the list, except those that have expired at
- * `now`. All of them were stored before `bound`. Returns what is wrong with the batch, and does not change the list
- * then; or NULL.
+ * Adds the records of a checked batch with first <= offset < limit to the list, except those that have expired
+ * at `now`. All of them were stored before `bound`. Returns NULL, or an error of the batch, in which case the
+ * list is unchanged.
  */
 static const char *batch_records(const uint8_t *records, const batch_info *info, int64_t first, int64_t limit,
                                  int64_t now, const clock_errors *clock, int64_t bound, record_list *list)

@@ -1,14 +1,14 @@
 /*
  * The rules of filters, for the stored records of a server (filter.h) and the received messages of a table.
  *
- * A message passes if it has one of the keys, one of the subjects, and all headers. An empty list allows everything. The
- * rules see a message as subscribers do: a missing key is an empty one, "subject" and "reply" are headers, and of two
- * headers with one name the last counts. client/_subscribe/filters.py has the same rules in Python.
+ * A message passes if it has one of the keys, one of the subjects, and all headers. An empty list matches everything.
+ * The rules see a message as subscribers do: a missing key is an empty one, "subject" and "reply" are headers, and of
+ * two headers with one name the last counts. client/_subscribe/filters.py has the same rules in Python.
  *
  * Keys and subjects without wildcards are found by their hash in a sorted list, so their number hardly matters, and no
  * choice of them makes the search slow.
  *
- * Invariant: everything here handles any bytes.
+ * Invariant: all functions are safe on arbitrary bytes.
  */
 #ifndef LIFTBRIDGE_FILTER_RULES_H
 #define LIFTBRIDGE_FILTER_RULES_H
@@ -30,7 +30,7 @@ typedef struct {
 typedef struct {
     filter_list keys, subjects; /* sorted by filter_sort */
     filter_list patterns;       /* subjects with wildcards */
-    filter_list names, values;  /* of headers. A value without data stands for any */
+    filter_list names, values;  /* header filters; a value whose data is NULL matches any value */
     int keyless;                /* the empty key is one of the keys */
 } filter_rules;
 
@@ -68,7 +68,7 @@ static inline int list_has(const filter_list *list, const filter_text *text, con
     return 0;
 }
 
-/* A field of protobuf. `data` is NULL unless the field has a length. */
+/* A protobuf field. `data` is NULL unless the field has a length. */
 typedef struct {
     uint64_t tag;
     const uint8_t *data;
@@ -141,7 +141,7 @@ static inline int subject_passes(const filter_rules *filter, const uint8_t *subj
     return 0;
 }
 
-/* Where a message has its headers. */
+/* The locations of a message's headers. */
 typedef struct {
     const uint8_t *fields, *end; /* fields of protobuf, among them the entries of the headers */
     filter_field subject, reply;

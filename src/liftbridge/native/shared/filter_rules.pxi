@@ -1,4 +1,4 @@
-# Prepares the rules of a filter for C. Part of `_log.pyx` and `_table.pyx`; `native/shared/filter_rules.h` applies them.
+# Converts a message filter to the C structs of filter_rules.h. Included by both `_log.pyx` and `_table.pyx`.
 
 cdef extern from "native/shared/filter_rules.h" nogil:
     ctypedef struct filter_text:
@@ -24,7 +24,7 @@ cdef extern from "native/shared/filter_rules.h" nogil:
 
 
 cdef int fill_list(filter_list* filled, tuple texts) except -1:
-    """Point to the bytes of texts, which the caller keeps. None becomes a text without data."""
+    """Fill a list with pointers into `texts`, which the caller keeps alive. None becomes an entry without data."""
     cdef bytes text
     cdef filter_text* entry
     filled.texts = <filter_text*>calloc(len(texts) + 1, sizeof(filter_text))
@@ -41,20 +41,17 @@ cdef int fill_list(filter_list* filled, tuple texts) except -1:
 
 
 cdef class FilterRules:
-    """Which messages pass.
+    """A filter that selects messages by subject, key and headers. An empty argument matches every message.
 
     Arguments:
-        subjects: a message has one of them. They may have the wildcards of NATS.
-        keys: it has one of them.
-        headers: it has all of them. Each is a name and a value, or None for any value.
-
-    Attributes:
-        comparisons: with how many wildcard subjects and headers a message is compared at most.
+        subjects: a message must match one of these, which may contain NATS wildcards.
+        keys: a message must have one of these keys.
+        headers: a message must have all of these (name, value) pairs. A value of None matches any value.
     """
 
     cdef filter_rules rules
     cdef tuple texts
-    cdef readonly size_t comparisons
+    cdef readonly size_t comparisons  # the number of wildcard subjects and headers to check per message
 
     def __cinit__(self, subjects=(), keys=(), headers=()):
         plain, patterns = [], []

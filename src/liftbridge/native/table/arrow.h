@@ -1,9 +1,10 @@
-/* Columns in the memory layout of Apache Arrow, and their export through its C data interface.
+/*
+ * Columns in the memory layout of Apache Arrow, and their export through its C data interface.
  *
  * https://arrow.apache.org/docs/format/CDataInterface.html defines the three structs.
  *
  * Invariants: an exported array or schema owns all its memory, and so does each child, because a reader may move
- * children. Releasing one calls nothing but `free`, so any thread may do it, also after Python has ended.
+ * children. Releasing one calls nothing but `free`, so any thread may do it, even after the interpreter has shut down.
  */
 #ifndef LIFTBRIDGE_TABLE_ARROW_H
 #define LIFTBRIDGE_TABLE_ARROW_H
@@ -41,7 +42,7 @@ typedef enum {
     KIND_LIST, KIND_MAP, KIND_STRUCT,
     KIND_NUMBER,  /* a float that was inferred, which must not round integers */
     KIND_UNKNOWN, /* text for a field without a value in the sample: strings as they are, other values as JSON */
-    KIND_SKIPPED, /* a field of JSON that is known and has no column */
+    KIND_SKIPPED, /* a known JSON field that has no column */
 } column_kind;
 
 static const struct {
@@ -59,7 +60,7 @@ static const struct {
     [KIND_NUMBER] = {"g", 8, false, true},   [KIND_UNKNOWN] = {"u", 0, true, true},
 };
 
-/* How often something has happened, and in which message first. */
+/* A count of events, with the partition and offset of the message in which the first one occurred. */
 typedef struct {
     int64_t count, partition, offset;
 } tally;
@@ -78,7 +79,7 @@ typedef struct column {
     tally misfits;
 } column;
 
-/* A column gets its bitmap with its first null. */
+/* Appends a validity bit. The bitmap is created when the column gets its first null. */
 static void column_add_validity(column *c, bool valid)
 {
     for (int64_t row = 0; c->null_count == 0 && row < c->length; row++)
@@ -116,7 +117,7 @@ static inline void column_add_bytes(column *c, slice value)
     column_end_row(c, true);
 }
 
-/* Returns the number of values that this has added: a struct has one in each child, too. */
+/* Appends a null. Returns the number of values added, which includes one for each child of a struct. */
 static size_t column_add_null(column *c)
 {
     static const uint64_t zero = 0;
@@ -170,38 +171,38 @@ static void array_release(struct ArrowArray *array)
     array->release = NULL;
 }
 
-/* Describe a column. False if memory is short; `out` is released then. */
+/* Exports the schema of a column. Returns false, with `out` released, if out of memory. */
 static bool column_export_schema(const column *c, struct ArrowSchema *out)
 {
     *out = (struct ArrowSchema){.format = LAYOUTS[c->kind].format, .name = strdup(c->name),
                                 .flags = c->nullable ? ARROW_NULLABLE : 0,
                                 .children = calloc(c->child_count + 1, sizeof *out->children),
                                 .release = schema_release};
-    bool well = out->name != NULL && out->children != NULL;
-    for (size_t i = 0; well && i < c->child_count; i++) {
+    bool ok = out->name != NULL && out->children != NULL;
+    for (size_t i = 0; ok && i < c->child_count; i++) {
         if (c->children[i].kind == KIND_SKIPPED)
             continue;
         struct ArrowSchema *child = malloc(sizeof *child);
         if (child != NULL)
             out->children[out->n_children++] = child;
-        well = child != NULL && column_export_schema(&c->children[i], child);
+        ok = child != NULL && column_export_schema(&c->children[i], child);
     }
-    if (!well)
+    if (!ok)
         schema_release(out);
-    return well;
+    return ok;
 }
 
-/* Give the memory of a buffer to an array. An empty one is four zeros: the only offset of an empty column. */
+/* Transfers a buffer's memory to an array. An empty buffer becomes four zero bytes, the offsets of an empty column. */
 static bool buffer_export(buffer *b, struct ArrowArray *out)
 {
     if (b->size == 0)
         buffer_add(b, "\0\0\0", 4);
-    /* Readers keep arrays for long, so spare room is given back. */
+    /* Readers keep arrays for a long time, so spare capacity is released. */
     void *data = b->size ? realloc(b->data, b->size) : NULL;
     if (data == NULL)
         return false;
     out->buffers[out->n_buffers++] = data;
-    /* The next batch is probably as large. Without that memory, the buffer grows later. */
+    /* The next batch is probably about as large. If this allocation fails, the buffer grows on demand. */
     size_t capacity = b->size + b->size / 8;
     b->data = malloc(capacity);
     b->capacity = b->data ? capacity : 0;
@@ -209,33 +210,33 @@ static bool buffer_export(buffer *b, struct ArrowArray *out)
     return true;
 }
 
-/* Move the rows of a column to `out`. False if memory is short; `out` is released then, and the rows are lost. */
+/* Moves the rows of a column to `out`. Returns false if out of memory; `out` is then released and the rows are lost. */
 static bool column_export(column *c, struct ArrowArray *out)
 {
     *out = (struct ArrowArray){.length = c->length, .null_count = c->null_count,
                                .buffers = calloc(3, sizeof *out->buffers),
                                .children = calloc(c->child_count + 1, sizeof *out->children),
                                .release = array_release};
-    bool well = out->buffers != NULL && out->children != NULL;
-    if (well && c->null_count == 0)
+    bool ok = out->buffers != NULL && out->children != NULL;
+    if (ok && c->null_count == 0)
         out->buffers[out->n_buffers++] = NULL;
     else
-        well = well && buffer_export(&c->validity, out);
-    well = well && (!LAYOUTS[c->kind].has_offsets || buffer_export(&c->offsets, out));
-    well = well && (!LAYOUTS[c->kind].has_values || buffer_export(&c->values, out));
-    for (size_t i = 0; well && i < c->child_count; i++) {
+        ok = ok && buffer_export(&c->validity, out);
+    ok = ok && (!LAYOUTS[c->kind].has_offsets || buffer_export(&c->offsets, out));
+    ok = ok && (!LAYOUTS[c->kind].has_values || buffer_export(&c->values, out));
+    for (size_t i = 0; ok && i < c->child_count; i++) {
         if (c->children[i].kind == KIND_SKIPPED)
             continue;
         struct ArrowArray *child = malloc(sizeof *child);
         if (child != NULL)
             out->children[out->n_children++] = child;
-        well = child != NULL && column_export(&c->children[i], child);
+        ok = child != NULL && column_export(&c->children[i], child);
     }
     c->length = c->null_count = 0;
     c->validity.size = 0;
-    if (!well)
+    if (!ok)
         array_release(out);
-    return well;
+    return ok;
 }
 
 #endif

@@ -1,4 +1,5 @@
-/* Bytes for tables: slices of received data, buffers that grow, and the check for UTF-8.
+/*
+ * Byte handling for tables: slices of received data, growable buffers, and UTF-8 validation.
  *
  * Invariant: a buffer that cannot grow sets `failed` and ignores the write. So writers check once, after a row.
  */
@@ -10,7 +11,7 @@
 #include <stdlib.h>
 #include <string.h>
 
-/* For what runs many times per message: compilers do not inline it by themselves. */
+/* Marks functions that run many times per message and that compilers would not inline on their own. */
 #define PER_FIELD static inline __attribute__((always_inline))
 
 typedef struct {
@@ -24,7 +25,7 @@ typedef struct {
     bool *failed;
 } buffer;
 
-/* Most names and values are short. For those, two words that may overlap are faster than a call of the library. */
+/* Most names and values are short. For those, two words that may overlap are faster than a call of memcmp or memcpy. */
 PER_FIELD bool bytes_equal(const uint8_t *a, const uint8_t *b, size_t size)
 {
     if (size > 16)
@@ -63,7 +64,7 @@ static inline bool slice_is(slice a, const char *text)
     return slice_equal(a, (slice){(const uint8_t *)text, strlen(text)});
 }
 
-/* The order of Python's bytes, for qsort and bsearch. */
+/* Compares like Python's bytes, for qsort and bsearch. */
 static int slice_order(const void *left, const void *right)
 {
     const slice *a = left, *b = right;
@@ -100,7 +101,7 @@ PER_FIELD void buffer_add(buffer *b, const void *data, size_t size)
     }
 }
 
-/* The same for bytes whose number the compiler does not know. */
+/* Like buffer_add, but faster when the size is not a compile-time constant. */
 PER_FIELD void buffer_add_slice(buffer *b, slice data)
 {
     uint8_t *out = buffer_room(b, data.size);

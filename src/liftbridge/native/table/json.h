@@ -1,8 +1,9 @@
-/* Reads JSON for tables: finds the end of a value, and converts strings, numbers and times.
+/*
+ * Reads JSON for tables: finds the end of a value, and converts strings, numbers and times.
  *
  * It accepts what Python's `json` does, including NaN and Infinity, up to a depth of JSON_MAX_DEPTH.
  *
- * Invariants: nothing is read at or behind `end`. Functions that return a position return NULL for invalid JSON.
+ * Invariants: nothing is read at or after `end`. Functions that return a position return NULL for invalid JSON.
  * Conversions take a slice that `json_skip` has accepted, and return false if the value does not fit.
  */
 #ifndef LIFTBRIDGE_TABLE_JSON_H
@@ -122,9 +123,9 @@ PER_FIELD const uint8_t *json_skip_number(const uint8_t *p, const uint8_t *end)
     return p;
 }
 
-/* The members of an object or the items of an array, one after the other. */
+/* An iterator over the members of an object or the items of an array. */
 typedef struct {
-    const uint8_t *at, *end; /* `at` is behind the container after its last item, and NULL after an error */
+    const uint8_t *at, *end; /* `at` is past the container after its last item, and NULL after an error */
     uint8_t closing;
     bool begun;
     slice name, value; /* the name has its quotes */
@@ -147,7 +148,7 @@ static inline bool json_fail(json_items *items)
 /* Go to the next item. False at the end, and after an error. `depth` is that of the container. */
 PER_FIELD bool json_next(json_items *items, int depth)
 {
-    const uint8_t *end = items->end, *p = json_space(items->at, end), *behind;
+    const uint8_t *end = items->end, *p = json_space(items->at, end), *after;
     if (p == end)
         return json_fail(items);
     if (*p == items->closing) {
@@ -161,10 +162,10 @@ PER_FIELD bool json_next(json_items *items, int depth)
     }
     items->begun = true;
     if (items->closing == '}') {
-        if ((behind = json_skip_string(p, end)) == NULL)
+        if ((after = json_skip_string(p, end)) == NULL)
             return json_fail(items);
-        items->name = (slice){p, (size_t)(behind - p)};
-        p = json_space(behind, end);
+        items->name = (slice){p, (size_t)(after - p)};
+        p = json_space(after, end);
         if (p == end || *p != ':')
             return json_fail(items);
         p = json_space(p + 1, end);
@@ -179,7 +180,7 @@ PER_FIELD bool json_next(json_items *items, int depth)
     return true;
 }
 
-/* The position behind the value at `p`. `depth` containers are around it. */
+/* Returns the position after the value at `p`, which is nested in `depth` containers. */
 static const uint8_t *json_skip(const uint8_t *p, const uint8_t *end, int depth)
 {
     if (p == end)
@@ -235,7 +236,7 @@ PER_FIELD bool has_backslash(slice text)
     return (((first - ones) & ~first) | ((last - ones) & ~last)) & ones * 0x80;
 }
 
-/* Replace the escapes in `text`, which is in `scratch` afterwards. Half of a surrogate pair does not fit UTF-8. */
+/* Unescapes `text` into `scratch` and points `text` there. Fails on a lone surrogate, which UTF-8 cannot represent. */
 static bool json_unescape(slice *text, buffer *scratch)
 {
     const uint8_t *p = text->at, *end = p + text->size;
@@ -292,7 +293,7 @@ static void json_write_string(buffer *out, slice text)
 /* The digits of a number without its point, times ten to the power of `exponent`. */
 static double json_round(slice digits, int64_t exponent, buffer *scratch)
 {
-    /* strtod rounds correctly. It gets no point, because the locale decides how that is written. */
+    /* strtod rounds correctly. The decimal point is removed, because its character depends on the locale. */
     scratch->size = 0;
     char *text = (char *)buffer_room(scratch, digits.size + 24), *out = text;
     if (text == NULL)
@@ -304,7 +305,7 @@ static double json_round(slice digits, int64_t exponent, buffer *scratch)
     return strtod(text, NULL);
 }
 
-/* The nearest double. A number beyond the largest one does not fit. */
+/* Converts a number to the nearest double. Fails if it overflows. */
 static inline bool json_double(slice value, buffer *scratch, double *result)
 {
     static const double powers[] = {1e0,  1e1,  1e2,  1e3,  1e4,  1e5,  1e6,  1e7,  1e8,  1e9,  1e10, 1e11,
@@ -350,7 +351,7 @@ static inline bool json_is_large_integer(slice value)
            (digits > 16 || memcmp(value.at + sign, "9007199254740992", 16) > 0);
 }
 
-/* A whole number of 64 bits. 3.0 and 1e3 fit, too, as far as a double is exact. */
+/* Converts a number to a 64-bit integer. Forms such as 3.0 and 1e3 are accepted while a double is exact. */
 static inline bool json_integer(slice value, bool is_signed, buffer *scratch, uint64_t *result)
 {
     bool negative = value.size && value.at[0] == '-';
@@ -382,7 +383,7 @@ static inline bool time_mark(slice *rest, const char *marks)
     return true;
 }
 
-/* Take a number of so many digits from `rest`. */
+/* Takes a number of exactly `digits` digits from `rest`. Fails if it exceeds `most`. */
 static inline bool time_part(slice *rest, size_t digits, int64_t most, int64_t *part)
 {
     *part = 0;
@@ -410,7 +411,7 @@ static inline bool time_date(slice *rest, int64_t *days)
     return day <= before[month] - before[month - 1] + (leap && month == 2);
 }
 
-/* A time of RFC 3339 in nanoseconds since 1970. Without a zone it is UTC, and a date is its midnight. */
+/* Converts an RFC 3339 time to ns since 1970. A missing zone means UTC, and a bare date means midnight. */
 static inline bool time_of_text(slice rest, int64_t *result)
 {
     int64_t days, hour = 0, minute = 0, second = 0, nanoseconds = 0, zone_hour = 0, zone_minute = 0, digit, sign = 1;

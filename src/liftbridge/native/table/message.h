@@ -22,16 +22,16 @@ typedef struct {
     int64_t offset, timestamp;
     slice key, value, subject, reply;
     slice headers;    /* from the first header to the end of the last one; other fields may be between them */
-    uint64_t skipped; /* only in the report of a server that filters, which tells how far it has read */
+    uint64_t skipped; /* set only in the progress report of a server-side filter */
 } message;
 
 typedef struct {
     slice name, value; /* the name comes first, for `slice_order` */
 } header;
 
+/* varint_read for a slice, with a branch-free path for the long varints that every message has. */
 PER_FIELD bool proto_varint(slice *rest, uint64_t *value)
 {
-    uint64_t sum = 0;
     if (__builtin_expect(rest->size && rest->at[0] < 0x80, 1)) {
         *value = rest->at[0];
         *rest = (slice){rest->at + 1, rest->size - 1};
@@ -53,15 +53,11 @@ PER_FIELD bool proto_varint(slice *rest, uint64_t *value)
         }
     }
 #endif
-    for (size_t i = 0; i < 10 && i < rest->size; i++) {
-        sum |= (uint64_t)(rest->at[i] & 0x7F) << (7 * i);
-        if (rest->at[i] < 0x80) {
-            *value = sum;
-            *rest = (slice){rest->at + i + 1, rest->size - i - 1};
-            return true;
-        }
-    }
-    return false;
+    const uint8_t *next = rest->size ? varint_read(rest->at, rest->at + rest->size, value) : NULL;
+    if (next == NULL)
+        return false;
+    *rest = (slice){next, rest->size - (size_t)(next - rest->at)};
+    return true;
 }
 
 /* Take the next field from `rest`. False if it is invalid. */
@@ -133,7 +129,7 @@ PER_FIELD bool message_read(slice rest, message *m)
         case FIELD_TAG(7, WIRE_BYTES): m->subject = field.bytes; break;
         case FIELD_TAG(8, WIRE_BYTES): m->reply = field.bytes; break;
         case FIELD_TAG(9, WIRE_BYTES):
-            /* Most messages have only those of the server, which `message_headers` would leave out. */
+            /* Most messages have only the server's two headers, which `message_headers` would omit anyway. */
             if (entry_begins(field.bytes, "\x0a\x07subject\x12") || entry_begins(field.bytes, "\x0a\x05reply\x12"))
                 break;
             if (m->headers.at == NULL)
@@ -146,7 +142,7 @@ PER_FIELD bool message_read(slice rest, message *m)
     return true;
 }
 
-/* By name, and equal names by their place in the message. */
+/* Orders headers by name, and equal names by their position in the message. */
 static int header_order(const void *left, const void *right)
 {
     const header *a = left, *b = right;
@@ -190,7 +186,7 @@ static inline bool message_headers(const message *m, buffer *list)
     return true;
 }
 
-/* As message_read, for a span: `offset` and `timestamp` only. Servers and backups have each once, before most bytes. */
+/* Reads only `offset` and `timestamp`. Servers and backups write each once, near the start of a message. */
 PER_FIELD bool message_read_place(slice rest, message *m)
 {
     proto_field field;

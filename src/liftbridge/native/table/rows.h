@@ -13,10 +13,11 @@
 enum {
     FROM_PARTITION, FROM_OFFSET, FROM_TIMESTAMP, FROM_SUBJECT, FROM_KEY, FROM_VALUE, FROM_HEADERS,
     FROM_DOCUMENT, /* the value as JSON */
-    FROM_FIELD,    /* a field of the value, which is an object of JSON */
+    FROM_FIELD,    /* a field of the value, which must be a JSON object */
 };
 
-/* Values in one row. In a list of wide structs, three bytes of JSON become a thousand nulls. */
+/* The maximum number of values in one row. In a list of wide structs, three bytes of JSON can
+ * become a thousand nulls. */
 enum { MAX_CELLS = 1 << 25 };
 
 typedef struct {
@@ -29,7 +30,7 @@ typedef struct {
     int32_t partition;
     int64_t offset;
     buffer headers, scratch;
-    tally no_objects;   /* values that should be objects of JSON */
+    tally no_objects;   /* values that had to be JSON objects but were not */
     tally other_fields; /* fields without a column */
     tally untyped;      /* values in columns of KIND_UNKNOWN */
 } table_rows;
@@ -56,8 +57,8 @@ static inline void rows_forget_fields(column *parent)
         parent->children[i].found.size = 0;
 }
 
-/* Note in each child where its field is in the object at `p`. Returns the position behind the object, or NULL.
- * `others` counts fields without a child. */
+/* Sets `found` of each child column to its field in the object at `p`. Returns the position after the object, or NULL.
+ * `others` counts the fields that have no column. */
 static const uint8_t *rows_find_fields(table_rows *t, column *parent, const uint8_t *p, const uint8_t *end,
                                        int64_t *others)
 {
@@ -174,11 +175,11 @@ static inline bool json_document(slice value, slice *document)
     *document = value;
     if (value.size == 0)
         return true;
-    const uint8_t *end = value.at + value.size, *p = json_begin(value), *behind = json_skip(p, end, 0);
-    if (behind == NULL)
+    const uint8_t *end = value.at + value.size, *p = json_begin(value), *after = json_skip(p, end, 0);
+    if (after == NULL)
         return false;
-    *document = (slice){p, (size_t)(behind - p)};
-    return json_space(behind, end) == end;
+    *document = (slice){p, (size_t)(after - p)};
+    return json_space(after, end) == end;
 }
 
 /* Find the fields of a value for the columns of the table. This also checks the whole value. */
@@ -213,7 +214,7 @@ static inline void rows_add_part(table_rows *t, column *c, slice part)
     }
 }
 
-/* As a map, or as the text of an object of JSON. */
+/* Appends the headers as an Arrow map or as the text of a JSON object. */
 static inline void rows_add_headers(table_rows *t, column *c)
 {
     const header *all = (const header *)t->headers.data;

@@ -1,23 +1,20 @@
-# Cuts the messages of a partition to the range of a table. Included by _table.pyx.
+# Selects the messages of a partition that lie in the range of a table.
 
 
 cdef class Span:
-    """The part of one partition that belongs to a table, and how far it was read.
+    """The offset and time range of one partition that a table reads, and the read position in it.
 
     Arguments:
-        first, last: the offsets, inclusive.
-        since: it begins at the first message that is not older than this time (ns).
-        until: it ends before the first message that is newer than this time (ns).
+        first, last: the first and last offset, inclusive.
+        since: the range begins at the first message that is not older than this time (ns).
+        until: the range ends before the first message that is newer than this time (ns).
         max_message_bytes: a longer message is an error.
-
-    Attributes:
-        next_offset: where reading continues.
-        first_taken: the offset of the first message that was taken, -1 before it.
-        done: whether the end is reached.
     """
 
-    cdef readonly int64_t next_offset, first_taken, last, since
-    cdef readonly bint done
+    cdef readonly int64_t next_offset  # where reading continues
+    cdef readonly int64_t first_taken  # the offset of the first message that was taken, -1 before it
+    cdef readonly int64_t last, since
+    cdef readonly bint done  # whether the end is reached
     cdef int64_t until, gap_first
     cdef size_t limit
     cdef bint notice_follows
@@ -31,7 +28,7 @@ cdef class Span:
         self.done = first > last
 
     def restart(self):
-        """The bytes of another call follow."""
+        """Reset the parser, because the following data comes from a new Subscribe call."""
         self.notice_follows = False
 
     def skip_to(self, int64_t offset):
@@ -48,7 +45,8 @@ cdef class Span:
         """Return the gRPC messages in `data` that belong to the span, the number of bytes that are used up, and the
         ranges of offsets that the server has announced as removed.
 
-        An incomplete message at the end is not used. A report of a filter moves the position. Raises ValueError.
+        An incomplete message at the end is not consumed. A progress report from a server-side filter advances the
+        position. Raises ValueError for invalid data.
         """
         cdef slice_t rest = _slice_of(data)
         cdef bytearray taken = PyByteArray_FromStringAndSize(NULL, rest.size)
@@ -69,7 +67,8 @@ cdef class Span:
         return taken, data.shape[0] - rest.size, gaps
 
     cdef int _copy(self, slice_t* rest, uint8_t* out, size_t* size) noexcept nogil:
-        """Returns 1 behind a gap, 0 at the end, -1 for a wrong prefix, -2 for a wrong message."""
+        """Copy messages in the range to `out`. Returns 1 after a gap, 0 at the end, -1 or -2 for a bad
+        prefix or body."""
         cdef slice_t body
         cdef message m
         cdef int found

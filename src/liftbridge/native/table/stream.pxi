@@ -1,7 +1,7 @@
-# The Arrow C stream interface: a reader such as DuckDB calls these functions. Included by _table.pyx.
+# The Arrow C stream interface: a reader such as DuckDB calls these functions.
 #
-# A reader calls from any thread, with or without the GIL. A foreign thread that takes the GIL while the interpreter
-# ends would crash the process. So each call is counted, and after `close_streams` no call takes the GIL.
+# A reader may call from any thread, with or without the GIL. A foreign thread that takes the GIL during interpreter
+# shutdown would crash the process, so running calls are counted, and after `close_streams` no call takes the GIL.
 
 cdef extern from *:
     """
@@ -37,7 +37,7 @@ ctypedef struct stream_state:
 
 
 def close_streams():
-    """Let all later calls of readers fail. Returns how many are still running."""
+    """Make all later calls from Arrow readers fail. Returns the number of calls that are still running."""
     return calls_close()
 
 
@@ -63,7 +63,8 @@ cdef int _fill(stream_state* state, ArrowArray* out) noexcept with gil:
 
 
 cdef void _end(stream_state* state, bint interrupted) noexcept:
-    """Close the scan and give it up. A reader passes on no exception, so Ctrl-C is raised again after it returns."""
+    """Close and release the scan. An Arrow reader cannot propagate exceptions, so Ctrl-C is re-raised
+    after it returns."""
     scan = <object>state.scan
     Py_XDECREF(state.scan)
     state.scan = NULL
@@ -77,7 +78,7 @@ cdef void _end(stream_state* state, bint interrupted) noexcept:
 
 
 cdef void _forget(stream_state* state) noexcept with gil:
-    # A reader may release the stream while an exception is on its way.
+    # A reader may release the stream while an exception is propagating.
     cdef PyObject* kind
     cdef PyObject* error
     cdef PyObject* trace
