@@ -120,7 +120,10 @@ def test_examples_pass_pyright(examples):
 
 @pytest.mark.parametrize(
     ("method", "arguments"),
-    [(Client.publish, publish_arguments.ToStream), (Client.publish_to_subject, publish_arguments.ToSubject)],
+    [
+        (Client.publish, publish_arguments.PublishArguments),
+        (Client.publish_to_subject, publish_arguments.PublishToSubjectArguments),
+    ],
 )
 def test_overloads_have_all_keyword_arguments(method, arguments):
     declared = {name: hint.__forward_arg__ for name, hint in arguments.__annotations__.items()}
