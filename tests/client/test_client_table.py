@@ -322,7 +322,7 @@ import sys
 from liftbridge.client.sync import connect
 client = connect({server.address!r})
 loaded = [name for name in sys.modules if "liftbridge" in name and "table" in name]
-assert loaded == ["liftbridge.client._tables.methods"]
+assert sorted(loaded) == ["liftbridge.client._tables", "liftbridge.client._tables.methods"], loaded
 sys.modules["pyarrow"] = None
 import duckdb, polars
 sales = client.table({shop!r}, value="json")
