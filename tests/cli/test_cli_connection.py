@@ -150,7 +150,7 @@ def test_flags_come_before_the_environment(shared):
         ('{"contexts": {"a": {"tls": "yes"}}}', "`tls`"),
         ('{"contexts": {"a": {"timeout": true}}}', "`timeout`"),
         ('{"contexts": {"a": {"servers": "x:1"}}}', "`servers`"),
-        ('{"contexts": {}, "current": "a"}', "no context"),
+        ('{"contexts": {}, "current": "a"}', "not a saved context"),
         ('{"contexts": {"a": {"servers": ["nowhere"]}}, "current": "a"}', "save the context again"),
         ("[" * 100_000, "fix the file"),
     ],
