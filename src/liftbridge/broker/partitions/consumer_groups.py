@@ -78,7 +78,6 @@ class MemberHeartbeats:
         self._last_requests.move_to_end(key)
 
     def forget(self, key: MemberKey) -> None:
-        """Stop watching a member."""
         self._last_requests.pop(key, None)
 
     def renew_all(self, now: float) -> None:
@@ -321,7 +320,6 @@ class ConsumerGroups:
             logger.info(text, consumer_id, group_id, self._liveness.timeout)
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        """Handle an operation that the controller has applied."""
         if not isinstance(outcome, Group):
             return
         is_first = isinstance(operation, JoinGroup) and len(outcome.members) == 1

@@ -131,7 +131,6 @@ class LogEraser:
     # -- work --------------------------------------------------------------------------------------------
 
     async def run(self) -> None:
-        """Erase until cancelled."""
         async with trio.open_nursery() as nursery:
             while True:
                 self._wake = trio.Event()

@@ -37,9 +37,6 @@ class FrameCache:
 
     Arguments:
         max_bytes: the maximum size. With 0, each subscriber reads for itself.
-
-    Attributes:
-        size: the current size in bytes.
     """
 
     def __init__(self, max_bytes: int) -> None:

@@ -75,10 +75,8 @@ class Partition:
         counts: counters of received messages. A resumed partition continues them.
 
     Attributes:
-        stream, model: the current metadata.
         data: the log and the current role.
         waiters: the tasks that wait until messages are committed, or the state changes.
-        subscribers: the number of open subscriptions.
         ready: set when the role has started, or when it is clear that it will not start.
         prefix: the encoded stream name and partition id, which are part of each message to subscribers.
         predecessor: the previous leader, if it may hold messages for this one.
@@ -176,7 +174,6 @@ class Partition:
 
     @property
     def counts(self) -> Counts:
-        """The counters of received messages."""
         return self.data.counts
 
     @property
@@ -446,7 +443,6 @@ class Partition:
         self.data.role.cancel()
 
     async def wait_closed(self) -> None:
-        """Wait until the task has closed the log."""
         while not self.closed:
             await self.waiters.wait()
 

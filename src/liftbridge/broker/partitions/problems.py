@@ -21,7 +21,6 @@ class PartitionProblems:
     """The current health problems of one partition, at most one per `Source`.
 
     Arguments:
-        ingest: the connection that delivers messages.
         space: the free space of the disk. None if it does not matter for the partition.
         metadata: the initial problem that follows from the metadata, such as a missing leader.
         changed: is called when a problem has begun, changed or ended.

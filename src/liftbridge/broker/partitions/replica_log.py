@@ -80,7 +80,6 @@ class ReplicaLog(ReplicaProgress):
 
     Arguments:
         take_offline: is called when the log is unusable.
-        waiters: the tasks that wait for committed messages.
 
     Attributes:
         stream, model, settings: the current metadata. The partition replaces them.
@@ -255,7 +254,6 @@ class ReplicaLog(ReplicaProgress):
                 self.erasures_before = erasures.forgotten
 
     def apply_settings(self, settings: PartitionSettings) -> None:
-        """Apply changed stream settings."""
         self.settings = settings
         if self._log is not None:
             self._log.configure(settings.log)

@@ -46,7 +46,6 @@ class LogScrubber:
     """A task (`run`) that periodically verifies the stored segments of all partitions on a server.
 
     Arguments:
-        partitions: all partitions of this server.
         comparison: compares them with other replicas.
         throttle: limits the bytes per second.
         interval: the time between two checks of a segment, in seconds. 0 for no checks.

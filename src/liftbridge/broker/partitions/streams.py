@@ -162,7 +162,6 @@ class Streams:
     """The manager of all partition replicas on this server.
 
     Arguments:
-        broker: the id of this server.
         registered: returns whether this server process has registered in the metadata.
 
     Attributes:

@@ -73,7 +73,6 @@ class Range:
 
     Attributes:
         start, stop: the first and the last offset. `stop` is None for an endless subscription.
-        reverse: whether messages are delivered in descending order.
         ended: whether there is nothing to deliver. The subscription then ends after the handshake.
         readonly: whether the subscription ends because the partition is readonly.
         replica: whether a follower may serve it.

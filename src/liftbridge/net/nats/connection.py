@@ -207,7 +207,6 @@ class NatsConnection:
 
     @property
     def messages(self) -> int:
-        """The number of received messages."""
         others = [link.parser.messages for link in self._links if link.parser is not self._parser]
         return self._received + self._parser.messages + sum(others)
 
@@ -223,11 +222,9 @@ class NatsConnection:
 
     @property
     def pending_bytes(self) -> int:
-        """The number of bytes in the send buffer."""
         return self.writer.queued
 
     async def wait_connected(self) -> None:
-        """Wait until the connection is usable."""
         while not self.connected:
             await self._up.wait()
 
@@ -478,7 +475,6 @@ class NatsConnection:
         self._log.error("NATS says: %s", text)
 
     def on_end(self, link: NatsLink) -> None:
-        """Handle the end of a link."""
         self._links.remove(link)
         if link.parser is not self._parser:
             self._received += link.parser.messages

@@ -42,7 +42,6 @@ class Gaps:
         self.last: Gap | None = None
 
     def add(self, gap: Gap) -> None:
-        """Record and log a gap."""
         self.count += 1
         self.last = gap
         logger.warning("%s; publishers that wait for acks know which of theirs", gap)

@@ -68,7 +68,6 @@ class Presence:
         return await self._ask(subject, payload, "")
 
     async def release(self) -> None:
-        """End the subscription to the subject."""
         if self._opened is not None:
             self._opened.stream.output.write(f"UNSUB {_HELD}\r\n".encode())
             self._opened.stream.output.flush()

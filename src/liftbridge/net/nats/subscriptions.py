@@ -116,7 +116,6 @@ class SubscriptionTable:
     def add(
         self, subject: str, queue: str, sink: Sink, on_change: Callable[[str], None] | None
     ) -> NatsSubscription:
-        """Return a new subscription with an unused id."""
         self._last_sid += 1
         subscription = NatsSubscription(self._last_sid, subject, queue, sink, on_change)
         self._wanted[subscription.sid] = subscription
