@@ -192,7 +192,7 @@ def test_every_metric_is_documented_and_exported(server):
     create(server.api(), "orders")
     body = ask(server, "/metrics")[2].decode()
     told = set(re.findall(r"^# TYPE (\S+) (\S+)$", body, re.MULTILINE))
-    text = (DOCS / "operations" / "metrics.md").read_text()
+    text = (DOCS / "reference" / "metrics.md").read_text()
     documented = set(re.findall(r"^\| `(\w+)` \| (\w+) \|", text, re.MULTILINE))
     assert documented == told
 

@@ -47,9 +47,7 @@ def test_panels_do_not_overlap():
 def test_every_metric_is_documented():
     """And tests/broker/obs/test_obs_endpoint.py sees that each documented one is there."""
     documented = set(
-        re.findall(
-            r"^\| `(\w+)` \|", (DEPLOY.parent / "docs/operations/metrics.md").read_text(), re.MULTILINE
-        )
+        re.findall(r"^\| `(\w+)` \|", (DEPLOY.parent / "docs/reference/metrics.md").read_text(), re.MULTILINE)
     )
     expressions = [rule["expr"] for rule in ALERTS] + [query for _, query in queries()]
     used = {re.sub("_bucket$", "", name) for text in expressions for name in METRIC.findall(text)}
