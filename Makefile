@@ -9,41 +9,42 @@ WITH_PATH := PATH="$(CURDIR)/$(BIN):$$PATH"
 PROTO := $(WITH_PATH) $(BIN)/python proto/generate.py
 PYX := $(wildcard src/liftbridge/*.pyx src/liftbridge/*/*.pyx)
 SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h') setup.py pyproject.toml
-# Tests start servers by the hundred; one that has to compile its modules takes twice as long to come up.
+# Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
 .PHONY: help run build dev screenshots test test-fast test-long mutants torture sim chaos chaos-mirrors model disk-faults sim-bugs fuzz compatibility check proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
-	@echo "make build   make .venv with liftbridge in it"
+	@echo "make build   create .venv and install liftbridge in it"
 	@echo "make run     build, and start a server with an embedded NATS server (liftbridge dev)"
 	@echo "make test    run the tests"
 	@echo "make test-fast  run the unit tests that are not marked slow"
 	@echo "make test-long  soak tests at full length, and upgrades and rollbacks of each released version"
-	@echo "make mutants  change MUTANTS='liftbridge.core.raft.quorum.*' in many ways; the tests must notice (docs/internals/testing.md)"
-	@echo "make torture kills, disk errors and losses of power under the log, for long (docs/internals/testing.md)"
-	@echo "make sim     run clusters under simulated faults, SEEDS=10000 of them, KIND=consensus for the core alone (docs/internals/testing.md)"
-	@echo "make chaos   real servers under faults for MINUTES=5, checked by what clients saw (docs/internals/testing.md)"
-	@echo "make model   random steps on real servers for MINUTES=60, compared with a model (docs/internals/testing.md)"
-	@echo "make disk-faults  damage FAULTS=1000 files of servers; SYSTEM=jetstream does it to JetStream (docs/internals/testing.md)"
-	@echo "make sim-bugs  break rules of the protocols; simulated runs must notice (docs/internals/testing.md)"
+	@echo "make mutants  list the mutations of MUTANTS='liftbridge.core.raft.quorum.*' that no test detects"
+	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
+	@echo "make sim     simulate SEEDS=10000 clusters under faults; KIND=consensus runs only Raft"
+	@echo "make chaos   run real servers under faults for MINUTES=5, and check the clients' history"
+	@echo "make model   compare real servers with a model over MINUTES=60 of random steps"
+	@echo "make disk-faults  inject FAULTS=1000 file corruptions; SYSTEM=jetstream tests JetStream instead"
+	@echo "make sim-bugs  break protocol rules, and check that the simulation detects each one"
 	@echo "make compatibility  run the tests of each documented feature, write docs/reference/compatibility.md"
-	@echo "make screenshots  write pictures of the console to build/console and docs/images; needs a Chromium"
-	@echo "make fuzz    feed mutated input to all that reads strangers' bytes, FUZZ_SECONDS=60 each (docs/internals/testing.md)"
+	@echo "make screenshots  write screenshots of the console to build/console and docs/images; needs Chromium"
+	@echo "make fuzz    fuzz every parser of untrusted input for FUZZ_SECONDS=60 each"
 	@echo "make check   format, lint, types, layers, generated code"
-	@echo "make proto   write src/liftbridge/proto from proto/*.proto"
+	@echo "make proto   generate src/liftbridge/proto from proto/*.proto"
 	@echo "make bench   measure this machine (benchmarks/README.md)"
-	@echo "make bench-check  what a message costs the server, against benchmarks/baseline.json or AGAINST=COMMIT"
-	@echo "make bench-baseline  write that file anew"
-	@echo "make wheel   build sdist and wheel into dist, try the wheel in a clean environment"
+	@echo "make bench-check  compare the server's cost per message with benchmarks/baseline.json or AGAINST=COMMIT"
+	@echo "make bench-baseline  update benchmarks/baseline.json"
+	@echo "make wheel   build sdist and wheel into dist, and test the wheel in a clean environment"
 	@echo "make test-deploy  test deploy/: the package under systemd, the image, the chart (docs/operations/deployment.md)"
-	@echo "make clean   remove everything that was made, .venv too; ./data stays"
+	@echo "make clean   remove all build output and .venv, but keep ./data"
+	@echo "docs/internals/testing.md explains the long-running tests."
 
 run: build
 	$(BIN)/liftbridge dev
 
-# Half of the time in which a server starts would be spent on compiling its modules, where Python may not keep them.
+# Compile the bytecode now, because a server that cannot cache it takes twice as long to start.
 build: $(VENV)/.built
 	@$(BIN)/python -m compileall -q src/liftbridge
 
@@ -87,9 +88,9 @@ MUTANTS ?= liftbridge.core.raft.*
 mutants: $(VENV)/.test
 	$(PIP) install --quiet --group mutation
 	$(BIN)/mutmut run '$(MUTANTS)' >/dev/null
-	$(BIN)/mutmut results | grep -E ': (survived|no tests|timeout|suspicious)' || echo "every mutant was noticed"
+	$(BIN)/mutmut results | grep -E ': (survived|no tests|timeout|suspicious)' || echo "every mutant was detected"
 
-# Each round has a seed of its own making; a seed in the environment repeats what it did.
+# Each round draws its own seed. Set LIFTBRIDGE_TORTURE_SEED to repeat a run.
 torture: export LIFTBRIDGE_TORTURE_ROUNDS ?= 50
 torture: $(VENV)/.test
 	$(BIN)/python -m pytest -v -rP tests/log/test_log_disk.py tests/log/test_log_power_loss.py \
@@ -98,7 +99,7 @@ torture: $(VENV)/.test
 	  tests/log/test_log_compaction_machine.py tests/log/test_log_replica.py \
 	  tests/sim/test_sim_cluster.py tests/sim/test_sim_consensus.py
 
-# Profiles take turns; FIRST is where to begin, as the same seeds do the same again.
+# The seeds rotate through the profiles. Runs are deterministic, so raise FIRST to explore new ones.
 SEEDS ?= 10000
 FIRST ?= 0
 KIND ?= cluster
@@ -133,7 +134,7 @@ screenshots: $(VENV)/.test
 compatibility: $(VENV)/.test
 	$(BIN)/python tests/system/conformance/compatibility.py docs/reference/compatibility.md
 
-# Where there is no wheel of atheris, or no clang, it says so.
+# If atheris has no wheel for this platform or clang is missing, fuzzer.py reports it.
 fuzz: $(VENV)/.test
 	$(PIP) install --quiet --only-binary atheris --group fuzz || true
 	$(BIN)/python tests/system/fuzz/fuzzer.py
@@ -152,7 +153,7 @@ proto: $(VENV)/.check
 bench: build
 	$(BIN)/python benchmarks/run.py
 
-# Not among the tests: it takes minutes, and what it compares with is of one machine (benchmarks/README.md).
+# Not part of the tests, because it takes minutes and its baseline is valid for only one machine (benchmarks/README.md).
 bench-check: build
 ifdef AGAINST
 	rm -rf build/against && mkdir -p build/against && git archive "$(AGAINST)" | tar -x -C build/against
@@ -168,7 +169,7 @@ bench-baseline: build
 wheel: $(VENV)/.check
 	$(BIN)/python .ci/wheel.py
 
-# Without them, tests/system/deploy skips what needs them. Prometheus comes from `apt install prometheus`.
+# tests/system/deploy skips the tests whose tools are missing. Prometheus comes from `apt install prometheus`.
 deploy-tools: $(VENV)/.test
 	$(PIP) install --quiet --group deploy
 	$(WITH_PATH) command -v helm || GOBIN="$(CURDIR)/$(BIN)" go install helm.sh/helm/v3/cmd/helm@v3.21.4

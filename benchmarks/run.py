@@ -35,7 +35,7 @@ def main() -> int:
         if directory is not None:
             directory.mkdir(parents=True, exist_ok=True)
     if options.plots is not None and importlib.util.find_spec("matplotlib") is None:
-        print("--plots needs matplotlib: pip install 'liftbridge[bench]'", file=sys.stderr)
+        print("--plots needs matplotlib: run `pip install '.[bench]'` in the repository", file=sys.stderr)
         return 1
     failed = False
     reports: list[Report] = []
@@ -72,7 +72,7 @@ def _options() -> argparse.Namespace:
         default=Path("build/bench.json"),
         help="all results of liftbridge-bench; those of other sections beside it (build/bench.json)",
     )
-    parser.add_argument("--plots", type=Path, help="directory for pictures; needs liftbridge[bench]")
+    parser.add_argument("--plots", type=Path, help="directory for plots; needs matplotlib")
     options = parser.parse_args()
     options.only = options.only or NAMES
     return options

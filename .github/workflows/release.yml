@@ -41,7 +41,7 @@ jobs:
           path: liftbridge.cdx.json
           if-no-files-found: error
 
-  # PyPI trusts this workflow and this environment (docs/operations/deployment.md), so there is no token.
+  # PyPI trusts this workflow and this environment (CONTRIBUTING.md), so there is no token.
   pypi:
     name: publish to PyPI
     needs: [wheels, sbom]

@@ -1,5 +1,5 @@
 # Alert rules for Prometheus: name this file in `rule_files`. The job that scrapes the servers has to be called
-# `liftbridge`. docs/operations/metrics.md explains the metrics; `promtool test rules alerts_test.yml` tests the rules.
+# `liftbridge`. docs/reference/metrics.md explains the metrics; `promtool test rules alerts_test.yml` tests the rules.
 groups:
   - name: liftbridge
     rules:
@@ -70,7 +70,7 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} partitions of {{ $labels.instance }} have the problem {{ $labels.cause }}"
-          description: "`liftbridge cluster status` has the reasons. docs/operations/metrics.md says when each problem ends."
+          description: "`liftbridge cluster status` has the reasons. docs/operations/monitoring.md explains each cause."
 
       - alert: LiftbridgeMirrorBehind
         expr: liftbridge_mirror_behind_seconds_max > 300

@@ -113,7 +113,7 @@ def test_unwritable_output_fails_before_the_run(arguments, text, capsys):
 def test_plot_without_matplotlib_names_the_package(capsys, monkeypatch):
     monkeypatch.setattr("liftbridge.bench.plot.importlib.util.find_spec", lambda name: None)
     assert main(["publish", "--plot", "runs.png"]) == 1
-    assert "pip install 'liftbridge[bench]'" in capsys.readouterr().err
+    assert "pip install '.[bench]'" in capsys.readouterr().err
 
 
 def test_negative_ack_is_reported_as_cause(tmp_path):

@@ -144,7 +144,7 @@ def test_a_proxy_is_used_and_its_password_is_not_shown(s3):
 
 def test_the_missing_extra_is_named(s3, monkeypatch):
     monkeypatch.setitem(sys.modules, "obstore.store", None)
-    with pytest.raises(TableError, match=r"pip install 'liftbridge\[s3\]'"):
+    with pytest.raises(TableError, match=r"pip install '\.\[s3\]'"):
         table("orders", source=URL)
 
 

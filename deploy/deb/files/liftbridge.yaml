@@ -1,6 +1,6 @@
 # The configuration of the liftbridge service. After a change: systemctl restart liftbridge
 # Certificates, tokens and the authorization policy are read again by: systemctl reload liftbridge
-# All keys: /usr/share/doc/liftbridge/configuration.md
+# All keys: /usr/share/doc/liftbridge/reference/configuration.md
 #
 # The first start creates a cluster, unless the server finds one through NATS. To add this machine to a cluster:
 #  1. On every machine, set `listen: :9292` and `host`, and restart the servers that are running.

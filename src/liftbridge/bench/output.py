@@ -19,9 +19,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--csv", metavar="FILE", help="write a line for each run, - for standard output instead of the text"
     )
-    parser.add_argument(
-        "--plot", type=Path, metavar="FILE.png", help="draw the result; needs the extra liftbridge[bench]"
-    )
+    parser.add_argument("--plot", type=Path, metavar="FILE.png", help="draw the result; needs matplotlib")
 
 
 def check(options: argparse.Namespace) -> None:

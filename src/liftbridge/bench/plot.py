@@ -1,6 +1,6 @@
 """Plots results: a curve of percentiles for each latency, and bars for throughput.
 
-matplotlib belongs to the extra `liftbridge[bench]`, because a server does not need it. It is imported only
+matplotlib belongs to the optional extra `bench`, because a server does not need it. It is imported only
 for a plot.
 """
 
@@ -23,7 +23,7 @@ def check(path: Path) -> None:
     if path.suffix not in (".png", ".svg", ".pdf"):
         raise BenchError(f"--plot {path}: the name of a plot ends with .png, .svg or .pdf")
     if importlib.util.find_spec("matplotlib") is None:
-        raise BenchError("--plot needs matplotlib: pip install 'liftbridge[bench]'")
+        raise BenchError("--plot needs matplotlib: run `pip install '.[bench]'` in the repository")
 
 
 def draw(path: Path, command: str, machine: Mapping[str, str], results: Sequence[Result]) -> None:

@@ -18,7 +18,7 @@ class Finding:
     """A deviation from a valid log.
 
     Attributes:
-        kind: a stable name for programs. docs/guides/cli.md lists them.
+        kind: a stable name for programs. docs/operations/log-files.md lists them.
         damage: whether something that was written is missing or has changed. Otherwise the finding
             is only a warning.
         text, advice: a description and a remedy, for people.

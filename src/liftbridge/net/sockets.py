@@ -1,7 +1,7 @@
 """The connection class of the server. Clients, NATS and replication all use it, with or without TLS.
 
 A `SocketConnection` owns a socket, its TLS session and its send buffer. The poller calls the connection when
-the socket becomes readable or writable, so no task runs while data flows (docs/internals/fast-path.md). The
+the socket becomes readable or writable, so no task runs while data flows (docs/internals/data-path.md). The
 system calls and the encryption are in `native/wire/socket.pxi`.
 
 Invariants:

@@ -141,7 +141,7 @@ class Store:
         try:
             from obstore.store import from_url
         except ImportError as error:
-            text = f"object storage needs obstore ({error}): pip install 'liftbridge[s3]'"
+            text = f"object storage needs obstore ({error}): run `pip install '.[s3]'` in the repository"
             raise StoreError(text) from None
         options: dict[str, object] = {"timeout": timeout}
         if self._endpoint.startswith("http://"):

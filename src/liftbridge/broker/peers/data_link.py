@@ -1,7 +1,7 @@
 """Shared by both ends of a replication link. Small messages are handled inline; large ones go to a task.
 
 If the user of the link sets `on_received`, messages are decoded, handled and answered within the read cycle
-that receives them (docs/internals/fast-path.md), so a single message wakes no task. Tasks take over if there
+that receives them (docs/internals/data-path.md), so a single message wakes no task. Tasks take over if there
 is a lot of data, if earlier messages are still waiting for `receive`, or if there is no room to send.
 
 Invariants:

@@ -13,7 +13,7 @@ the sync policy is `always`. This advances the leader's high watermark and relea
 high watermark with the next batch, or after a short delay.
 
 Small amounts of data are handled inline, in the read cycle that received them. Larger amounts go to the
-link's tasks (docs/internals/fast-path.md).
+link's tasks (docs/internals/data-path.md).
 
 When a link is lost, each partition on it starts a new session. No state about data in flight is kept.
 """

@@ -173,7 +173,7 @@ def _check(options: argparse.Namespace, output: CommandOutput) -> None:
     try:
         import pyarrow  # noqa: F401
     except ImportError as error:
-        text = f"this command needs pyarrow ({error}): pip install 'liftbridge[tables]'"
+        text = f"this command needs pyarrow ({error}): run `pip install '.[tables]'` in the repository"
         raise CommandError(text) from None
 
 

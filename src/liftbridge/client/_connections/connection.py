@@ -1,8 +1,8 @@
 """One HTTP/2 connection to a server and the gRPC calls on it, for Trio and asyncio.
 
 `transport.py` moves the bytes, and `liftbridge.protocol.http2` parses the frames. A keepalive task checks
-whether a silent server still responds. docs/internals/networking.md explains why neither purerpc's client nor
-h2 is used.
+whether a silent server still responds. docs/internals/data-path.md explains why purerpc's client is not
+suitable here.
 
 Invariants:
 - The connection's flow control window is replenished when data arrives, but a call's window only when
