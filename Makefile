@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-fast test-long mutants torture sim chaos chaos-mirrors model disk-faults sim-bugs fuzz compatibility check proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-fast test-long mutants torture sim chaos chaos-mirrors model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -31,7 +31,8 @@ help:
 	@echo "make compatibility  run the tests of each documented feature, write docs/reference/compatibility.md"
 	@echo "make screenshots  write screenshots of the console to build/console and docs/images; needs Chromium"
 	@echo "make fuzz    fuzz every parser of untrusted input for FUZZ_SECONDS=60 each"
-	@echo "make check   format, lint, types, layers, generated code"
+	@echo "make check   format, lint, types, layers, generated code and pages, links"
+	@echo "make docs    regenerate the reference pages, and build the manual as a site in build/docs"
 	@echo "make proto   generate src/liftbridge/proto from proto/*.proto"
 	@echo "make bench   measure this machine (benchmarks/README.md)"
 	@echo "make bench-check  compare the server's cost per message with benchmarks/baseline.json or AGAINST=COMMIT"
@@ -65,6 +66,10 @@ $(VENV)/.test: $(VENV)/.built
 
 $(VENV)/.check: $(VENV)/.built
 	$(PIP) install --quiet --group check --group proto --group wheel
+	touch $@
+
+$(VENV)/.docs: $(VENV)/.built
+	$(PIP) install --quiet --group docs
 	touch $@
 
 # The tests of a file stay together, because they share servers, and tests/conftest.py orders the files. Tests often
@@ -146,6 +151,13 @@ check: $(VENV)/.check
 	$(BIN)/lint-imports
 	$(WITH_PATH) $(BIN)/cython-lint src/liftbridge
 	$(PROTO) --check
+	$(BIN)/python docs/generate.py --check
+	$(BIN)/python docs/links.py
+
+docs: $(VENV)/.docs
+	$(BIN)/python docs/generate.py
+	$(BIN)/mkdocs build
+	@echo "To browse and search it: $(BIN)/python -m http.server --bind 127.0.0.1 --directory build/docs"
 
 proto: $(VENV)/.check
 	$(PROTO)

@@ -1,4 +1,4 @@
-"""The examples of docs/guides/client.md run unchanged."""
+"""The examples of the guides to publishing, consuming and the Python client run unchanged."""
 
 import re
 import signal
@@ -15,9 +15,8 @@ from harness import Server
 
 import liftbridge.client as lc
 
-DOCUMENT = Path(__file__).parents[2] / "docs" / "guides" / "client.md"
-# The way to a chart is one program, which tests/tables/test_tables_docs.py runs.
-TEXT = re.sub(r"(?s)\n## From a stream to a chart\n.*?(?=\n## )", "", DOCUMENT.read_text(encoding="utf-8"))
+GUIDES = Path(__file__).parents[2] / "docs" / "guides"
+TEXT = "".join((GUIDES / f"{name}.md").read_text("utf-8") for name in ("python-client", "publish", "consume"))
 BLOCKS = re.findall(r"^```python\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 # The first line of a whole file names it.
 FILES = {block.split()[1]: block for block in BLOCKS if re.match(r"# \w+\.py\n", block)}
@@ -56,8 +55,6 @@ anyio.run(main)
 PYTEST = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "pytest_liftbridge"]
 # Each file is run with these arguments, one after the other. Applications start more than once.
 COMMANDS = {
-    "script.py": [["script.py"]],
-    "test_orders.py": [[*PYTEST, "test_orders.py"]],
     "app.py": [["serve.py", "0"], ["serve.py", "1"]],
     "test_invoices.py": [[*PYTEST, "test_invoices.py"]],
 }
@@ -66,7 +63,7 @@ COMMANDS = {
 @both_backends
 @pytest.mark.parametrize("number", range(len(EXAMPLES)))
 def test_documented_example_runs(tmp_path, backend, number, capsys):
-    with Server(tmp_path / "server") as server:
+    with Server(tmp_path / "server", {"cursors.stream.partitions": 1}) as server:
         code = EXAMPLES[number].replace("127.0.0.1:9292", server.address)
         space: dict = {}
         exec(f"async def example():\n{textwrap.indent(code, '    ')}", space)
@@ -119,5 +116,5 @@ def test_documented_worker_leaves_its_group_on_sigterm(tmp_path):
 
 
 def test_document_contains_the_expected_examples():
-    assert len(EXAMPLES) == 5
+    assert len(EXAMPLES) == 6
     assert FILES.keys() == {*COMMANDS, "conftest.py", "worker.py"}

@@ -220,7 +220,7 @@ def follow(text, address, folder):
 def test_page_leads_to_running_workers(tmp_path):
     # tests/system/packaging installs the package, and the server needs ports that are free.
     text = PAGE.replace("$ pip install .\n$ liftbridge dev\nliftbridge is up\n", "")
-    text = re.sub(r"### taskiq.*?\n## ", "## ", text, flags=re.DOTALL)
+    text = re.sub(r"### taskiq.*", "", text, flags=re.DOTALL)
     port = free_port()
     dev = ["dev", "--port", str(port), "--nats-port", "0", "--without-console"]
     with program("-m", "liftbridge.cli.main", *dev, folder=tmp_path) as serving:
@@ -230,11 +230,11 @@ def test_page_leads_to_running_workers(tmp_path):
         finally:
             serving.terminate()
             serving.communicate(timeout=TIMEOUT)
-    assert printed == ["sent to ann@example.org\nsent to bob@example.org\n", ""]
+    assert printed == ["sent to ann@example.org\nsent to bob@example.org\n"]
 
 
 def test_page_leads_to_a_running_worker_of_taskiq(server, plain, tmp_path):
     pytest.importorskip("taskiq")
-    text = re.search(r"### taskiq.*?\n## ", PAGE, flags=re.DOTALL)[0]
+    text = re.search(r"### taskiq.*", PAGE, flags=re.DOTALL)[0]
     assert len(follow(text, server.address, tmp_path)) == 1
     counted(plain, "taskiq", "taskiq", done=1, delayed=1, workers=())

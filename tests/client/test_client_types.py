@@ -17,7 +17,9 @@ from liftbridge.client import Client
 from liftbridge.client._publish import arguments as publish_arguments
 
 ROOT = Path(__file__).parents[2]
-PAGES = [page for page in (ROOT / "README.md", *sorted((ROOT / "docs").rglob("*.md"))) if page.exists()]
+GENERATED = ROOT / "docs" / "reference" / "python-client.md"  # its blocks are signatures, not programs
+PAGES = [page for page in (ROOT / "README.md", *sorted(ROOT.glob("docs/*/*.md"))) if page.exists()]
+PAGES.remove(GENERATED)
 # What the text around a fragment provides.
 CONTEXT = {
     "tables": """
@@ -93,7 +95,7 @@ def examples(tmp_path_factory):
     for page in PAGES:
         for number, code in enumerate(programs(page), 1):
             (folder / f"{page.stem.replace('-', '_')}_{number}.py").write_text(code)
-    assert len(list(folder.iterdir())) > 20
+    assert len(list(folder.iterdir())) > 15
     (folder / "results.py").write_text(RESULTS)
     (folder / "mypy.ini").write_text(MYPY)
     (folder / "pyrightconfig.json").write_text(PYRIGHT)

@@ -1,5 +1,4 @@
-"""The way to a chart in docs/guides/client.md, and then docs/guides/tables.md, run as written and print what
-they show."""
+"""The examples of docs/guides/tables.md run as written and print what they show."""
 
 import re
 import subprocess
@@ -8,12 +7,8 @@ from pathlib import Path
 
 from harness import Server
 
-CLIENT, TABLES = (
-    (Path(__file__).parents[2] / "docs" / "guides" / name).read_text(encoding="utf-8")
-    for name in ("client.md", "tables.md")
-)
-CHART = CLIENT.partition("\n## From a stream to a chart\n")[2].partition("\n## ")[0]
-BLOCKS = re.findall(r"^```(python|console)\n(.*?)^```", CHART + TABLES, re.MULTILINE | re.DOTALL)
+PAGE = (Path(__file__).parents[2] / "docs" / "guides" / "tables.md").read_text(encoding="utf-8")
+BLOCKS = re.findall(r"^```(python|console)\n(.*?)^```", PAGE, re.MULTILINE | re.DOTALL)
 SHELL = """
 import shlex, subprocess, sys
 def shell(line):

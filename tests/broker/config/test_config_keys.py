@@ -9,7 +9,6 @@ import yaml
 
 from liftbridge.broker.config import ConfigError, all_keys, load
 from liftbridge.broker.config.reference import documented_keys
-from liftbridge.cli.flags import help_text
 
 DOCUMENT = (Path(__file__).parents[3] / "docs" / "reference" / "configuration.md").read_text(encoding="utf-8")
 KEYS = [row for _, rows in documented_keys() for row in rows]
@@ -36,12 +35,6 @@ def test_documented_defaults_are_real(key: str, default: str) -> None:
             vars(plain)[name] if name in vars(plain) else vars(vars(plain)[section])[rest.replace(".", "_")]
         )
         assert found in (None, ())
-
-
-def test_every_flag_is_in_the_table() -> None:
-    documented = set(re.findall(r"^\| (?:`--[^|]*)", DOCUMENT, re.MULTILINE))
-    names = {name for row in documented for name in re.findall(r"--([a-z-]+)", row)}
-    assert names == set(re.findall(r"^  (?:-\S+, )?--([a-z-]+)", help_text(), re.MULTILINE))
 
 
 def test_example_configuration_loads(tmp_path: Path) -> None:

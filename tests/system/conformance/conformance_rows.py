@@ -35,7 +35,9 @@ def _area(name: str, *rows: tuple[str, ...]) -> list[Row]:
     return [Row(name, *row) for row in rows]
 
 
-_FORWARDED = "[forwarded](cluster.md#one-address), where the original answers `FAILED_PRECONDITION`"
+_FORWARDED = (
+    "[forwarded](../operations/proxies.md#one-address), where the original answers `FAILED_PRECONDITION`"
+)
 
 STREAMS = _area(
     "Streams and partitions",
@@ -55,7 +57,7 @@ STREAMS = _area(
         "1.0",
         "3 partitions, publish to each subject by NATS: the right partition stores it; a fourth: none",
         "",
-        "partition 0 of a new stream also records [`<subject>.0`](networking.md#subjects-of-partitions), "
+        "partition 0 of a new stream also records [`<subject>.0`](../guides/publish.md#partitioning), "
         "which the original ignores",
     ),
     (
@@ -146,7 +148,7 @@ PUBLISHING = _area(
         "with a deadline: an ack with the offset; without one: an empty answer at once",
         "",
         "only the ack of the named stream counts; the original accepts any stream on the subject. "
-        "A leader may [store the message before NATS gets it](networking.md#the-direct-path)",
+        "A leader may [store the message before NATS gets it](../internals/data-path.md#the-direct-path)",
     ),
     ("Asynchronous publish", "1.2", "1000 messages, 1000 responses by correlation id; half-close: clean end"),
     ("Asynchronous errors", "1.3", "unknown stream, then a good message on the same call: error, then ack"),
@@ -197,7 +199,7 @@ PUBLISHING = _area(
         "1.0",
         "by key, round robin, custom",
         "part of clients: `tests/client/test_client_partitioners.py`; the partition -2 lets the "
-        "server [choose by key](networking.md#choosing-the-partition-by-key), where the original has "
+        "server [choose by key](../guides/publish.md#partitioning), where the original has "
         "`NOT_FOUND`",
     ),
 )
@@ -420,8 +422,8 @@ OPERATIONS = _area(
         "1.0",
         "`proto.API` is `SERVING`, so is the empty name; unknown ones `NOT_FOUND`",
         "",
-        "all other services are known too, and [reflection](other-languages.md) is offered, unlike in the "
-        "original",
+        "all other services are known too, and [reflection](../guides/other-languages.md) is offered, "
+        "unlike in the original",
     ),
     ("Logging controls", "1.0, NATS 1.5", "levels change what is printed"),
     (
@@ -442,7 +444,8 @@ OPERATIONS = _area(
         "1.0",
         "files appear there; the next start finds them",
         "",
-        "`liftbridge import` [takes over](migrating.md) one of the original; a server does not start on it",
+        "`liftbridge import` [takes over](../guides/migrating.md) one of the original; a server does not "
+        "start on it",
     ),
     (
         "Containers, packages, k8s manifests",
@@ -499,7 +502,8 @@ REFUSED = (
 NEEDS_A_CLUSTER: list[str] = [
     "any metadata operation, `no known metadata leader`: `INTERNAL`",
     "Subscribe, SetCursor, FetchCursor and FetchPartitionMetadata, `Server not partition leader`: "
-    "`FAILED_PRECONDITION`. Unlike the original, only if the call is not [forwarded](cluster.md#one-address)",
+    "`FAILED_PRECONDITION`. Unlike the original, only if the call is not "
+    "[forwarded](../operations/proxies.md#one-address)",
     "FetchConsumerGroupAssignments, another coordinator: `FAILED_PRECONDITION`, likewise only if the call is "
     "not forwarded",
     "a forwarded call whose leader or coordinator cannot be reached: `UNAVAILABLE`",

@@ -1,15 +1,14 @@
-"""Links, tests and make targets named in documents exist, and so do documents named in code."""
+"""Tests and make targets named in documents exist, and so do documents named in code."""
 
 import functools
 import re
+import runpy
 from pathlib import Path
-from urllib.parse import unquote
 
 import pytest
 
 ROOT = Path(__file__).parents[3]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")])
-LINK = re.compile(r"(?<!!)\[[^\]]*\]\(([^)\s]+)\)")
 CODE = re.compile(r"^(```|~~~).*?^\1", re.MULTILINE | re.DOTALL)
 TARGET = re.compile(r"^([a-z][a-z-]*):(?!=)", re.MULTILINE)
 
@@ -20,12 +19,6 @@ def names_of_tests():
     files = list((ROOT / "tests").rglob("test_*.py"))
     functions = re.findall(r"def (test_\w+)\(", "".join(path.read_text(encoding="utf-8") for path in files))
     return {path.stem for path in files} | set(functions)
-
-
-def anchors(text):
-    """The anchors of a document's headings, as code hosts make them."""
-    headings = re.findall(r"^#+ (.+)$", CODE.sub("", text), re.MULTILINE)
-    return {re.sub(r"[^\w\- ]", "", heading.lower()).replace(" ", "-") for heading in headings}
 
 
 @pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.relative_to(ROOT).as_posix())
@@ -50,17 +43,17 @@ def test_readme_names_install_run_and_test_commands():
     assert "make run" in (ROOT / "README.md").read_text(encoding="utf-8")
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: path.relative_to(ROOT).as_posix())
-def test_links_have_existing_targets(document):
-    text = document.read_text(encoding="utf-8")
-    for link in LINK.findall(CODE.sub("", text)):
-        if re.match(r"[a-z]+:", link):
-            continue
-        path, _, anchor = unquote(link).partition("#")
-        target = document.parent / path if path else document
-        assert target.exists(), f"{link} leads nowhere"
-        if anchor:
-            assert anchor in anchors(target.read_text(encoding="utf-8")), f"{link}: there is no such heading"
+def test_link_checker_reports_missing_files_and_headings(tmp_path):
+    """`make check` runs this checker on every document."""
+    broken_links = runpy.run_path(str(ROOT / "docs" / "links.py"))["broken_links"]
+    (tmp_path / "code.py").touch()
+    page = tmp_path / "page.md"
+    page.write_text(
+        "# A `b.c`\n# A `b.c`\n```\n# hidden [x](in-code)\n```\n"
+        "[ok](#a-bc) [`ok`](page.md#a-bc-1) [ok](code.py#L1) [ok](https://example.org) `[x](in-code)`\n"
+        "![x](gone.png) [two\nlines](#hidden)\n"
+    )
+    assert list(broken_links(page)) == ["7: gone.png: no such file", "7: #hidden: no such heading"]
 
 
 @pytest.mark.parametrize("folder", ["src", "tests", "benchmarks", "proto"])

@@ -1,18 +1,16 @@
 """Commands and configurations in the documentation work.
 
-The Python of docs/guides/client.md runs in tests/client/test_client_docs.py.
+The Python examples run in tests/client/test_client_docs.py.
 """
 
 from __future__ import annotations
 
 import os
 import re
-import textwrap
 import uuid
 from contextlib import ExitStack, suppress
 from pathlib import Path
 
-import anyio
 import pytest
 import yaml
 from harness import Server
@@ -25,9 +23,17 @@ from liftbridge.client import NotFoundError, Outgoing, StreamExistsError, sync
 from liftbridge.log import Log, LogOptions
 
 ROOT = Path(__file__).parents[3]
-PAGES = ["README.md", "docs/guides/cli.md", "docs/guides/client.md", "docs/operations/security.md"]
+PAGES = [
+    "README.md",
+    "docs/guides/command-line.md",
+    "docs/guides/consume.md",
+    "docs/guides/publish.md",
+    "docs/operations/log-files.md",
+    "docs/operations/security.md",
+    "docs/operations/streams.md",
+]
 MASTER_KEY = "0123456789abcdef"
-LOG = uuid.UUID("b39da94b-0b14-4e3e-8e17-672b17cd2319")  # in docs/guides/cli.md
+LOG = uuid.UUID("b39da94b-0b14-4e3e-8e17-672b17cd2319")  # in docs/operations/log-files.md
 
 pytestmark = pytest.mark.skipif(not AVAILABLE, reason="commands are forks")
 
@@ -132,14 +138,14 @@ def check_quick_start(reader, printed, shown):
     assert said.splitlines()[-1] == shown.text.splitlines()[-1]
 
 
-@pytest.mark.parametrize("page", ["README.md", "docs/guides/cli.md", "docs/operations/security.md"])
+@pytest.mark.parametrize("page", PAGES)
 def test_documented_commands_work(page, reader, client):
     found = [block for block in blocks(ROOT / page) if not block.excuse]
     folder = reader.folder
     (folder / "orders.txt").write_text("customer-7:one\ncustomer-8:two\n")
     if page == "README.md":
         check_quick_start(reader, *list(blocks(ROOT / page))[:2])
-    if page == "docs/guides/cli.md":
+    if page == "docs/operations/log-files.md":
         make_damaged_log(folder / "data")
     for name, kind in (("model.conf", "ini"), ("policy.csv", "csv"), ("liftbridge.yaml", "yaml")):
         for block in found:
@@ -148,7 +154,8 @@ def test_documented_commands_work(page, reader, client):
     for block in found:
         if block.kind == "console":
             if "stream create orders" in block.script:
-                client.delete_stream("orders")
+                with suppress(NotFoundError):
+                    client.delete_stream("orders")
             else:
                 make_orders(client)
             reader.run(block)
@@ -163,18 +170,6 @@ def test_commands_in_the_migration_table_work(reader, client):
     for command in commands:
         make_orders(client)
         reader.run(Block(0, "console", f"$ liftbridge {command}", ""))
-
-
-def test_short_python_examples_run(server, capsys):
-    """Those of docs/guides/client.md that are marked `py`. The longer ones run in test_client_docs.py."""
-    examples = [block for block in blocks(ROOT / "docs" / "guides" / "client.md") if block.kind == "py"]
-    assert len(examples) == 3
-    for block in examples:
-        code = block.text.replace("127.0.0.1:9292", server.address)
-        space: dict = {}
-        exec(f"async def example():\n{textwrap.indent(code, '    ')}", space)
-        anyio.run(space["example"])
-        assert capsys.readouterr().out
 
 
 @pytest.mark.parametrize("page", PAGES)

@@ -1,0 +1,302 @@
+"""Generate the reference of the Python client, the commands and the configuration keys.
+
+Usage: generate.py [--check]. With --check, nothing is written, and the exit status is 1 if a page is stale.
+
+The output must be the same on every supported Python version. Signatures and docstrings are therefore read
+from the source text, and commands are described from their parsers' actions instead of argparse's help text.
+"""
+
+from __future__ import annotations
+
+import argparse
+import ast
+import functools
+import importlib
+import re
+import sys
+import textwrap
+from collections.abc import Iterable, Iterator
+from itertools import pairwise
+from pathlib import Path
+
+from liftbridge.broker.config.reference import documented_keys
+from liftbridge.cli import commands, flags
+from liftbridge.cli import main as cli
+
+REFERENCE = Path(__file__).parent / "reference"
+SOURCE = Path(__file__).parents[1] / "src"
+NOTICE = "<!-- Generated from the source by docs/generate.py. Do not edit; run `make docs`. -->"
+
+
+def escape(text: str) -> str:
+    """Escape the characters outside code spans that Markdown would treat as markup."""
+    parts = text.split("`")
+    parts[::2] = (re.sub(r"[\\*]|\b_", r"\\\g<0>", part).replace("<", "&lt;") for part in parts[::2])
+    return "`".join(parts)
+
+
+def table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
+    """Format a Markdown table."""
+    head = list(headings)
+    lines = ("| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in [head, *rows])
+    return "\n".join([next(lines), "|" + "---|" * len(head), *lines])
+
+
+# The Python client
+
+CLIENT_INTRODUCTION = """\
+This page lists every public name. [The Python client](../guides/python-client.md) explains how to install it
+and how to connect."""
+CLIENT_CLASSES = ("Client", "Publisher", "PublishFuture", "Subscription", "Consumer", "Queue", "Job")
+OMITTED = ("advice", "partition_watch")  # attributes with public names that only the client itself uses
+FUNCTIONS = (ast.FunctionDef, ast.AsyncFunctionDef)
+Members = dict[str, tuple[str, ast.stmt, str]]
+"""For each name: the module that defines it, its statement, and its docstring."""
+
+
+@functools.cache
+def source_of(module: str) -> str:
+    path = SOURCE.joinpath(*module.split("."))
+    return (path / "__init__.py" if path.is_dir() else path.with_suffix(".py")).read_text(encoding="utf-8")
+
+
+@functools.cache
+def tree_of(module: str) -> ast.Module:
+    return ast.parse(source_of(module))
+
+
+def definitions(module: str, body: list[ast.stmt]) -> Members:
+    """Return the names that a module or class body defines. An implementation replaces its overloads."""
+    found: Members = {}
+    for node, following in pairwise([*body, None]):
+        if isinstance(node, (ast.ClassDef, *FUNCTIONS)):
+            found[node.name] = (module, node, ast.get_docstring(node) or "")
+        elif isinstance(node, ast.Assign | ast.AnnAssign):
+            target = node.targets[0] if isinstance(node, ast.Assign) else node.target
+            doc = ast.get_docstring(ast.Module([following], [])) if following else None
+            found[ast.unparse(target)] = (module, node, doc or "")
+        elif isinstance(node, ast.If):
+            found |= definitions(module, [*node.body, *node.orelse])
+    return found
+
+
+@functools.cache
+def resolve(module: str, name: str) -> tuple[str, ast.stmt, str] | None:
+    """Find the definition of a name, following imports within the package."""
+    if defined := definitions(module, tree_of(module).body).get(name):
+        return defined
+    for node in ast.walk(tree_of(module)):
+        if isinstance(node, ast.ImportFrom) and (node.module or "").startswith("liftbridge."):
+            for alias in node.names:
+                wanted = name if alias.name == "*" else alias.name
+                if (alias.asname or wanted) == name and (defined := resolve(node.module, wanted)):
+                    return defined
+    return None
+
+
+def members(module: str, node: ast.ClassDef, exported: Iterable[str]) -> Members:
+    """Return the members of a class, including those of base classes that have no entry of their own."""
+    found = definitions(module, node.body)
+    for base in node.bases:
+        if isinstance(base, ast.Name) and base.id not in exported and (defined := resolve(module, base.id)):
+            inherited = members(defined[0], defined[1], exported)
+            found |= {name: member for name, member in inherited.items() if name not in found}
+    return found
+
+
+def declaration(module: str, node: ast.stmt) -> str:
+    """Return the source of an assignment, or the signature of a function, without comments."""
+    last = node.body[0].lineno - 1 if isinstance(node, FUNCTIONS) else node.end_lineno
+    first = min(each.lineno for each in [node, *getattr(node, "decorator_list", ())])
+    lines = (re.sub(r"\s+# .*", "", line) for line in source_of(module).splitlines()[first - 1 : last])
+    return textwrap.dedent("\n".join(lines)).strip().removesuffix(":")
+
+
+def markdown(docstring: str) -> Iterator[str]:
+    """Convert a Google-style docstring to Markdown paragraphs."""
+    for paragraph in filter(None, re.split(r"\n\n+", docstring)):
+        title, _, rest = paragraph.partition("\n")
+        if title in ("Args:", "Attributes:", "Raises:"):
+            entries = (" ".join(entry.split()) for entry in re.split(r"\n(?=\S)", textwrap.dedent(rest)))
+            yield f"**{title.replace('Args', 'Arguments')}**"
+            yield "\n".join("- " + escape(re.sub(r"^([\w.*, ]+): ", r"`\1`: ", entry)) for entry in entries)
+        elif title in ("Returns:", "Yields:"):
+            yield f"**{title}** {escape(' '.join(rest.split()))}"
+        elif paragraph.startswith("    "):
+            yield f"```python\n{textwrap.dedent(paragraph)}\n```"
+        else:
+            yield escape(re.sub(r":\n- ", ":\n\n- ", paragraph))
+
+
+def describe(name: str, defined: tuple[str, ast.stmt, str], exported: list[str], level: int) -> Iterator[str]:
+    """Yield the paragraphs for a function, a class with its members, or a type alias."""
+    module, node, doc = defined
+    yield f"{'#' * level} `{name}`"
+    if not isinstance(node, ast.ClassDef):
+        yield f"```python\n{declaration(module, node)}\n```"
+        yield from markdown(doc)
+        return
+    if bases := [f"[`{b}`](#{b.lower()})" for b in map(ast.unparse, node.bases) if b in exported]:
+        yield f"A subclass of {', '.join(bases)}."
+    found = members(module, node, exported)
+    if "__init__" in found and "Args:" in doc:
+        constructor = declaration(*found["__init__"][:2]).removesuffix(" -> None")
+        yield f"```python\n{constructor}\n```"
+    yield from markdown(doc)
+    fields, methods = [], []
+    for member, (origin, statement, text) in found.items():
+        if member.startswith("_") or member in OMITTED or (not text and f"    {member}: " in doc):
+            continue
+        if not isinstance(statement, FUNCTIONS):
+            field = " ".join(declaration(origin, statement).split()).partition(" = field(")[0]
+        elif any("property" in ast.unparse(decorator) for decorator in statement.decorator_list):
+            field = f"{member}: {declaration(origin, statement).rpartition(' -> ')[2]}"
+        else:
+            methods += describe(f"{name}.{member}", (origin, statement, text), exported, level + 1)
+            continue
+        fields.append(f"- `{field}`" + (f": {escape(' '.join(text.split()))}" if text else ""))
+    if fields:
+        yield "**Fields:**"
+        yield "\n".join(fields)
+    yield from methods
+
+
+def sync_differences(exported: list[str]) -> Iterator[str]:
+    """Describe the members of the synchronous classes that the async classes lack or document differently."""
+    yield (
+        "This module exports the same names as `liftbridge.client`. Its methods block instead of being "
+        "awaited, and `with` and `for` replace `async with` and `async for`. Only the differences follow."
+    )
+    for name in CLIENT_CLASSES:
+        module, node, doc = resolve("liftbridge.client.sync", name)
+        original = members(*resolve("liftbridge.client", name)[:2], exported)
+        yield f"### `sync.{name}`"
+        yield from markdown(doc)
+        for member, own in definitions(module, node.body).items():
+            if own[2] and not member.startswith("_") and own[2] != original.get(member, ("", "", ""))[2]:
+                yield from describe(f"sync.{name}.{member}", own, exported, 4)
+
+
+def client_page() -> Iterator[str]:
+    client = "liftbridge.client"
+    exported = importlib.import_module(client).__all__
+    errors = importlib.import_module(f"{client}.errors").__all__
+    others = [name for name in exported if name not in ("connect", *CLIENT_CLASSES, "Cluster", *errors)]
+    sections = {
+        "Publishing and consuming": (client, ["connect", *CLIENT_CLASSES]),
+        "Cluster administration": (client, ["Cluster"]),
+        "Options, values and helpers": (client, sorted(others, key=str.lower)),
+        "Exceptions": (client, errors),
+        f"{client}.taskiq": (f"{client}.taskiq", ["LiftbridgeBroker"]),
+        "liftbridge.testing": ("liftbridge.testing", importlib.import_module("liftbridge.testing").__all__),
+        "liftbridge.tables": ("liftbridge.tables", ["table", "Table", "TableError"]),
+    }
+    yield from ("# Python client reference", NOTICE, CLIENT_INTRODUCTION)
+    for heading, (module, names) in sections.items():
+        yield f"## {heading}"
+        for name in names:
+            yield from describe(name, resolve(module, name), exported, 3)
+    yield f"## {client}.sync"
+    yield from sync_differences(exported)
+
+
+# The commands
+
+COMMANDS_INTRODUCTION = """\
+`liftbridge COMMAND --help` prints the same information. [The command line](../guides/command-line.md) covers
+output formats and exit statuses, and [Configuration](configuration.md#command-line) lists the server's
+flags."""
+
+
+def argument_rows(parser: argparse.ArgumentParser) -> list[tuple[str, str]]:
+    """Return the spelling and the help text of each visible argument."""
+    rows = []
+    for action in parser._actions:
+        if action.help == argparse.SUPPRESS or action.dest == "help" or action.nargs == argparse.PARSER:
+            continue
+        value = "{" + ",".join(map(str, action.choices)) + "}" if action.choices else action.dest.upper()
+        value = action.metavar or value
+        if action.option_strings:
+            spelling = ", ".join(action.option_strings) + ("" if action.nargs == 0 else f" {value}")
+        else:
+            spelling = {"?": "[{}]", "*": "[{} ...]", "+": "{} ..."}.get(action.nargs, "{}").format(value)
+        # Python 3.10 appends the default to the help of a BooleanOptionalAction.
+        text = (action.help or "").removesuffix(" (default: %(default)s)") % vars(action)
+        required = "; required" if action.required and action.option_strings else ""
+        rows.append((f"`{spelling}`", escape(text) + required))
+    return rows
+
+
+def describe_command(
+    parser: argparse.ArgumentParser, summary: str, common: list[tuple[str, str]], level: int
+) -> Iterator[str]:
+    yield f"{'#' * level} {parser.prog}"
+    yield escape(parser.description or f"{summary[:1].upper()}{summary[1:]}.")
+    rows = argument_rows(parser)
+    connects = set(common) <= set(rows)
+    if rows := [row for row in rows if not (connects and row in common)]:
+        yield table(("argument", "description"), sorted(rows, key=lambda row: row[0].startswith("`-")))
+    if connects:
+        yield "Accepts the [common flags](#common-flags)."
+    if epilog := (parser.epilog or "").strip():
+        yield f"```\n{epilog}\n```" if "\n " in epilog else escape(epilog)
+    for action in parser._actions:
+        if isinstance(action, argparse._SubParsersAction):
+            for choice in action._choices_actions:
+                yield from describe_command(action.choices[choice.dest], choice.help, common, level + 1)
+
+
+def commands_page() -> Iterator[str]:
+    parsers = {name: cli._parser(name) for name in commands.COMMANDS}
+    summaries = {name: summary for name, (_, summary) in commands.COMMANDS.items()}
+    common = [row for row in argument_rows(parsers["top"]) if row in argument_rows(parsers["explain"])]
+    aliases = (f"`{alias}` for `{' '.join(words)}`" for alias, words in commands.SHORT_COMMANDS.items())
+    yield from ("# Commands", NOTICE, COMMANDS_INTRODUCTION)
+    links = ((f"[`{name}`](#liftbridge-{name})", summary) for name, summary in summaries.items())
+    yield table(("command", "purpose"), links)
+    yield f"Aliases: {', '.join(aliases)}. The actions `list` and `delete` have the aliases `ls` and `rm`."
+    yield from ("## Common flags", table(("flag", "description"), common))
+    for name, parser in parsers.items():
+        yield from describe_command(parser, summaries[name], common, 2)
+
+
+# The configuration
+
+
+def configuration_page() -> Iterator[str]:
+    """Replace the tables in the page, whose other text is written by hand."""
+    tables = {
+        heading: table(("key", "type", "default", "meaning"), ((f"`{key}`", *rest) for key, *rest in keys))
+        for heading, keys in documented_keys()
+    }
+    rows = (
+        (f"`{flag.spelled()}`", f"`{flag.key}`" if flag.key else "", escape(flag.help))
+        for flag in flags._FLAGS
+    )
+    tables["Command line"] = table(("flag", "sets", "description"), rows)
+    page = (REFERENCE / "configuration.md").read_text(encoding="utf-8")
+    for heading, text in tables.items():
+        before, found, after = page.partition(f"\n## {heading}\n")
+        old = re.search(r"(?m)(?:^\|.*\n)+", after)
+        if not old:
+            raise SystemExit(f"configuration.md needs a heading {heading!r} with a table below it")
+        page = f"{before}{found}{after[: old.start()]}{text}\n{after[old.end() :]}"
+    yield page.rstrip()
+
+
+def main() -> int:
+    """Write or check the pages, and return the exit status."""
+    pages = {"python-client": client_page, "commands": commands_page, "configuration": configuration_page}
+    status = 0
+    for name, paragraphs in pages.items():
+        path, text = REFERENCE / f"{name}.md", "\n\n".join(paragraphs()) + "\n"
+        if "--check" not in sys.argv:
+            path.write_text(text, encoding="utf-8")
+        elif not path.exists() or path.read_text(encoding="utf-8") != text:
+            print(f"docs/reference/{path.name} is stale; run `make docs`", file=sys.stderr)
+            status = 1
+    return status
+
+
+if __name__ == "__main__":
+    sys.exit(main())
