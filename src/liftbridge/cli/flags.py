@@ -127,7 +127,7 @@ def help_text() -> str:
         *(f"  {name:<{width - 2}}{text}" for name, (_, text) in COMMANDS.items()),
         "",
         f"Short names: {short}.",
-        f"`{PROGRAM} COMMAND --help` describes a command; see also docs/guides/cli.md.",
+        f"`{PROGRAM} COMMAND --help` describes a command; see also docs/reference/commands.md.",
         "",
         "flags of the server:",
     ]

@@ -73,34 +73,34 @@ class StreamSettings:
     retention_max_bytes: int | None = _setting(
         "size",
         "Keep at most so much data",
-        "keep so much of a partition, such as 10GB; 0 for all",
+        "maximum size of a partition, such as 10GB; 0 means no limit",
         "of each partition, such as 10GB; 0 for all",
         unlimited=True,
     )
     retention_max_messages: int | None = _setting(
         "number",
         "Keep at most so many messages",
-        "keep so many messages of a partition, and the rest of their file; 0 for all",
+        "messages to keep per partition, enforced in whole segments; 0 means no limit",
         "of each partition; 0 for all",
         unlimited=True,
     )
     retention_max_age_ms: int | None = _setting(
         "duration",
         "Keep messages for",
-        "keep messages for so long, such as 7d; 0s for ever",
+        "how long to keep messages, such as 7d; 0s means no limit",
         "such as 7d or 12h; 0s for ever",
         unlimited=True,
         zero="for ever",
         shortest=MINUTE,
     )
     cleaner_interval_ms: int | None = _setting(
-        "duration", "Look for old messages every", "how often old messages are looked for", shortest=SECOND
+        "duration", "Look for old messages every", "how often retention is checked", shortest=SECOND
     )
     segment_max_bytes: int | None = _setting(
-        "size", "Begin a new file at", "begin a new file at this size", "such as 256MiB"
+        "size", "Begin a new file at", "start a new segment at this size", "such as 256MiB"
     )
     segment_max_age_ms: int | None = _setting(
-        "duration", "Begin a new file after", "begin a new file after so long", "such as 1d", shortest=MINUTE
+        "duration", "Begin a new file after", "start a new segment at this age", "such as 1d", shortest=MINUTE
     )
     compact_enabled: bool | None = _setting(
         "switch", "Keep only the newest message of each key", "keep only the newest message of each key"
@@ -117,13 +117,13 @@ class StreamSettings:
     auto_pause_time_ms: int | None = _setting(
         "duration",
         "Pause when idle for",
-        "pause a partition that is idle for so long, 0s for never",
+        "pause a partition after this idle time; 0s means never",
         "such as 1h; 0s for never",
         zero="never",
         shortest=SECOND,
     )
     auto_pause_disable_if_subscribers: bool | None = _setting(
-        "switch", "Never pause while somebody subscribes", "do not pause while somebody subscribes"
+        "switch", "Never pause while somebody subscribes", "do not pause a partition that has subscribers"
     )
     min_isr: int | None = _setting(
         "number",
@@ -162,17 +162,17 @@ class StreamSettings:
         "with several partitions, record <subject>.0 in partition 0, as NATS's partition() mapping needs",
         level=5,
     )
-    encryption: bool | None = _setting("switch", "Encrypt on disk", "encrypt it on disk", fixed=True)
+    encryption: bool | None = _setting("switch", "Encrypt on disk", "encrypt messages on disk", fixed=True)
     compression: str | None = _setting(
         "word",
         "Compression",
-        "how new files are stored",
+        "compression of new segments",
         words={"none": "none", "lz4": "lz4", "zstd": "zstd"},
     )
     sync_policy: str | None = _setting(
         "word",
         "Force messages to disk",
-        "when messages are forced to disk",
+        "when messages are synced to disk",
         words={"always": "before each ack", "interval": "now and then", "never": "never"},
     )
 

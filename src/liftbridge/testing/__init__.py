@@ -1,7 +1,7 @@
 """A real Liftbridge server for the tests of applications.
 
 The pytest plugin offers it as the fixture `liftbridge`. With other test frameworks, start a `Server` and wrap
-each test in `fresh`. See docs/guides/client.md.
+each test in `fresh`. See docs/guides/python-client.md.
 """
 
 from __future__ import annotations

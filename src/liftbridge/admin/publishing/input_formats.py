@@ -215,7 +215,7 @@ class MessageReader:
             return _message_of(value, self._defaults)
         except ValueError as error:
             raise CommandError(
-                f"{where}: {error}; docs/guides/cli.md lists the fields", Exit.USAGE
+                f"{where}: {error}; docs/guides/command-line.md lists the fields", Exit.USAGE
             ) from error
 
 
