@@ -51,7 +51,6 @@ class RequestReader:
     in_header_block: bool
     progress: Final[bool]
     pending: Final[bool]
-    on_whole_call: Callable[[int, bytes, bytes], bool] | None
     def __init__(
         self,
         streams: Mapping[int, InboundStream],
