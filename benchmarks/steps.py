@@ -30,7 +30,7 @@ from tables import table
 
 import liftbridge.client as lc
 from liftbridge.bench.server import command
-from liftbridge.broker.app import Addresses
+from liftbridge.broker.app import ServerAddresses
 from liftbridge.broker.config import load
 from liftbridge.cli.flags import parse_flags
 from liftbridge.cli.servers.server import run_server
@@ -100,7 +100,7 @@ def measure(line: Line, messages: int, partitions: int, parent: Path) -> Steps:
     steps = Steps()
     failed = []
 
-    def workload(addresses: Addresses, token: trio.lowlevel.TrioToken) -> None:
+    def workload(addresses: ServerAddresses, token: trio.lowlevel.TrioToken) -> None:
         server = f"{addresses.grpc_host}:{addresses.grpc_port}"
         arguments = [*line.arguments, "--messages", str(messages), "--repeat", "3"]
         try:
@@ -113,7 +113,7 @@ def measure(line: Line, messages: int, partitions: int, parent: Path) -> Steps:
         finally:
             os.kill(os.getpid(), signal.SIGTERM)
 
-    def started(addresses: Addresses) -> None:
+    def started(addresses: ServerAddresses) -> None:
         threading.Thread(target=workload, args=(addresses, trio.lowlevel.current_trio_token())).start()
 
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=parent) as name:

@@ -34,7 +34,7 @@ cdef class BatchBuilder:
     ) except -1 nogil
 
 
-cdef class Appender:
+cdef class LogAppender:
     cdef readonly object _state  # a LogTail
     cdef readonly object sync_lock
     cdef public list unsynced
@@ -62,7 +62,7 @@ cdef enum:
     NUMBER_UNKNOWN = -4
 
 
-cdef class KnownMessages:
+cdef class DeduplicationState:
     cdef void* ids
     cdef void* producers
     cdef readonly int64_t window  # ns; 0 without any ids

@@ -1514,7 +1514,7 @@ cdef class Segment:
         finally:
             free(w.data)
 
-    def learn_known(self, KnownMessages known not None, int64_t ids_since, int64_t numbers_since):
+    def learn_known(self, DeduplicationState known not None, int64_t ids_since, int64_t numbers_since):
         """Load into `known` the message ids stored since `ids_since` and the producer numbers
         since `numbers_since` (ns).
 

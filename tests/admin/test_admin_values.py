@@ -67,9 +67,7 @@ def test_valid_times_are_parsed(text, found):
     "text", ["", "5m", "ago", "5x ago", "2026-13-01", "tomorrow", "9999w9999w9999w9999w ago"]
 )
 def test_invalid_time_is_rejected(text):
-    with pytest.raises(
-        ValueError, match=r"not a time|not a duration|too far in the past|longer than any"
-    ):
+    with pytest.raises(ValueError, match=r"not a time|not a duration|too far in the past|longer than any"):
         parse_time(text, datetime(1, 1, 2, tzinfo=timezone.utc))
 
 

@@ -6,15 +6,15 @@ from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
 from liftbridge.bench import latency
-from liftbridge.bench._load import Histogram
+from liftbridge.bench._load import LatencyHistogram
 
 LONGEST = 2**42 - 1
 times = st.one_of(st.integers(0, 5000), st.integers(0, LONGEST))
 
 
-def both(values: "list[int]") -> "tuple[Histogram, HdrHistogram]":
+def both(values: "list[int]") -> "tuple[LatencyHistogram, HdrHistogram]":
     # A larger range has the same buckets, and more of them for it to look at one by one.
-    ours, theirs = Histogram(), HdrHistogram(1, 2 * max([1, *values]), 3)
+    ours, theirs = LatencyHistogram(), HdrHistogram(1, 2 * max([1, *values]), 3)
     for value in values:
         ours.record(value)
         theirs.record_value(value)
@@ -52,7 +52,7 @@ def test_merged_histogram_counts_all_values(first, second):
 
 
 def test_values_out_of_range_are_clamped():
-    histogram = Histogram()
+    histogram = LatencyHistogram()
     histogram.record(2**50)
     histogram.record(-5)
     assert histogram.buckets() == [(0, 1), (LONGEST, 1)]
@@ -60,12 +60,12 @@ def test_values_out_of_range_are_clamped():
 
 
 def test_empty_histogram_has_no_percentiles():
-    assert set(latency.run_figures("ack", Histogram()).values()) == {None}
-    assert latency.curve(Histogram()) == []
+    assert set(latency.run_figures("ack", LatencyHistogram()).values()) == {None}
+    assert latency.curve(LatencyHistogram()) == []
 
 
 def test_curve_ends_at_the_recorded_precision():
-    histogram = Histogram()
+    histogram = LatencyHistogram()
     for value in range(1, 101):
         histogram.record(value * 1000)
     points = latency.curve(histogram)

@@ -32,16 +32,16 @@ from small_disk import MIB, Disk
 from waiting import until_async
 
 from liftbridge.broker.app import Server
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config import load
-from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.partition_health import Cause
-from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.partition_health import ProblemCause
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.broker_operations import WithdrawReplicas
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange, Mode
-from liftbridge.log.encryption_keys import VARIABLE
+from liftbridge.core.metadata.replica_operations import ChangeLeaders, ElectionMode, LeaderChange
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.proto import api_pb2
 
 T = TypeVar("T")
@@ -67,7 +67,7 @@ class Fault:
     """
 
     name: str
-    cause: Cause
+    cause: ProblemCause
     ends: str
     stores: bool = False
     reads: bool = False
@@ -78,60 +78,62 @@ class Fault:
 FAULTS = (
     Fault(
         "NATS is gone",
-        Cause.NATS_DOWN,
+        ProblemCause.NATS_DOWN,
         ends="the connection is back",
         reads=True,
         publishers="gRPC publishers an error that says so",
     ),
     Fault(
         "NATS refuses the subscription",
-        Cause.NATS_REFUSED,
+        ProblemCause.NATS_REFUSED,
         ends="NATS takes the subscription; it is asked every few seconds",
         reads=True,
         publishers="gRPC publishers of the leader's server UNKNOWN with the reason; NATS publishers no ack",
     ),
     Fault(
         "less free than streams.disk.min.free",
-        Cause.DISK_FULL,
+        ProblemCause.DISK_FULL,
         ends="a tenth more than that is free",
         reads=True,
     ),
     Fault(
         "the file system takes no message",
-        Cause.DISK_FULL,
+        ProblemCause.DISK_FULL,
         ends="a message or a trial is written",
         reads=True,
     ),
-    Fault("no room to open the log", Cause.DISK_FULL, ends="the log opens"),
+    Fault("no room to open the log", ProblemCause.DISK_FULL, ends="the log opens"),
     Fault(
         "the master key is missing",
-        Cause.KEY_MISSING,
+        ProblemCause.KEY_MISSING,
         ends="the key is in the file streams.encryption.old.keys.file, or the server starts with it",
     ),
-    Fault("too many open files", Cause.TOO_MANY_FILES, ends="the log opens"),
+    Fault("too many open files", ProblemCause.TOO_MANY_FILES, ends="the log opens"),
     Fault(
         "too many open files for an idle log",
-        Cause.TOO_MANY_FILES,
+        ProblemCause.TOO_MANY_FILES,
         ends="a message or a trial is written",
     ),
-    Fault("the log cannot be opened", Cause.LOG_UNREADABLE, ends="the log opens"),
+    Fault("the log cannot be opened", ProblemCause.LOG_UNREADABLE, ends="the log opens"),
     Fault(
         "the log is damaged as a whole",
-        Cause.LOG_DAMAGED,
+        ProblemCause.LOG_DAMAGED,
         ends="somebody restores the files, and the log opens",
     ),
-    Fault("a write fails", Cause.WRITE_FAILED, ends="a message or a trial is written", reads=True),
-    Fault("an fdatasync fails", Cause.WRITE_FAILED, ends="the log is opened again, which checks the disk"),
+    Fault("a write fails", ProblemCause.WRITE_FAILED, ends="a message or a trial is written", reads=True),
+    Fault(
+        "an fdatasync fails", ProblemCause.WRITE_FAILED, ends="the log is opened again, which checks the disk"
+    ),
     Fault(
         "nobody leads the partition",
-        Cause.NO_LEADER,
+        ProblemCause.NO_LEADER,
         ends="a server with all of its messages is up",
         publishers="no ack",
         subscribers='FAILED_PRECONDITION, "nobody leads"',
     ),
     Fault(
         "too few replicas are in sync",
-        Cause.TOO_FEW_IN_SYNC,
+        ProblemCause.TOO_FEW_IN_SYNC,
         ends="enough replicas have caught up",
         stores=True,
         reads=True,
@@ -144,7 +146,7 @@ FAULTS = (
 class Scene:
     """See the module.
 
-    `parts` are those of the server, `says` is a part of the reason that clients are told.
+    `services` are those of the server, `says` is a part of the reason that clients are told.
     """
 
     def __init__(self, directory: Path, nursery: trio.Nursery, bringer: Bringer) -> None:
@@ -154,7 +156,7 @@ class Scene:
         self.says = bringer.says
         self.nats = Nats(directory / "nats", ALLOWED)
         self.flags = dict(bringer.flags)
-        self.parts: Parts
+        self.services: ServiceRegistry
         self.api: Api
         self.disk: Disk
         self.client: NatsClient
@@ -178,7 +180,7 @@ class Scene:
     @property
     def partition(self) -> Partition:
         """The partition with the fault."""
-        found = self.parts[Partitions].streams.partition(self.stream, 0)
+        found = self.services[PartitionService].streams.partition(self.stream, 0)
         assert found is not None, "it has gone"
         return found
 
@@ -198,7 +200,7 @@ class Scene:
         server = Server(load(None, flags, dict(os.environ)))
         self._scope, self._over = trio.CancelScope(), trio.Event()
         up = await self._nursery.start(self._serve, server)
-        self.parts = server.parts
+        self.services = server.services
         self.api = Api(grpc.insecure_channel(f"{up.grpc_host}:{up.grpc_port}"))
 
     async def _serve(self, server: Server, *, task_status: trio.TaskStatus[Any]) -> None:
@@ -336,7 +338,7 @@ async def scene_of(fault: Fault, directory: Path) -> AsyncIterator[Scene]:
 def _environment() -> Iterator[None]:
     """Servers in this process change limits, and read keys from the environment."""
     limits = {each: resource.getrlimit(each) for each in (resource.RLIMIT_NOFILE, resource.RLIMIT_FSIZE)}
-    with mock.patch.dict(os.environ, {VARIABLE: KEY}):
+    with mock.patch.dict(os.environ, {MASTER_KEY_VARIABLE: KEY}):
         try:
             yield
         finally:
@@ -368,10 +370,10 @@ async def _publish_in_vain(scene: Scene) -> None:
 @brings("NATS is gone", "NATS")
 async def _(scene: Scene) -> AsyncIterator[None]:
     scene.nats.stop()
-    await until_async(lambda: not any(each.connected for each in scene.parts[Connections]._to_nats))
+    await until_async(lambda: not any(each.connected for each in scene.services[ConnectionService]._to_nats))
     yield
     await trio.to_thread.run_sync(scene.nats.start)
-    await until_async(lambda: all(each.connected for each in scene.parts[Connections]._to_nats))
+    await until_async(lambda: all(each.connected for each in scene.services[ConnectionService]._to_nats))
 
 
 @brings("NATS refuses the subscription", "NATS does not deliver 'orders'")
@@ -426,7 +428,7 @@ async def _(scene: Scene) -> AsyncIterator[None]:
     file = scene.directory / "old-keys"
     file.write_text("")
     await scene.stop()
-    os.environ[VARIABLE] = OTHER_KEY
+    os.environ[MASTER_KEY_VARIABLE] = OTHER_KEY
     scene.flags["streams.encryption.old.keys.file"] = file
     await scene.start()
     yield
@@ -508,11 +510,11 @@ async def _(scene: Scene) -> AsyncIterator[None]:
 
 @brings("nobody leads the partition", "nobody leads")
 async def _(scene: Scene) -> AsyncIterator[None]:
-    controller, stream_id = scene.parts[Metadata].controller, scene.partition.stream.stream_id
+    controller, stream_id = scene.services[MetadataService].controller, scene.partition.stream.stream_id
     broker = controller.state.brokers[controller.broker]
     await controller.propose(WithdrawReplicas(broker.id, broker.epoch, ((stream_id, 0),), lost=True))
     yield
-    change = LeaderChange(stream_id, 0, scene.partition.model.epoch, broker.id, Mode.FORCED)
+    change = LeaderChange(stream_id, 0, scene.partition.model.epoch, broker.id, ElectionMode.FORCED)
     await controller.propose(ChangeLeaders((change,)))
 
 
@@ -523,7 +525,9 @@ async def _(scene: Scene) -> AsyncIterator[None]:
     await scene.create("both", replicationFactor=2, minIsr=api_pb2.NullableInt32(value=2))
     scene.stream = "both"
     await until_async(lambda: scene.partition.problem is None)
-    leader = scene if scene.partition.model.leader == scene.parts[Metadata].controller.broker else other
+    leader = (
+        scene if scene.partition.model.leader == scene.services[MetadataService].controller.broker else other
+    )
     leader.stream = "both"
     await leader.publish(b"before")
     await other.stop()

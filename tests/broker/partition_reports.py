@@ -14,7 +14,7 @@ from partition_faults import Scene
 
 from liftbridge.admin import health as cluster_status
 from liftbridge.admin.streams.contents import partitions_of, problem_of, state_of
-from liftbridge.broker.obs.endpoint import Endpoint
+from liftbridge.broker.obs.endpoint import MonitoringEndpoint
 from liftbridge.broker.obs.metrics import collect
 from liftbridge.broker.obs.stalls import LoopStallMonitor
 from liftbridge.client import ClusterStatus, Options, PartitionInfo, StreamInfo
@@ -39,7 +39,7 @@ async def reports(scene: Scene) -> dict[str, str]:
     status = await cluster.status()
     partitions = partitions_of(_stream(scene), await cluster.contents([scene.stream]))
     return {
-        "/readyz": "\n".join(json.loads(Endpoint(scene.parts).pages["/readyz"]()[2])["problems"]),
+        "/readyz": "\n".join(json.loads(MonitoringEndpoint(scene.parts).pages["/readyz"]()[2])["problems"]),
         "cluster status": _status(status, scene.stream),
         "stream list, stream info, top": problem_of(partitions),
         "state": state_of(partitions),

@@ -10,13 +10,13 @@ from partition_faults import BRINGERS, FAULTS, KEY, LARGE, OTHER_KEY, failing_di
 from partition_reports import reports
 from waiting import until_async
 
-from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.partition_health import Cause, Problem
-from liftbridge.broker.partitions.partition import State
-from liftbridge.log.encryption_keys import VARIABLE
+from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.partition_health import Problem, ProblemCause
+from liftbridge.broker.partitions.partition import ReplicaState
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.proto import api_pb2
 
-NO_ACK = (Cause.NO_LEADER,)
+NO_ACK = (ProblemCause.NO_LEADER,)
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
@@ -107,7 +107,7 @@ async def two_replicas(scene):
 
 def leader_of(scenes):
     """The server that leads and stores, None as long as there is none."""
-    return next((each for each in scenes if each.partition.state is State.LEADING), None)
+    return next((each for each in scenes if each.partition.state is ReplicaState.LEADING), None)
 
 
 async def test_another_replica_leads_after_a_disk_failure(tmp_path):
@@ -118,10 +118,10 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
             with pytest.raises(grpc.RpcError):
                 await first.publish(LARGE)
             await until_async(lambda: leader_of([second]))
-            assert first.partition.problem.cause is Cause.WRITE_FAILED
+            assert first.partition.problem.cause is ProblemCause.WRITE_FAILED
             # Until it has heard that, and NATS that it has, the first one refuses a part of the messages.
             await until_async(lambda: first.partition.data.role.refusals is None)
-            await first.parts[Connections].streams.flush()
+            await first.parts[ConnectionService].streams.flush()
             await second.publish(b"meanwhile")
         await until_async(lambda: len(second.partition.model.isr) == 2)
         assert first.partition.problem is None
@@ -138,8 +138,8 @@ async def test_outdated_log_is_replaced_as_soon_as_the_replica_has_left_the_isr(
         assert await leader.publish(b"before") == 0
         partition, log = follower.partition, follower.partition.data.log
         partition.data.outdated = True
-        partition.take_offline(Problem(Cause.LOG_DAMAGED, "its log is an old copy", reads=False))
-        await until_async(lambda: partition.state is State.FOLLOWING and len(partition.model.isr) == 2)
+        partition.take_offline(Problem(ProblemCause.LOG_DAMAGED, "its log is an old copy", reads=False))
+        await until_async(lambda: partition.state is ReplicaState.FOLLOWING and len(partition.model.isr) == 2)
         assert partition.data.log is not log
         assert partition.data.log.next_offset == 1
 
@@ -164,7 +164,7 @@ async def test_server_started_on_a_full_disk_reads_and_deletes(tmp_path):
 
 async def test_replicas_lead_again_when_their_key_is_restored(tmp_path):
     """A replica without its key is unreadable, but has lost no messages."""
-    (fault,) = (each for each in FAULTS if each.cause is Cause.KEY_MISSING)
+    (fault,) = (each for each in FAULTS if each.cause is ProblemCause.KEY_MISSING)
     async with scene_of(fault, tmp_path) as scene:
         both = [scene, scene.another()]
         scene.others.append(both[1])
@@ -173,18 +173,18 @@ async def test_replicas_lead_again_when_their_key_is_restored(tmp_path):
         for each in both:
             each.stream = "both"
         leader = await until_async(
-            lambda: next((each for each in both if each.partition.state is State.LEADING), None)
+            lambda: next((each for each in both if each.partition.state is ReplicaState.LEADING), None)
         )
         assert await leader.publish(b"before") == 0
 
         await restart(both, OTHER_KEY)
         for each in both:
             await until_async(lambda each=each: each.partition.problem)
-            assert each.partition.problem.cause is Cause.KEY_MISSING
+            assert each.partition.problem.cause is ProblemCause.KEY_MISSING
 
         await restart(both, KEY)
         leader = await until_async(
-            lambda: next((each for each in both if each.partition.state is State.LEADING), None)
+            lambda: next((each for each in both if each.partition.state is ReplicaState.LEADING), None)
         )
         assert await leader.publish(b"after") == 1
         assert await leader.read() == [b"before", b"after"]
@@ -195,6 +195,6 @@ async def restart(scenes, key):
     """Stop all servers, and start them with another master key."""
     for each in scenes:
         await each.stop()
-    os.environ[VARIABLE] = key
+    os.environ[MASTER_KEY_VARIABLE] = key
     for each in scenes:
         await each.start()

@@ -9,7 +9,7 @@ from liftbridge.broker.time_slices import (
     LINES_PER_PERIOD,
     PARTITIONS_PER_SLICE,
     BurstLogger,
-    Pacer,
+    TaskPacer,
     in_slices,
 )
 
@@ -37,7 +37,7 @@ async def test_other_tasks_run_between_slices():
 
 
 async def test_paced_tasks_continue_a_few_at_a_time():
-    pacer, continued, most = Pacer(), [], 0
+    pacer, continued, most = TaskPacer(), [], 0
 
     async def task():
         await pacer.wait()

@@ -13,7 +13,7 @@ from liftbridge.log import flusher as flusher_module
 from liftbridge.log.flusher import MAX_LOGS
 from liftbridge.log.open_files import OpenFiles
 from liftbridge.net.poller import POSSIBLE
-from liftbridge.net.sockets import Turn
+from liftbridge.net.sockets import ReadCycle
 
 
 class Waiter:
@@ -248,8 +248,8 @@ async def test_request_without_free_thread_is_kept(log, monkeypatch):
 
 async def test_request_while_reading_starts_its_flush_after_the_read(nursery, log):
     """Requests made by its callbacks start the next flush. No task is woken for either."""
-    turn = Turn()
-    flusher = Flusher(turn)
+    read_cycle = ReadCycle()
+    flusher = Flusher(read_cycle)
     sent = []
 
     def send():
@@ -257,7 +257,7 @@ async def test_request_while_reading_starts_its_flush_after_the_read(nursery, lo
 
     class Acks(Waiter):
         def done(self, offset):
-            assert turn.later(send), "what a callback sends leaves at the end of a turn"
+            assert read_cycle.later(send), "what a callback sends leaves at the end of a turn"
             assert sent == [] if offset == 2 else [2]
             super().done(offset)
             if offset == 2:
@@ -268,7 +268,7 @@ async def test_request_while_reading_starts_its_flush_after_the_read(nursery, lo
     await nursery.start(flusher.run)
     await trio.testing.wait_all_tasks_blocked()
     with log.writer.sync_lock:
-        with turn:
+        with read_cycle:
             log.writer.append(numbered(0, 1))
             flusher.request(log.writer, waiter.done, waiter.failed)
             assert not flusher._running, "not before the turn is over, as others may ask in it"
@@ -283,10 +283,10 @@ async def test_request_while_reading_starts_its_flush_after_the_read(nursery, lo
 
 
 async def test_request_before_the_flusher_runs_waits_for_it(nursery, log):
-    turn = Turn()
-    flusher, waiter = Flusher(turn), Waiter()
+    read_cycle = ReadCycle()
+    flusher, waiter = Flusher(read_cycle), Waiter()
     log.writer.append(numbered(0, 1))
-    with turn:
+    with read_cycle:
         flusher.request(log.writer, waiter.done, waiter.failed)
     assert not flusher._running
     await nursery.start(flusher.run)

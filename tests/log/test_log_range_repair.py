@@ -32,7 +32,7 @@ from repair_helpers import (
 from rounds import calls_of
 
 from liftbridge.log import (
-    Copied,
+    CopiedRange,
     CorruptBatchError,
     Keyring,
     Log,
@@ -207,7 +207,7 @@ def test_batches_of_a_wrong_epoch_are_rejected(tmp_path):
         other.writer.append(numbered(27, 3), epoch=epoch)
         payload, _ = other.reader.read_batches(27, epoch)
         with pytest.raises(RangeMismatchError, match=f"epoch {epoch}"):
-            log.maintenance.fill(27, [Copied(27, 30, ReceivedBatches(payload, 27))])
+            log.maintenance.fill(27, [CopiedRange(27, 30, ReceivedBatches(payload, 27))])
         other.close()
     assert {path.name: path.read_bytes() for path in segments(tmp_path / "log")} == before
     repair(log, leader)

@@ -6,7 +6,7 @@ import pytest
 from log_helpers import numbered, open_log, segments
 from repair_helpers import LIMITS, RECORDS, build, follow, repair, spoil, zero
 
-from liftbridge.log import CleaningStoppedError, differing
+from liftbridge.log import CleaningStoppedError, differing_digests
 
 
 def ignore(size):
@@ -107,10 +107,10 @@ def test_digests_depend_only_on_messages(tmp_path):
     assert digests_of(log) == own
     log.maintenance.drop_before(20)
     assert len(digests_of(log)) < len(own)
-    assert differing(own, digests_of(log)) == []
+    assert differing_digests(own, digests_of(log)) == []
     changed = bytearray(own)
     changed[16 * 7 + 8] ^= 1
-    ((offset, _, _),) = differing(own, bytes(changed))
+    ((offset, _, _),) = differing_digests(own, bytes(changed))
     assert offset == 7
     leader.close()
     log.close()

@@ -26,7 +26,7 @@ from liftbridge.log.files import index_path
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.recovery import recover
 from liftbridge.log.segment_swap import CLEANED_SUFFIX, SWAP_SUFFIX, finish_swaps, swap_steps
-from liftbridge.log.segments import PlainBodies, open_segments
+from liftbridge.log.segments import PassThroughCodecs, open_segments
 
 OPTIONS = {"segment_max_bytes": 600}
 
@@ -190,7 +190,7 @@ def test_invalid_swap_is_rejected(tmp_path, content):
     swap = tmp_path / f"{0:020d}.log{SWAP_SUFFIX}"
     swap.write_bytes(segments(tmp_path)[0].read_bytes() if content is None else content)
     with pytest.raises(LogDamagedError):
-        recover(tmp_path, log._state.stream_id, 3, PlainBodies())
+        recover(tmp_path, log._state.stream_id, 3, PassThroughCodecs())
     assert names(tmp_path) == {*before, swap.name}, "nothing was removed for it"
 
 
@@ -201,7 +201,7 @@ def test_swap_of_another_log_is_rejected(tmp_path):
     swap = tmp_path / f"{0:020d}.log{SWAP_SUFFIX}"
     swap.write_bytes(SegmentHeader(uuid.uuid4(), 3, 0, 0, end_offset=10).encode(b""))
     with pytest.raises(ForeignLogError, match="not to stream"):
-        recover(tmp_path, log._state.stream_id, 3, PlainBodies())
+        recover(tmp_path, log._state.stream_id, 3, PassThroughCodecs())
     assert names(tmp_path) == {*before, swap.name}, "nothing was removed for it"
 
 

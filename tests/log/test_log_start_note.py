@@ -11,7 +11,7 @@ from liftbridge.log import CorruptBatchError
 from liftbridge.log.accept_loss import repair
 from liftbridge.log.files import index_path
 from liftbridge.log.inspect import Finding, LogInspector
-from liftbridge.log.segments import PlainBodies
+from liftbridge.log.segments import PassThroughCodecs
 from liftbridge.log.start_note import NOTES, START_NAME, note_start, read_start
 
 
@@ -74,7 +74,7 @@ def test_missing_first_segments_are_a_hole(tmp_path, lost):
         assert [message.offset for message in messages] == list(range(2 * lost, 10))
         assert len(errors) == 1
         log.close()
-    assert len(repair(tmp_path, STREAM, 3, PlainBodies())) == 1
+    assert len(repair(tmp_path, STREAM, 3, PassThroughCodecs())) == 1
     log = open_log(tmp_path)
     assert not log.damage
     assert offsets(log) == list(range(2 * lost, 10))

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from liftbridge.native._wire import SendBuffer, Turn
+from liftbridge.native._wire import ReadCycle, SendBuffer
 
 
 def upstream(max_message=1 << 20, is_open=True):
     """The way to NATS: it takes messages of so many bytes, or is closed."""
-    way = SendBuffer(Turn())
+    way = SendBuffer(ReadCycle())
     way.max_message, way.limit = max_message, 1 << 30
     way.is_open = is_open
     return way

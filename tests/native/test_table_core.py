@@ -18,9 +18,15 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from liftbridge.client._tables.columns import Column, columns_of, of_schema
-from liftbridge.client._tables.inference import Shape
+from liftbridge.client._tables.inference import JsonShape
 from liftbridge.client.values import nanoseconds_of
-from liftbridge.native._table import FilterRules, Rows, Span, frames_of_backup, stream_capsule
+from liftbridge.native._table import (
+    ArrowBatchBuilder,
+    FilterRules,
+    PartitionRange,
+    frames_of_backup,
+    stream_capsule,
+)
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.subjects import matches
@@ -60,7 +66,7 @@ def parsed(document, values, chosen=None):
     columns = [
         each for each in columns_of("bytes", "json", document, chosen, flat=False) if each.source != "headers"
     ]
-    rows = Rows(columns if chosen else columns[5:], batch_bytes=300)
+    rows = ArrowBatchBuilder(columns if chosen else columns[5:], batch_bytes=300)
     return table_of(rows, b"".join(frame(value=value) for value in values)), rows
 
 
@@ -122,7 +128,7 @@ def test_columns_and_filters_agree_with_protobuf(merged, subjects, keys, headers
     ]
     wanted = [(name.encode(), value) for name, value in headers.items()]
     only = FilterRules([each.encode() for each in subjects or ()], keys or (), wanted)
-    rows = Rows(columns_of("bytes", "bytes", None, None, flat=False), only, batch_bytes)
+    rows = ArrowBatchBuilder(columns_of("bytes", "bytes", None, None, flat=False), only, batch_bytes)
     frames = b"".join(map(message_frame, encoded))
     found = table_of(rows, frames)
     found = found.set_column(2, "timestamp", found["timestamp"].cast(pa.int64()))
@@ -133,7 +139,7 @@ def test_columns_and_filters_agree_with_protobuf(merged, subjects, keys, headers
 @seeded
 @given(st.lists(messages, max_size=8))
 def test_text_base64_and_flat_headers_agree_with_python(given_messages):
-    rows = Rows(columns_of("base64", "text", None, ["key", "value", "headers"], flat=True))
+    rows = ArrowBatchBuilder(columns_of("base64", "text", None, ["key", "value", "headers"], flat=True))
     found = table_of(rows, b"".join(frame(**each) for each in given_messages)).to_pylist()
     for row, each in zip(found, given_messages, strict=True):
         headers = {name: text_or_none(value) for name, value in headers_of(api_pb2.Message(**each))}
@@ -153,13 +159,13 @@ def test_utf8_is_checked_as_python_does():
         for fourth in (0x41, 0xBF)
         for size in (1, 2, 3, 4)
     ]
-    rows = Rows([Column("text", "value", "value")])
+    rows = ArrowBatchBuilder([Column("text", "value", "value")])
     found = table_of(rows, b"".join(frame(value=b"12345678" + each) for each in values))
     assert found["value"].to_pylist() == [text_or_none(b"12345678" + each) for each in values]
 
 
 def test_subjects_and_names_that_are_no_utf8_become_null():
-    rows = Rows(columns_of("bytes", "bytes", None, ["subject", "headers"], flat=False))
+    rows = ArrowBatchBuilder(columns_of("bytes", "bytes", None, ["subject", "headers"], flat=False))
     found = table_of(rows, message_frame(b"\x08\x05\x3a\x01\xff\x4a\x03\x0a\x01\xff"))
     assert found.to_pylist() == [{"subject": None, "headers": None}]
     assert rows.misfits() == {"subject": (1, 7, 5), "headers": (1, 7, 5)}
@@ -261,7 +267,10 @@ def without_nulls(value):
 @seeded
 @given(schemas.flatmap(lambda each: st.lists(fitting(each), min_size=1, max_size=4)))
 def test_inferred_types_change_no_value_of_the_sample(values):
-    texts, shape = [json.dumps({"v": value}).replace('"\\ud83d"', '""').encode() for value in values], Shape()
+    texts, shape = (
+        [json.dumps({"v": value}).replace('"\\ud83d"', '""').encode() for value in values],
+        JsonShape(),
+    )
     for text in texts:
         shape.add_document(text)
     document = shape.column()
@@ -330,7 +339,7 @@ def test_deep_json_does_not_exhaust_the_stack():
     values = [b"[" * 256 + b"]" * 256, b"[" * 257 + b"]" * 257, b'{"a":' * 1_000_000]
     found, _ = parsed(of_schema("json"), values)
     assert found["value"].to_pylist() == [values[0].decode(), None, None]
-    shape = Shape()
+    shape = JsonShape()
     for value in values:
         shape.add_document(value)
     assert parsed(shape.column(), values[:1])[0].num_rows == 1
@@ -340,7 +349,9 @@ def test_batches_of_wide_rows_are_bounded():
     """Each tiny message fills a thousand columns."""
     wide = {f"f{number}": int for number in range(1000)}
     for schema, value in ((wide, b"{}"), ({"a": wide}, b"{}"), ({"a": [wide]}, b'{"a":[null,null,null]}')):
-        rows = Rows(columns_of("bytes", "json", of_schema(schema), None, flat=False), batch_bytes=1 << 20)
+        rows = ArrowBatchBuilder(
+            columns_of("bytes", "json", of_schema(schema), None, flat=False), batch_bytes=1 << 20
+        )
         batches = pa.RecordBatchReader.from_stream(Scan(rows, frame(value=value) * 1000))
         assert max(batch.nbytes for batch in batches) < 1.2 * (1 << 20)
 
@@ -348,7 +359,7 @@ def test_batches_of_wide_rows_are_bounded():
 def test_row_that_would_fill_the_memory_is_an_error():
     document = of_schema([{f"f{number}": bool for number in range(1000)}])
     with pytest.raises(MemoryError, match="offset 3 of partition 0"):
-        Rows(columns_of("bytes", "json", document, None, flat=False)).add(
+        ArrowBatchBuilder(columns_of("bytes", "json", document, None, flat=False)).add(
             0, frame(offset=3, value=b"[" + b"{}," * 10_000_000 + b"{}]")
         )
 
@@ -390,8 +401,8 @@ def test_damaged_json_is_refused_exactly_when_python_refuses_it(at_the_edge):
     whole = '{"a": [1.5e-3, -0, NaN, -Infinity], "s": "é\\n\\ud83d\\ude00", '
     whole += '"t": "2024-02-29T01:02:03.5+01:00", "o": {"b": true, "c": null}}'
     schema = of_schema({"a": [float], "s": str, "t": datetime, "o": {"b": bool, "c": int}})
-    typed = Rows(columns_of("bytes", "json", schema, None, flat=False))
-    plain, refused, no_objects = Rows([Column("json", "value", "document")]), 0, 0
+    typed = ArrowBatchBuilder(columns_of("bytes", "json", schema, None, flat=False))
+    plain, refused, no_objects = ArrowBatchBuilder([Column("json", "value", "document")]), 0, 0
     values = [*mutations(whole.encode(), b'{}[]",:\\ \t\n\x0c\0-+.0129eEutfn\xc3\xa9\xff', 20_000)]
     values += [
         part[:size] for part in (b"-1.5e+10", b"false", b'"\\u00e9"', b"-Infinity") for size in range(1, 10)
@@ -423,11 +434,11 @@ def test_damaged_messages_are_refused_or_read_as_protobuf_does(at_the_edge):
     columns = columns_of("bytes", "bytes", None, ["offset", "key", "value", "headers"], flat=False)
     compared = 0
     for data in mutations(whole, bytes(range(256)), 4000):
-        rows = Rows(columns)
+        rows = ArrowBatchBuilder(columns)
         with suppress(ValueError):
             frames_of_backup(at_the_edge(data))
         with suppress(ValueError):
-            Span(0, 1000).take(at_the_edge(message_frame(data) + data))
+            PartitionRange(0, 1000).take(at_the_edge(message_frame(data) + data))
         with suppress(ValueError, DecodeError):
             rows.add(0, at_the_edge(message_frame(data)))
             expected = api_pb2.Message.FromString(data)
@@ -456,7 +467,7 @@ def test_ctrl_c_in_a_scan_is_raised_after_its_reader_has_returned():
             for _ in range(10):
                 pass
 
-    reader = pa.RecordBatchReader.from_stream(Interrupted(Rows([]), b""))
+    reader = pa.RecordBatchReader.from_stream(Interrupted(ArrowBatchBuilder([]), b""))
     with pytest.raises(KeyboardInterrupt):
         try:
             reader.read_next_batch()
@@ -482,7 +493,7 @@ def test_span_takes_its_range_from_pieces_of_any_size(steps, bounds, size):
         frame(offset=each, timestamp=each) + message_frame(b"") + frame(offset=each, skipped=1)
         for each in stored
     )
-    span, received, taken = Span(first, last, since, until), bytearray(), b""
+    span, received, taken = PartitionRange(first, last, since, until), bytearray(), b""
     for place in range(0, len(data), size):
         received += data[place : place + size]
         frames, used, gaps = span.take(received)
@@ -498,7 +509,7 @@ def test_span_reports_gaps_within_its_range():
     def gap(following):
         return message_frame(b"") + frame(offset=following)
 
-    span, message = Span(2, 20), frame(offset=5, timestamp=1)
+    span, message = PartitionRange(2, 20), frame(offset=5, timestamp=1)
     frames, _, gaps = span.take(gap(1) + gap(5) + message + gap(50))
     assert (frames, gaps, span.done) == (message, [range(2, 5), range(6, 21)], True)
 
@@ -507,7 +518,7 @@ def test_span_moves_with_the_reports_of_a_filter():
     def report(offset):
         return message_frame(b"") + frame(offset=offset, timestamp=9, skipped=1)
 
-    span, message = Span(0, 20), frame(offset=7, timestamp=1)
+    span, message = PartitionRange(0, 20), frame(offset=7, timestamp=1)
     frames, _, gaps = span.take(report(0) + report(4) + message + report(11))
     assert (frames, gaps, span.next_offset) == (message, [], 12)
     assert span.take(message_frame(b"") + frame(offset=15))[2] == [range(12, 15)]
@@ -517,7 +528,7 @@ def test_span_moves_with_the_reports_of_a_filter():
 
 def test_span_refuses_a_long_message_by_its_prefix():
     with pytest.raises(ValueError, match="more than 10 bytes"):
-        Span(0, 1, max_message_bytes=10).take(message_frame(bytes(11))[:5])
+        PartitionRange(0, 1, max_message_bytes=10).take(message_frame(bytes(11))[:5])
 
 
 @seeded
@@ -533,4 +544,4 @@ def test_messages_of_a_backup_become_frames(items):
 )
 def test_columns_that_make_no_sense_are_refused(column):
     with pytest.raises(ValueError, match="cannot show"):
-        Rows([column])
+        ArrowBatchBuilder([column])

@@ -12,10 +12,10 @@ from liftbridge.native._wire import (
     DirectPath,
     NatsParser,
     PartitionSink,
+    ReadCycle,
     RouteTable,
     SendBuffer,
     StreamRoute,
-    Turn,
     copy_mark,
 )
 from liftbridge.proto import api_pb2
@@ -27,7 +27,7 @@ FUTURE = 1 << 62  # so that no path is idle
 class Wire(SendBuffer):
     """Keeps what is sent to NATS."""
 
-    def __init__(self, turn):
+    def __init__(self, read_cycle):
         self.max_message = self.limit = 1 << 20
         self.is_open = True
 
@@ -51,9 +51,9 @@ class Leader:
     """A partition and a call for it, whose first message has come back from NATS."""
 
     def __init__(self, first=b"", max_message_bytes=1 << 20):
-        turn = Turn()
-        self.wire, self.admitted = Wire(turn), True
-        self.copies = Copies(turn, self.wire)
+        read_cycle = ReadCycle()
+        self.wire, self.admitted = Wire(read_cycle), True
+        self.copies = Copies(read_cycle, self.wire)
         self.copies.enabled = True
         self.sink = PartitionSink(
             self,
@@ -95,7 +95,7 @@ class Leader:
     def deliver(self, *payloads, seconds=0):
         for payload in payloads:
             self.parser.feed(b"MSG s 1 %d\r\n%s\r\n" % (len(payload), payload))
-        assert self.parser.hand_out(FUTURE + seconds * 10**9) is None
+        assert self.parser.dispatch_messages(FUTURE + seconds * 10**9) is None
 
 
 def is_copy(payload):

@@ -1,4 +1,4 @@
-"""`RequestReader` compared with a model in plain Python."""
+"""`Http2FrameReader` compared with a model in plain Python."""
 
 from dataclasses import dataclass, field
 
@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from liftbridge.native._wire import InboundStream, RequestReader, whole_messages
+from liftbridge.native._wire import Http2FrameReader, InboundStream, whole_messages
 from liftbridge.protocol import http2
 
 LARGEST = 50
@@ -86,7 +86,7 @@ def test_data_frames_go_to_their_stream_and_others_are_returned(script, cuts, st
     for number, state in states.items():
         setattr(streams[number], state, True)
         setattr(models[number], state, True)
-    reader = RequestReader(streams, LARGEST, WINDOW, too_long)
+    reader = Http2FrameReader(streams, LARGEST, WINDOW, too_long)
     reader.in_header_block = in_block
 
     data = b"".join(http2.frame(*frame) for frame in script)
@@ -146,7 +146,7 @@ def test_stream_ended_while_reading_gets_no_more_data():
     """The handler of a frame ends the stream, and more DATA follows in the same read."""
     events = []
     stream = Stream(1, events)
-    reader = RequestReader({1: stream}, LARGEST, WINDOW, too_long)
+    reader = Http2FrameReader({1: stream}, LARGEST, WINDOW, too_long)
     data = http2.frame(http2.DATA, 0, 1, b"a")
     back = []
     for frame in reader.frames(data + http2.frame(http2.PING, 0, 0, bytes(8)) + data):
@@ -159,7 +159,7 @@ def test_stream_ended_while_reading_gets_no_more_data():
 
 def test_data_beyond_the_window_is_returned():
     streams = {number: Stream(number, []) for number in IDS}
-    reader = RequestReader(streams, LARGEST, WINDOW, too_long)
+    reader = Http2FrameReader(streams, LARGEST, WINDOW, too_long)
 
     def send(number, size):
         return [frame[2] for frame in reader.frames(http2.frame(http2.DATA, 0, number, bytes(size)))]
@@ -175,7 +175,7 @@ def test_data_beyond_the_window_is_returned():
 
 def test_removed_stream_gets_no_data():
     streams = {1: Stream(1, [])}
-    reader = RequestReader(streams, LARGEST, WINDOW, too_long)
+    reader = Http2FrameReader(streams, LARGEST, WINDOW, too_long)
     data = http2.frame(http2.DATA, 0, 1, b"a")
     assert list(reader.frames(data)) == []
     del streams[1]

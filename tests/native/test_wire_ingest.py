@@ -752,6 +752,6 @@ def test_message_above_the_parser_limit_is_skipped_and_counted(tmp_path, piece):
     data = msg(b"before") + msg(b"x" * 101) + msg(b"MSG foo 1 1\r\n" * 20) + msg(b"after")
     for start in range(0, len(data), piece):
         parser.feed(data[start : start + piece])
-        assert parser.hand_out(NOW) is None
+        assert parser.dispatch_messages(NOW) is None
     assert [message.value for message in receiver.messages()] == [b"before", b"after"]
     assert receiver.sink.counts.messages_refused == 2

@@ -8,7 +8,7 @@ import uuid
 import pytest
 from test_wire_ingest import NOW, Receiver, envelope, published_acks
 
-from liftbridge._log import KnownMessages
+from liftbridge._log import DeduplicationState
 from liftbridge.log import Log, LogOptions
 from liftbridge.proto import api_pb2
 
@@ -17,7 +17,7 @@ WINDOW = 120 * SECOND
 
 
 def known(window=WINDOW, max_bytes=1 << 20):
-    ids = KnownMessages()
+    ids = DeduplicationState()
     ids.configure(window, max_bytes)
     return ids
 
@@ -144,7 +144,7 @@ def test_full_table_forgets_the_oldest_ids_first(tmp_path):
 
 
 class Model:
-    """What `KnownMessages` promises: (id, offset, time) of the known messages."""
+    """What `DeduplicationState` promises: (id, offset, time) of the known messages."""
 
     def __init__(self):
         self.messages = []

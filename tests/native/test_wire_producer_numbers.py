@@ -10,7 +10,7 @@ import uuid
 import pytest
 from test_wire_ingest import NOW, Receiver, envelope, msg, published_acks
 
-from liftbridge._log import KnownMessages
+from liftbridge._log import DeduplicationState
 from liftbridge.log import Log, LogOptions
 from liftbridge.log.clock import ClockHistory, machine_clock
 from liftbridge.log.files import index_path
@@ -24,7 +24,7 @@ IN_DOUBT = "its producer is not known any more; the message may have been stored
 
 @pytest.fixture
 def receiver(tmp_path):
-    return Receiver(tmp_path / "log", known=KnownMessages())
+    return Receiver(tmp_path / "log", known=DeduplicationState())
 
 
 def publish(receiver, producer, number, *, value=b"v", now=NOW, stream="orders", **fields):
@@ -90,7 +90,7 @@ def test_message_refused_for_good_does_not_stop_the_later_ones(receiver):
 
 
 def test_message_with_a_known_id_does_not_stop_the_later_ones(tmp_path):
-    known = KnownMessages()
+    known = DeduplicationState()
     known.configure(HOUR, 1 << 20)
     receiver = Receiver(tmp_path / "log", known=known)
     message = {"headers": {"Nats-Msg-Id": b"1"}}
@@ -224,7 +224,7 @@ def test_offsets_of_acked_messages_are_forgotten(receiver):
 
 
 def test_memory_holds_many_producers_and_then_forgets_the_oldest(tmp_path):
-    ids = KnownMessages()
+    ids = DeduplicationState()
     receiver = Receiver(tmp_path / "log", known=ids)
     most = 1 << 17
     for producer in range(1, most + 101):
@@ -235,7 +235,7 @@ def test_memory_holds_many_producers_and_then_forgets_the_oldest(tmp_path):
 
 
 def test_producers_of_refused_messages_do_not_fill_the_memory(tmp_path):
-    known = KnownMessages()
+    known = DeduplicationState()
     receiver = Receiver(tmp_path / "log", known=known, check_offsets=True)
     most = 1 << 17
     refused = b"".join(

@@ -4,7 +4,7 @@ import socket
 
 import pytest
 
-from liftbridge.native._wire import SocketCore, Turn
+from liftbridge.native._wire import ReadCycle, SocketCore
 
 
 class Connection(SocketCore):
@@ -19,13 +19,13 @@ def pair():
         ours.setblocking(False)
         ours.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 4096)
         theirs.settimeout(10)
-        yield Connection(ours.fileno(), Turn()), theirs
+        yield Connection(ours.fileno(), ReadCycle()), theirs
 
 
 def test_urgent_write_does_not_separate_a_large_payload_from_its_frame_header(pair):
     connection, peer = pair
     writes = [b"earlier" * 1000] * 50 + [b"header", b"x" * 40000]
-    with connection.turn:
+    with connection.read_cycle:
         for data in writes:
             connection.output.write(data)
         connection.output.write_urgent(b"urgent")

@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from liftbridge.protocol import token_file as tokens
-from liftbridge.protocol.token_file import NEVER, Entry, TokenFileError
+from liftbridge.protocol.token_file import NEVER, TokenEntry, TokenFileError
 
 PASSWORD = "correct horse battery"
 
@@ -17,7 +17,7 @@ def lines(path: Path) -> list[str]:
     return path.read_text().splitlines()
 
 
-def add(path: Path, *entries: Entry) -> None:
+def add(path: Path, *entries: TokenEntry) -> None:
     tokens.change(path, lambda old: (*old, *entries))
 
 

@@ -15,23 +15,23 @@ from collections.abc import Callable
 from dataclasses import dataclass, replace
 
 from liftbridge.core.metadata import comparison, elections, replicas
-from liftbridge.core.metadata.broker_operations import Ended
-from liftbridge.core.metadata.controller_decisions import Control
+from liftbridge.core.metadata.broker_operations import ShutdownKind
+from liftbridge.core.metadata.controller_decisions import ControllerDecisions
 from liftbridge.core.metadata.replica_operations import IsrChange
 from liftbridge.core.queues import stored
-from liftbridge.core.queues.core import Queue
+from liftbridge.core.queues.core import QueueStateMachine
 from liftbridge.core.queues.table import QueueTable
 from liftbridge.core.raft import quorum
 from liftbridge.core.raft.core import Raft
 from liftbridge.core.raft.entries import Log
-from liftbridge.core.raft.leader import Leadership
+from liftbridge.core.raft.leader import RaftLeaderState
 from liftbridge.core.raft.messages import Append, AppendReply, SnapshotReply, VoteReply, VoteRequest
 from liftbridge.core.raft.snapshot_receiver import SnapshotReceiver
 from liftbridge.core.replication import leader
 from liftbridge.core.replication.follower import Follower, sessions_of
-from liftbridge.core.replication.isr import Basis, InSync
+from liftbridge.core.replication.isr import IsrTracker, LeaderLogState
 from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.progress import Progress
+from liftbridge.core.replication.progress import FollowerProgress
 from liftbridge.sim.cluster import replica as cluster_replica
 from liftbridge.sim.cluster.known_messages import (
     GAP,
@@ -227,7 +227,7 @@ def unproven_entries_committed():
 def old_term_committed_by_counting():
     """A majority commits an entry of an earlier term."""
 
-    @around(Leadership, "_advance_commit")
+    @around(RaftLeaderState, "_advance_commit")
     def advance_commit(original, self):
         match = {node: progress.match for node, progress in self.progress.items()}
         match[self._core.node_id] = self._log.persisted
@@ -250,7 +250,7 @@ def applied_before_disk():
 def members_change_early():
     """Members change before the leader has committed an entry of its term, or the previous change."""
 
-    @around(Leadership, "change_members")
+    @around(RaftLeaderState, "change_members")
     def change_members(original, self, change):
         commit, self._log.commit = self._log.commit, self._log.last_index
         try:
@@ -284,7 +284,7 @@ def snapshot_assembled_from_anything():
 def read_not_confirmed():
     """A leader answers reads without asking whether it still leads."""
 
-    @around(Leadership, "read")
+    @around(RaftLeaderState, "read")
     def read(original, self, context):
         if self.established:
             self._core.answer_read(context, self._log.commit)
@@ -294,7 +294,7 @@ def read_not_confirmed():
 @consensus
 def read_before_first_commit():
     """A leader answers reads before it knows all committed entries."""
-    override(Leadership, Leadership.established, property(lambda self: True))
+    override(RaftLeaderState, RaftLeaderState.established, property(lambda self: True))
 
 
 # -- Replication: the leader -------------------------------------------------------------------------------
@@ -303,7 +303,7 @@ def read_before_first_commit():
 @cluster
 def commits_alone():
     """A leader commits messages that the other replicas lack."""
-    override(Progress, Progress.position, lambda self, durable: 1 << 60)
+    override(FollowerProgress, FollowerProgress.position, lambda self, durable: 1 << 60)
 
 
 @cluster
@@ -315,13 +315,13 @@ def commits_below_min_isr():
 @cluster
 def candidates_for_the_isr_ignored():
     """A replica that is about to join the ISR does not hold back commits (W-R09)."""
-    override(InSync, InSync.maximal, property(lambda self: frozenset(self.committed)))
+    override(IsrTracker, IsrTracker.maximal, property(lambda self: frozenset(self.committed)))
 
 
 @cluster
 def written_counts_as_synced():
     """With sync `always`, messages count that the followers have only written."""
-    override(Progress, Progress.position, lambda self, durable: self.next_offset)
+    override(FollowerProgress, FollowerProgress.position, lambda self, durable: self.next_offset)
 
 
 @cluster
@@ -342,14 +342,14 @@ def logs_not_compared():
 @cluster
 def old_positions_count():
     """A position that a newer one has overtaken still counts."""
-    override(Progress, Progress.outdated, lambda self, fetch: False)
+    override(FollowerProgress, FollowerProgress.outdated, lambda self, fetch: False)
 
 
 @cluster
 def lost_positions_count():
     """What a follower once had counts for ever (W-R04)."""
 
-    @around(Progress, "stated")
+    @around(FollowerProgress, "stated")
     def stated(original, self, fetch, end, durable, now):
         before = self.next_offset, self.synced_offset
         original(self, fetch, end, durable, now)
@@ -377,7 +377,7 @@ def acks_without_lease():
 @cluster
 def eligible_replicas_not_asked():
     """A leader continues although an eligible replica may lead instead."""
-    override(InSync, InSync.successors, property(lambda self: self.maximal - {self._broker}))
+    override(IsrTracker, IsrTracker.successors, property(lambda self: self.maximal - {self._broker}))
 
 
 @cluster
@@ -389,14 +389,14 @@ def commits_of_earlier_leaders_unknown():
 @cluster
 def joins_the_isr_behind():
     """A replica joins the ISR that lacks committed messages (W-R09)."""
-    leader.Basis = lambda high_watermark, epoch_start, durable: Basis(-1, 0, durable)
+    leader.LeaderLogState = lambda high_watermark, epoch_start, durable: LeaderLogState(-1, 0, durable)
 
 
 @cluster
 def unanswered_proposal_ignored():
     """A leader forgets a change of the ISR whose answer was lost."""
 
-    @around(InSync, "resolve")
+    @around(IsrTracker, "resolve")
     def resolve(original, self, change, outcome, now):
         original(self, change, outcome, now)
         self._possible.clear()
@@ -540,20 +540,20 @@ def same_leader_same_epoch():
 @cluster
 def unclean_end_forgiven():
     """A replica that ended uncleanly is trusted with what it had (W-R04)."""
-    replicas._LOSS = {**replicas._LOSS, Ended.UNCLEAN: elections.Loss.NONE}
+    replicas._LOSS = {**replicas._LOSS, ShutdownKind.UNCLEAN: elections.ReplicaDataLoss.NONE}
 
 
 @cluster
 def lost_disk_forgiven():
     """A replica that has lost its disk is trusted with what it had."""
-    replicas._LOSS = dict.fromkeys(replicas._LOSS, elections.Loss.NONE)
+    replicas._LOSS = dict.fromkeys(replicas._LOSS, elections.ReplicaDataLoss.NONE)
 
 
 @cluster
 def old_leader_changes_the_isr():
     """A change of the ISR is applied to another state than it was based on (W-R11)."""
 
-    @around(replicas.Changes, "_refusal")
+    @around(replicas.PartitionChangeSet, "_refusal")
     def refusal(original, self, change, stream, partition):
         return None if isinstance(change, IsrChange) else original(self, change, stream, partition)
 
@@ -576,14 +576,16 @@ def shortest_log_leads():
 @cluster
 def nobody_asked_for_the_rest():
     """If no replica has everything, the controller does not ask what each one has."""
-    override(Control, Control._recovery_candidates, lambda self, stream, partition: ())
+    override(
+        ControllerDecisions, ControllerDecisions._recovery_candidates, lambda self, stream, partition: ()
+    )
 
 
 @cluster
 def fenced_within_the_lease():
     """A broker is fenced while it may still ack alone."""
 
-    @around(Control, "_session_deadline")
+    @around(ControllerDecisions, "_session_deadline")
     def ends(original, self, session):
         return original(self, session) - 2 * self._session / 3
 
@@ -591,13 +593,13 @@ def fenced_within_the_lease():
 @cluster
 def heartbeat_confirmed_beside_a_fence():
     """The controller confirms a heartbeat while it is fencing the same broker."""
-    override(Control, Control._may_be_fenced, lambda self, record: False)
+    override(ControllerDecisions, ControllerDecisions._may_be_fenced, lambda self, record: False)
 
 
 @cluster
 def dead_brokers_keep_their_sessions():
     """The controller never declares a silent broker dead."""
-    override(Control, Control._silent, lambda self, record, now: False)
+    override(ControllerDecisions, ControllerDecisions._silent, lambda self, record, now: False)
 
 
 @cluster
@@ -619,7 +621,7 @@ def new_leader_delivers_a_confirmed_job():
 def done_confirmed_before_the_write():
     """The leader of a queue confirms results that are not stored yet."""
 
-    @around(Queue, "handle")
+    @around(QueueStateMachine, "handle")
     def handle(original, self, call, request, now):
         original(self, call, request, now)
         call.confirmed = request.sequence
@@ -641,6 +643,6 @@ def old_leader_confirms_jobs():
 def dead_letter_stored_again():
     """A new leader of a queue does not look for the letters that the old one has stored."""
 
-    @around(Queue, "since")
+    @around(QueueStateMachine, "since")
     def since(original, self, offsets):
         return 1 << 62

@@ -9,13 +9,13 @@ import sys
 import pytest
 from rounds import soak
 
-from liftbridge.core.metadata.controller_decisions import Control
+from liftbridge.core.metadata.controller_decisions import ControllerDecisions
 from liftbridge.core.replication.follower import Follower
 from liftbridge.core.replication.leader import Leader
 from liftbridge.sim.cluster.faults import PROFILES, ROTATION, ClusterFaults
 from liftbridge.sim.cluster.scenarios import SCENARIOS
 from liftbridge.sim.cluster.simulation import ClusterSimulation
-from liftbridge.sim.seeds import Sum, profile_of, runs
+from liftbridge.sim.seeds import SimulationTotals, profile_of, runs
 
 run = ClusterSimulation.run
 
@@ -30,7 +30,7 @@ LEADERS = {"network": 1.2, "failover": 1.3}
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.soak
 def test_simulated_clusters_keep_the_invariants(profile, part):
-    total = Sum()
+    total = SimulationTotals()
     for result in runs("cluster", 100_000 + part * SEEDS, SEEDS, profile):
         assert not result.problem, result.report()
         total.add(result)
@@ -48,7 +48,7 @@ def test_simulated_clusters_keep_the_invariants(profile, part):
 @pytest.mark.slow
 def test_permitted_losses_occur_in_simulations():
     """Without losses, the checks would prove nothing."""
-    total = Sum()
+    total = SimulationTotals()
     for result in runs("cluster", 200_000, 60, "power"):
         total.add(result)
         if total.counts["unclean elections"] and total.counts["acked by a leader alone and lost"]:
@@ -137,7 +137,7 @@ def test_follower_without_progress_is_a_finding(monkeypatch):
 
 
 def test_inactive_controller_is_a_finding(monkeypatch):
-    monkeypatch.setattr(Control, "due", lambda control, now: [])
+    monkeypatch.setattr(ControllerDecisions, "due", lambda control, now: [])
     assert any(run(seed, "failover").problem.startswith("J-22") for seed in range(4))
 
 

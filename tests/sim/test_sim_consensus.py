@@ -17,7 +17,7 @@ from liftbridge.sim.raft.host import RaftHost
 from liftbridge.sim.raft.simulation import RaftSimulation
 from liftbridge.sim.raft.storage import RaftStorage
 from liftbridge.sim.scheduler import SECOND, EventScheduler
-from liftbridge.sim.seeds import Sum, profile_of, runs
+from liftbridge.sim.seeds import SimulationTotals, profile_of, runs
 
 run = RaftSimulation.run
 
@@ -28,7 +28,7 @@ SEEDS = soak(10, 20)  # of each profile
 @pytest.mark.parametrize("profile", PROFILES)
 @pytest.mark.soak
 def test_simulated_raft_groups_keep_the_invariants(profile):
-    total = Sum()
+    total = SimulationTotals()
     for result in runs("consensus", 10_000, SEEDS, profile):
         assert not result.problem, result.report()
         total.add(result)

@@ -11,11 +11,11 @@ from hypothesis import strategies as st
 from liftbridge.core.metadata.broker_operations import (
     AdmitBroker,
     DrainBroker,
-    Ended,
     FenceBroker,
-    Mark,
     MarkBroker,
+    OperatorMark,
     RegisterBroker,
+    ShutdownKind,
     UnfenceBroker,
     UnregisterBroker,
     WithdrawReplicas,
@@ -39,9 +39,9 @@ from liftbridge.core.metadata.replica_operations import (
     AlterIsr,
     Balance,
     ChangeLeaders,
+    ElectionMode,
     IsrChange,
     LeaderChange,
-    Mode,
     Reassignment,
     ReassignPartitions,
 )
@@ -171,7 +171,7 @@ registers = st.builds(
     st.lists(st.text(max_size=8), max_size=2).map(tuple),
     st.sampled_from(["", "east", "west"]),
     st.integers(0, 2**32 - 1),
-    st.sampled_from(Ended),
+    st.sampled_from(ShutdownKind),
     returns=st.booleans(),
 )
 of_brokers = (
@@ -181,7 +181,7 @@ of_brokers = (
     | st.builds(AdmitBroker, brokers, epochs)
     | st.builds(DrainBroker, brokers, epochs, wishes)
     | st.builds(UnregisterBroker, brokers, epochs)
-    | st.builds(MarkBroker, brokers, st.sampled_from(Mark), st.booleans())
+    | st.builds(MarkBroker, brokers, st.sampled_from(OperatorMark), st.booleans())
     | st.builds(
         WithdrawReplicas,
         brokers,
@@ -215,7 +215,9 @@ of_replicas = (
     | st.builds(
         ChangeLeaders,
         _batches(
-            st.builds(LeaderChange, stream_ids, st.integers(0, 3), epochs, brokers, st.sampled_from(Mode))
+            st.builds(
+                LeaderChange, stream_ids, st.integers(0, 3), epochs, brokers, st.sampled_from(ElectionMode)
+            )
         ),
     )
     | st.builds(

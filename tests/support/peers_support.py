@@ -12,14 +12,14 @@ from typing import Any
 import trio
 from trio.testing import wait_all_tasks_blocked
 
-from liftbridge.broker.peers import FollowLink, LeadLink, Peers, ServerIdentity, handshake
+from liftbridge.broker.peers import LinkToFollower, LinkToLeader, PeerLinkManager, ServerIdentity, handshake
 from liftbridge.broker.peers.call_pipe import HandshakeMessages, dial
-from liftbridge.broker.peers.model import LEVEL, Purpose
+from liftbridge.broker.peers.model import LEVEL, LinkPurpose
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.raft import Append, Entry, EntryKind, Message, TimeoutNow
-from liftbridge.core.replication.messages import Accepted, Batch, Data, FetchPosition
-from liftbridge.net.rpc import Limits, RpcServer
-from liftbridge.net.sockets import Turn
+from liftbridge.core.replication.messages import BatchInfo, Data, FetchAccepted, FetchPosition
+from liftbridge.net.rpc import RpcLimits, RpcServer
+from liftbridge.net.sockets import ReadCycle
 from liftbridge.proto import api_grpc, api_pb2
 
 CLUSTER = uuid.UUID(int=7)
@@ -69,7 +69,7 @@ class Node:
         secret: bytes = SECRET,
         client_tls: ssl.SSLContext | None = None,
         server_tls: ssl.SSLContext | None = None,
-        limits: Limits | None = None,
+        limits: RpcLimits | None = None,
         guard: Any = None,
         level: int = LEVEL,
         timeouts: Timeouts | None = None,
@@ -80,8 +80,8 @@ class Node:
         self.asked: list[tuple[str, str, bytes]] = []
         self.answer: Callable[[str, str, bytes], Awaitable[bytes]] = self._echo
         self.changed = trio.Event()
-        turn = Turn()
-        self.peers = Peers(
+        read_cycle = ReadCycle()
+        self.peers = PeerLinkManager(
             lambda: self.own,
             secret=secret,
             ssl_context=client_tls,
@@ -90,14 +90,14 @@ class Node:
             answer=self._answer,
             level=level,
             timeouts=timeouts,
-            turn=turn,
+            read_cycle=read_cycle,
         )
         self.server = RpcServer(
             [Api(), self.peers.service],
             ssl_context=server_tls,
             limits=limits,
             guard=guard,
-            turn=turn,
+            read_cycle=read_cycle,
         )
         self.address = (HOST, 0)
 
@@ -223,7 +223,7 @@ def fetch(broker: str, session: int = 1, **changes: int) -> FetchPosition:
 
 def data(session: int, first: int, *sizes: int, high_watermark: int = -1) -> Data:
     """A Data with a batch of one record for each size."""
-    batches = tuple(Batch(first + i, first + i + 1, 4, size) for i, size in enumerate(sizes))
+    batches = tuple(BatchInfo(first + i, first + i + 1, 4, size) for i, size in enumerate(sizes))
     return Data(4, session, batches, high_watermark, 0)
 
 
@@ -232,15 +232,15 @@ class Ends:
 
     def __init__(self, follower: Node, leader: Node) -> None:
         self.follower, self.leader = follower, leader
-        self._to_follow, self._follows = trio.open_memory_channel[FollowLink](10)
-        self._to_lead, self._leads = trio.open_memory_channel[LeadLink](10)
+        self._to_follow, self._follows = trio.open_memory_channel[LinkToLeader](10)
+        self._to_lead, self._leads = trio.open_memory_channel[LinkToFollower](10)
         leader.peers.lead(self._lead)
 
-    async def _lead(self, link: LeadLink) -> None:
+    async def _lead(self, link: LinkToFollower) -> None:
         await self._to_lead.send(link)
         await trio.sleep_forever()
 
-    async def _follow(self, link: FollowLink) -> None:
+    async def _follow(self, link: LinkToLeader) -> None:
         await self._to_follow.send(link)
         await trio.sleep_forever()
 
@@ -248,7 +248,7 @@ class Ends:
         """Follow until cancelled."""
         await self.follower.peers.follow(self.leader.id, self._follow)
 
-    async def next(self) -> tuple[FollowLink, LeadLink]:
+    async def next(self) -> tuple[LinkToLeader, LinkToFollower]:
         """The ends of the link that is open now."""
         return await self._follows.receive(), await self._leads.receive()
 
@@ -256,7 +256,7 @@ class Ends:
 @asynccontextmanager
 async def pair(
     levels: tuple[int, int] = (LEVEL, LEVEL), **options: Any
-) -> AsyncIterator[tuple[FollowLink, LeadLink, Ends, Net]]:
+) -> AsyncIterator[tuple[LinkToLeader, LinkToFollower, Ends, Net]]:
     """A follower and a leader, of these levels, with a data link."""
     async with net() as made:
         follower = await made.add(Node(own(1), level=levels[0], **options), dials=False)
@@ -266,18 +266,18 @@ async def pair(
         yield (*await ends.next(), ends, made)
 
 
-async def declare(follow: FollowLink, lead: LeadLink, key: Any = KEY, session: int = 1) -> None:
+async def declare(follow: LinkToLeader, lead: LinkToFollower, key: Any = KEY, session: int = 1) -> None:
     """Have the leader know a partition, and the follower its answer."""
     follow.send(key, fetch("s1", session))
     ((heard, stated),) = await lead.receive()
     assert (heard, stated) == (key, fetch("s1", session))
-    lead.send(key, Accepted(4, session, -1))
-    assert await follow.receive() == [(key, Accepted(4, session, -1), b"")]
+    lead.send(key, FetchAccepted(4, session, -1))
+    assert await follow.receive() == [(key, FetchAccepted(4, session, -1), b"")]
 
 
 @asynccontextmanager
 async def stranger(
-    node: Node, purpose: Purpose, tls: ssl.SSLContext | None = None
+    node: Node, purpose: LinkPurpose, tls: ssl.SSLContext | None = None
 ) -> AsyncIterator[tuple[HandshakeMessages, Any]]:
     """A connection to a server on which nothing was said yet."""
     async with trio.open_nursery() as nursery:
@@ -287,13 +287,13 @@ async def stranger(
             await sender.send(pipe)
             await trio.sleep_forever()
 
-        nursery.start_soon(dial, node.address, tls, purpose, work, Turn())
+        nursery.start_soon(dial, node.address, tls, purpose, work, ReadCycle())
         pipe = await receiver.receive()
         yield HandshakeMessages(pipe), pipe
         nursery.cancel_scope.cancel()
 
 
-class Bold(handshake.Handshake):
+class Bold(handshake.LinkHandshake):
     """A handshake that does not check the other server."""
 
     def _look_at(self, other: ServerIdentity | None, wanted: str) -> None:
@@ -302,7 +302,7 @@ class Bold(handshake.Handshake):
 
 async def greet(
     messages: Any,
-    purpose: Purpose,
+    purpose: LinkPurpose,
     as_who: ServerIdentity | None,
     wanted: Node,
     secret: bytes = SECRET,

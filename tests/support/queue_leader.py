@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import itertools
 
-from liftbridge.core.queues.core import Queue
+from liftbridge.core.queues.core import QueueStateMachine
 from liftbridge.core.queues.delays import SECOND
-from liftbridge.core.queues.state import QueueState, Time
+from liftbridge.core.queues.state import ClockReading, QueueState
 from liftbridge.core.queues.stored import decode
 from liftbridge.proto import queue_pb2 as pb
 
@@ -15,11 +15,11 @@ class Leader:
     """A queue on a log without gaps, with a clock and a store."""
 
     def __init__(self, end: int, parts: dict[str, bytes] | None = None, max_open: int = 100_000) -> None:
-        self.now, self.parts = Time(0, 0), dict(parts or {})
+        self.now, self.parts = ClockReading(0, 0), dict(parts or {})
         self.dues: dict[int, int] = {}
         self.offsets_read = 0
         state = decode(self.parts, self.now) if parts else QueueState()
-        self.queue = Queue(state, max_open, end, self.now)
+        self.queue = QueueStateMachine(state, max_open, end, self.now)
         self._sequences = itertools.count(1)
 
     def successor(self):
@@ -31,7 +31,9 @@ class Leader:
             self.dues,
             self.offsets_read,
         )
-        new.queue = Queue(decode(self.parts, self.now), self.queue.max_open, self.queue.end, self.now)
+        new.queue = QueueStateMachine(
+            decode(self.parts, self.now), self.queue.max_open, self.queue.end, self.now
+        )
         return new
 
     def open(self, worker, credit=10, **fields):
@@ -61,7 +63,7 @@ class Leader:
 
     def wait(self, seconds, *alive):
         for _ in range(round(seconds * 10)):
-            self.now = Time(*(each + SECOND // 10 for each in self.now))
+            self.now = ClockReading(*(each + SECOND // 10 for each in self.now))
             for call in alive:
                 self.send(call)
             self.queue.tick(self.now)

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from log_helpers import indexes, numbered, numbers, open_log, read_all, read_all_reverse
 
-from liftbridge.log import Copied, Damage, Log, ReceivedBatches, read_range
+from liftbridge.log import CopiedRange, Damage, Log, ReceivedBatches, read_range
 
 LIMITS = {"segment_max_bytes": 1500}
 RECORDS = 60
@@ -34,7 +34,7 @@ def follow(leader: Log, directory: Path, **options: int) -> Log:
     return log
 
 
-def copied_from(source: Log, first: int, following: int, max_bytes: int = 500) -> list[Copied]:
+def copied_from(source: Log, first: int, following: int, max_bytes: int = 500) -> list[CopiedRange]:
     """What a log has of a range, as it comes over the network."""
     found, place = [], first
     while place < following or not found:
@@ -44,7 +44,7 @@ def copied_from(source: Log, first: int, following: int, max_bytes: int = 500) -
             break
         place = pieces[-1].next_offset
     return [
-        Copied(
+        CopiedRange(
             each.first, each.next_offset, ReceivedBatches(each.batches, each.first) if each.batches else None
         )
         for each in found

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from liftbridge.core.replication.messages import Batch
+from liftbridge.core.replication.messages import BatchInfo
 
 
 @dataclass(frozen=True)
@@ -20,8 +20,8 @@ class Stored:
         return self.first + len(self.records)
 
     @property
-    def span(self) -> Batch:
-        return Batch(self.first, self.next_offset, self.epoch, 50 + sum(map(len, self.records)))
+    def span(self) -> BatchInfo:
+        return BatchInfo(self.first, self.next_offset, self.epoch, 50 + sum(map(len, self.records)))
 
 
 class ReplicaLog:

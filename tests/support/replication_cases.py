@@ -11,7 +11,7 @@ from replica_log import ReplicaLog
 from liftbridge.core.metadata.model import Guarantees, Partition
 from liftbridge.core.replication.follower import Follower
 from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.messages import Batch, Data, FetchPosition
+from liftbridge.core.replication.messages import BatchInfo, Data, FetchPosition
 
 STREAM = uuid.UUID(int=9)
 EPOCH = 5
@@ -101,7 +101,7 @@ def data(*batches: tuple[int, int, int], high_watermark: int = -1, **changes: An
     values: dict[str, Any] = {
         "leader_epoch": EPOCH,
         "session": 1,
-        "batches": tuple(Batch(*batch, 100) for batch in batches),
+        "batches": tuple(BatchInfo(*batch, 100) for batch in batches),
         "high_watermark": high_watermark,
         "log_start": 0,
     }

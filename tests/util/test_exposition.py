@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from prometheus_client.parser import text_string_to_metric_families
 
-from liftbridge.util.prometheus import Family, exposition
+from liftbridge.util.prometheus import MetricFamily, exposition
 
 
 def parsed(*families):
@@ -12,7 +12,7 @@ def parsed(*families):
 
 
 def test_names_labels_and_values_are_parsed_unchanged():
-    family = Family("x_total", "counter", 'with "quotes", a \\ and\na second line')
+    family = MetricFamily("x_total", "counter", 'with "quotes", a \\ and\na second line')
     family.add(3, stream='a"b\\c\nd', partition="0")
     family.add(2**60, stream="", partition="1")
     family.add(0.1, stream="e", partition="2")
@@ -27,7 +27,7 @@ def test_names_labels_and_values_are_parsed_unchanged():
 
 
 def test_a_histogram_is_cumulative():
-    family = Family("h", "histogram", "x")
+    family = MetricFamily("h", "histogram", "x")
     family.add_histogram((0.5, 1), (2, 0, 3), 7.25)
     (found,) = parsed(family).values()
     assert [(sample.name, sample.labels.get("le"), sample.value) for sample in found.samples] == [

@@ -16,17 +16,17 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from liftbridge.admin.deferred import backup_pb2, lc, trio
 from liftbridge.admin.errors import CommandError, Exit
-from liftbridge.backup.reporting import Reporter
+from liftbridge.backup.reporting import BackupReporter
 from liftbridge.util.private_files import open_private
 
 if TYPE_CHECKING:
-    from liftbridge.backup.export import Export
+    from liftbridge.backup.export import StreamExporter
     from liftbridge.backup.file_format import Writable
 
 
 async def write_backup_file(
-    client: lc.Client, names: Sequence[str], path: Path, reporter: Reporter, *, deletions: bool
-) -> tuple[Export, Path]:
+    client: lc.Client, names: Sequence[str], path: Path, reporter: BackupReporter, *, deletions: bool
+) -> tuple[StreamExporter, Path]:
     """Back up streams to a regular file, and return the export and the path that the file was given.
 
     With `deletions`, a stream that is deleted meanwhile makes the backup incomplete.
@@ -48,13 +48,17 @@ async def write_backup_file(
     return backup, kept
 
 
-async def write_backup(client: lc.Client, file: Writable, names: Sequence[str], reporter: Reporter) -> Export:
+async def write_backup(
+    client: lc.Client, file: Writable, names: Sequence[str], reporter: BackupReporter
+) -> StreamExporter:
     """Write a backup of the named streams to an open file."""
-    from liftbridge.backup.export import Export
+    from liftbridge.backup.export import StreamExporter
     from liftbridge.backup.file_format import BackupWriter
 
     writer = BackupWriter(file)
-    backup = Export(client, names, lambda block: trio.to_thread.run_sync(writer.write, block), reporter)
+    backup = StreamExporter(
+        client, names, lambda block: trio.to_thread.run_sync(writer.write, block), reporter
+    )
     await backup.run()
     await trio.to_thread.run_sync(writer.end)
     return backup

@@ -2,7 +2,7 @@
 
 Invariant: a copy that would be incomplete fails and is deleted.
 
-Tests: tests/cli/test_cli_stream_copy.py.
+Tests: tests/cli/streams/test_cli_stream_copy.py.
 """
 
 from __future__ import annotations
@@ -10,10 +10,10 @@ from __future__ import annotations
 import trio
 
 from liftbridge import client as lc
-from liftbridge.backup.export import Export, is_unfinished
-from liftbridge.backup.plan import Choices
-from liftbridge.backup.reporting import BackupError, Failure, Reporter
-from liftbridge.backup.restore import Restore
+from liftbridge.backup.export import StreamExporter, is_unfinished
+from liftbridge.backup.plan import RestoreOptions
+from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
+from liftbridge.backup.restore import StreamRestorer
 from liftbridge.proto import backup_pb2
 from liftbridge.util.words import RESERVED_NAMES
 
@@ -24,10 +24,10 @@ async def copy_stream(
     source: lc.Client,
     name: str,
     target: lc.Client,
-    choices: Choices,
-    reporter: Reporter,
+    choices: RestoreOptions,
+    reporter: BackupReporter,
     call_timeout: float | None,
-) -> Restore:
+) -> StreamRestorer:
     """Copy a stream, and return the finished restore. Raises BackupError and LiftbridgeError."""
     await _check_names(source, name, target, choices.name or name)
     sending, blocks = trio.open_memory_channel[backup_pb2.Block](_WAITING_BLOCKS)
@@ -41,8 +41,8 @@ async def copy_stream(
             del block.end.gaps[:]  # the export has already reported the harmless gaps
         await sending.send(block)
 
-    export = Export(source, [name], pass_on, reporter, choices.what)
-    restore = Restore(choices, reporter, target, call_timeout)
+    export = StreamExporter(source, [name], pass_on, reporter, choices.what)
+    restore = StreamRestorer(choices, reporter, target, call_timeout)
     async with trio.open_nursery() as tasks:
         tasks.start_soon(export.run)
         await restore.run(blocks.receive)
@@ -51,7 +51,9 @@ async def copy_stream(
 
 async def _check_names(source: lc.Client, name: str, target: lc.Client, copy: str) -> None:
     if name in RESERVED_NAMES:
-        raise BackupError(f"stream {name!r} belongs to the servers, and cannot be copied", Failure.USAGE)
+        raise BackupError(
+            f"stream {name!r} belongs to the servers, and cannot be copied", BackupFailureKind.USAGE
+        )
     original = await source.stream(name)
     existing = (await target.metadata([copy])).streams.get(copy)
     # A restore replaces a stream left by an interrupted restore, but must never replace the source.
@@ -59,4 +61,4 @@ async def _check_names(source: lc.Client, name: str, target: lc.Client, copy: st
         not is_unfinished(existing) or existing.creation_timestamp == original.creation_timestamp
     ):
         text = f"there is a stream {copy!r}; delete it first, or choose another name for the copy"
-        raise BackupError(text, Failure.EXISTS)
+        raise BackupError(text, BackupFailureKind.EXISTS)

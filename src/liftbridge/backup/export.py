@@ -9,7 +9,7 @@ be read. It reports each gap, and records it in the last block.
 Invariant: an export changes nothing in the cluster. Only servers of older versions resume a paused partition
 that is read.
 
-Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_backup_state.py.
+Tests: tests/cli/transfer/test_cli_backup.py, tests/cli/transfer/test_cli_backup_state.py.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ import trio
 
 from liftbridge import client as lc
 from liftbridge.backup.file_format import gap_text
-from liftbridge.backup.reporting import BackupError, Failure, Reporter
+from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.broker.stream_state.description import has_server_subject
 from liftbridge.broker.stream_state.messages import stored_form
 from liftbridge.broker.stream_state.state import export_stream, state_blocks
@@ -41,7 +41,7 @@ Advance = Callable[[int], None]
 """A callback that advances the progress display by a number of offsets."""
 
 
-class Export:
+class StreamExporter:
     """An export of some streams and their dead-letter streams, which passes each block to `write`.
 
     `what` is the word for the result in messages to the user, such as "backup" or "copy".
@@ -57,7 +57,7 @@ class Export:
         client: lc.Client,
         names: Sequence[str],
         write: Callable[[backup_pb2.Block], Awaitable[None]],
-        reporter: Reporter,
+        reporter: BackupReporter,
         what: str = "backup",
     ) -> None:
         self.messages = 0
@@ -93,7 +93,9 @@ class Export:
             return None
         others = len({gap.stream for gap in faults}) - 1
         more = f", and {others} more streams lack something" if others else ""
-        failure = Failure.NOT_FOUND if all(gap.deleted for gap in faults) else Failure.FAILED
+        failure = (
+            BackupFailureKind.NOT_FOUND if all(gap.deleted for gap in faults) else BackupFailureKind.FAILED
+        )
         return BackupError(
             f"the {self._what} is incomplete: {gap_text(faults[0], self._what)}{more}", failure
         )

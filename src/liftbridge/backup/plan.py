@@ -7,7 +7,7 @@ A stream that is restored under another name also gets another subject. Otherwis
 messages of the original stream and, being read-only during the restore, send negative
 acks to their publishers.
 
-Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_backup_state.py.
+Tests: tests/cli/transfer/test_cli_backup.py, tests/cli/transfer/test_cli_backup_state.py.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from datetime import timedelta
 
 from liftbridge import client as lc
 from liftbridge.backup.export import is_unfinished
-from liftbridge.backup.reporting import BackupError, Failure, Reporter
+from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.broker.stream_state.description import (
     carried_settings,
     definition_of,
@@ -43,7 +43,7 @@ NextBlock = Callable[[], Awaitable[backup_pb2.Block]]
 
 
 @dataclass(frozen=True)
-class Choices:
+class RestoreOptions:
     """The options that the user has chosen for a restore.
 
     Attributes:
@@ -90,7 +90,7 @@ class PlannedStream:
         return max((each.queue.letters_end for each in items), default=0)
 
 
-class Plan:
+class RestorePlanner:
     """The plan of one restore. Its methods raise BackupError and LiftbridgeError.
 
     Attributes:
@@ -99,7 +99,7 @@ class Plan:
         stores_state: whether the target cluster supports the `RestoreState` RPC.
     """
 
-    def __init__(self, choices: Choices, reporter: Reporter) -> None:
+    def __init__(self, choices: RestoreOptions, reporter: BackupReporter) -> None:
         self.choices = choices
         self.streams: dict[str, PlannedStream] = {}
         self.max_request_bytes: int | None = None
@@ -138,7 +138,7 @@ class Plan:
         choices = self.choices
         if missing := [name for name in choices.streams if name not in names]:
             text = f"the backup has no stream {missing[0]!r}; it has {', '.join(names)}"
-            raise BackupError(text, Failure.NOT_FOUND)
+            raise BackupError(text, BackupFailureKind.NOT_FOUND)
         parents: dict[str, str | None] = {}
         for name in sorted(names, key=len):
             parent = name.removesuffix(DEAD_LETTER_SUFFIX)
@@ -148,10 +148,10 @@ class Plan:
                 parents[name] = None
         if sum(parent is None for parent in parents.values()) != 1:
             if choices.name is not None:
-                raise BackupError("--as renames one stream; choose it with --stream", Failure.USAGE)
+                raise BackupError("--as renames one stream; choose it with --stream", BackupFailureKind.USAGE)
             if choices.subjects:
                 text = "--subject would make all streams record the same messages; choose one with --stream"
-                raise BackupError(text, Failure.USAGE)
+                raise BackupError(text, BackupFailureKind.USAGE)
         for name in sorted(sources.keys() & parents.keys(), key=lambda each: each.split(".")):
             source, of = sources[name], self.streams.get(parents[name] or "")
             if of is None:
@@ -225,7 +225,7 @@ class Plan:
                 advice = "restore under another name with --as"
                 if self.choices.what == "copy":
                     advice = "choose another name for the copy"
-                raise BackupError(text + advice, Failure.EXISTS)
+                raise BackupError(text + advice, BackupFailureKind.EXISTS)
             planned.existing = True
             self._reporter.note(f"stream {planned.name} still has the dead letters, and stays as it is")
 

@@ -1,6 +1,6 @@
 """How backups and restores report errors, notes and progress to the program that runs them.
 
-Tests: tests/cli/test_cli_backup.py.
+Tests: tests/cli/transfer/test_cli_backup.py.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from contextlib import AbstractContextManager
 from typing import Protocol
 
 
-class Failure(enum.Enum):
+class BackupFailureKind(enum.Enum):
     """The kind of a backup error. The command line has an exit status of the same name for each."""
 
     FAILED = enum.auto()
@@ -25,12 +25,12 @@ class Failure(enum.Enum):
 class BackupError(Exception):
     """A backup, a restore or a copy has failed. The text names the cause and the next step."""
 
-    def __init__(self, text: str, failure: Failure = Failure.FAILED) -> None:
+    def __init__(self, text: str, failure: BackupFailureKind = BackupFailureKind.FAILED) -> None:
         super().__init__(text)
         self.failure = failure
 
 
-class Reporter(Protocol):
+class BackupReporter(Protocol):
     """The receiver of notes and progress updates for the user during a backup or restore."""
 
     def note(self, text: str) -> None:

@@ -5,7 +5,8 @@ is read-only, and refuses workers, until it has all its messages and its state, 
 verification. If the restore fails, the streams that it has created are deleted. If it is killed, the next
 restore replaces them.
 
-Tests: tests/cli/test_cli_backup.py, tests/cli/test_cli_restore.py, tests/cli/test_cli_backup_state.py.
+Tests: tests/cli/transfer/test_cli_backup.py, tests/cli/transfer/test_cli_restore.py,
+    tests/cli/transfer/test_cli_backup_state.py.
 """
 
 from __future__ import annotations
@@ -22,8 +23,8 @@ import trio
 from liftbridge import client as lc
 from liftbridge.backup.export import Advance
 from liftbridge.backup.file_format import gap_text
-from liftbridge.backup.plan import Choices, NextBlock, Plan, PlannedStream
-from liftbridge.backup.reporting import BackupError, Reporter
+from liftbridge.backup.plan import NextBlock, PlannedStream, RestoreOptions, RestorePlanner
+from liftbridge.backup.reporting import BackupError, BackupReporter
 from liftbridge.backup.selection import MessageSelection
 from liftbridge.broker.stream_state.kinds import PAGE_BYTES, kind_of
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form
@@ -75,14 +76,14 @@ class RestoredStream:
         return self.plan.name
 
 
-class DryRun:
+class RestoreDryRun:
     """A restore that reads the backup and runs all checks, but changes nothing.
 
     `streams` is keyed by the names in the backup.
     """
 
-    def __init__(self, choices: Choices, reporter: Reporter) -> None:
-        self.plan = Plan(choices, reporter)
+    def __init__(self, choices: RestoreOptions, reporter: BackupReporter) -> None:
+        self.plan = RestorePlanner(choices, reporter)
         self.streams: dict[str, RestoredStream] = {}
         self._reporter = reporter
 
@@ -148,11 +149,11 @@ class DryRun:
         """Adjust a stream of which the backup is incomplete. A dry run does nothing."""
 
 
-class Restore(DryRun):
+class StreamRestorer(RestoreDryRun):
     """A restore of a backup's streams into a cluster. `timeout` is the user's timeout for each call."""
 
     def __init__(
-        self, choices: Choices, reporter: Reporter, client: lc.Client, timeout: float | None
+        self, choices: RestoreOptions, reporter: BackupReporter, client: lc.Client, timeout: float | None
     ) -> None:
         super().__init__(choices, reporter)
         self._client = client

@@ -6,7 +6,7 @@ messages get the following offsets, so the restore limits the state of consumers
 Invariant: a job that the restored queue counts as dead keeps its dead letter, even if the letter is newer
 than that time. Otherwise the job could not be retried.
 
-Tests: tests/cli/test_object_backups.py, tests/cli/test_cli_backup_state.py.
+Tests: tests/cli/transfer/test_object_backups.py, tests/cli/transfer/test_cli_backup_state.py.
 """
 
 from __future__ import annotations

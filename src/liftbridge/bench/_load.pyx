@@ -7,12 +7,12 @@ time patched in, and parses responses in place.
 
 The included files define these classes:
 
-* `Histogram` counts times in the buckets of an HdrHistogram.
-* `Acks` tracks outstanding messages, checks that each gets exactly one ack, and records the latency.
-* `Stamps` tracks which messages of a run were delivered, and records the latency.
-* `Receiver` is the receive loop. `SubscribeCounter` (through `GrpcReceiver`) counts the messages of a gRPC
+* `LatencyHistogram` counts times in the buckets of an HdrHistogram.
+* `AckTracker` tracks outstanding messages, checks that each gets exactly one ack, and records the latency.
+* `DeliveryTracker` tracks which messages of a run were delivered, and records the latency.
+* `LoadReceiver` is the receive loop. `SubscribeCounter` (through `GrpcReceiver`) counts the messages of a gRPC
   subscription, and `JetStreamCounter` those of a JetStream ordered consumer.
-* `Publisher` is the publish loop, limited by a rate or by a window of outstanding acks. `NatsPublisher` publishes
+* `LoadPublisher` is the publish loop, limited by a rate or by a window of outstanding acks. `NatsPublisher` publishes
   through NATS, and `GrpcPublisher` through PublishAsync or unary Publish.
 
 Invariants:

@@ -57,7 +57,7 @@ class RefusedError(Exception):
         self.detail = detail
 
 
-cdef class Acks:
+cdef class AckTracker:
     """The unacked messages of one publisher, as a ring buffer of send times.
 
     An ack removes its message from the ring, so duplicate acks and acks for unsent messages are detected. `window`
@@ -67,7 +67,7 @@ cdef class Acks:
     cdef readonly int64_t sent
     cdef readonly int64_t acked
     cdef readonly uint64_t offset_sum
-    cdef readonly Histogram latency
+    cdef readonly LatencyHistogram latency
     cdef int64_t* ring
     cdef int64_t window
     cdef int64_t oldest
@@ -79,7 +79,7 @@ cdef class Acks:
             raise ValueError(f"the window must be between 1 and {1 << 24} messages, not {window}")
         self.window = window
         self.first_serial = first_serial
-        self.latency = Histogram()
+        self.latency = LatencyHistogram()
         self.ring = <int64_t*> calloc(<size_t> window, sizeof(int64_t))
         if self.ring == NULL:
             raise MemoryError
@@ -154,7 +154,7 @@ cdef const uint8_t* get_field(const uint8_t* p, const uint8_t* end, Field* field
     return NULL if <uint64_t> (end - p) < field.value else p + field.value
 
 
-cdef int take_ack(Acks acks, const uint8_t* p, size_t size) noexcept nogil:
+cdef int take_ack(AckTracker acks, const uint8_t* p, size_t size) noexcept nogil:
     """Decode a protobuf `Ack` and record it in `acks`."""
     cdef const uint8_t* end = p + size
     cdef Field field

@@ -3,11 +3,11 @@
 cdef class PublishResponses(GrpcReceiver):
     """The parser of the `PublishResponse` messages that carry a publisher's acks."""
 
-    cdef Acks acks
+    cdef AckTracker acks
     cdef const uint8_t* refusal
     cdef size_t refusal_size
 
-    def __cinit__(self, Acks acks, int64_t window, int64_t max_frame):
+    def __cinit__(self, AckTracker acks, int64_t window, int64_t max_frame):
         self.offer(window, max_frame)
         self.whole = True
         self.acks = acks
@@ -32,8 +32,8 @@ cdef class PublishResponses(GrpcReceiver):
         return self.acks.take_oldest() if ack == NULL else take_ack(self.acks, ack, ack_size)
 
 
-cdef class GrpcPublisher(Publisher):
-    """A `Publisher` whose template is a `PublishRequest` with its gRPC prefix.
+cdef class GrpcPublisher(LoadPublisher):
+    """A `LoadPublisher` whose template is a `PublishRequest` with its gRPC prefix.
 
     The caller has sent the preface and settings. If `headers` is given, each message is its own unary call; otherwise
     the caller has sent the headers of one `PublishAsync` on stream 1. As in gRPC libraries, each message is one DATA

@@ -12,7 +12,7 @@ cdef enum:
     BUCKETS = (DOUBLINGS + 1) * HALF
 
 
-cdef class Histogram:
+cdef class LatencyHistogram:
     """A histogram of latencies in ns, with three significant digits."""
 
     cdef int64_t* counts
@@ -42,7 +42,7 @@ cdef class Histogram:
         """Count a time in ns."""
         self.add(value)
 
-    def merge(self, Histogram other not None):
+    def merge(self, LatencyHistogram other not None):
         """Add the counts of another histogram."""
         cdef int i
         for i in range(BUCKETS):

@@ -16,7 +16,7 @@ cdef struct Word:
     size_t size
 
 
-cdef class JetStreamCounter(Receiver):
+cdef class JetStreamCounter(LoadReceiver):
     """A counter of the messages of one JetStream ordered consumer. Like the ordered consumers of NATS clients, it
     detects missing messages by the consumer sequence and responds to flow control.
 
@@ -25,10 +25,11 @@ cdef class JetStreamCounter(Receiver):
     `batch` messages whenever fewer than half that many are outstanding.
 
     Args:
-        stamped: the number of messages whose values begin with a stamp (see `Stamps`). With 0, values are not parsed.
+        stamped: the number of messages whose values begin with a stamp (see `DeliveryTracker`). With 0, values are not
+            parsed.
     """
 
-    cdef readonly Stamps stamps
+    cdef readonly DeliveryTracker stamps
     cdef readonly int64_t pending  # how many messages the server had left to deliver after the last one
     cdef readonly bint answered  # whether the request that creates the consumer was answered
     cdef bint reads_stamps
@@ -45,7 +46,7 @@ cdef class JetStreamCounter(Receiver):
 
     def __cinit__(self, *, int64_t stamped=0):
         self.reads_stamps = stamped > 0
-        self.stamps = Stamps(stamped)
+        self.stamps = DeliveryTracker(stamped)
         self.answer_data = <uint8_t*> malloc(MAX_ANSWER)
         if self.answer_data == NULL:
             raise MemoryError
@@ -71,7 +72,7 @@ cdef class JetStreamCounter(Receiver):
     cdef check(self, int error):
         if error == REFUSED:
             raise RefusedError(_ERRORS[error], "text", self.detail[:self.detail_size])
-        Receiver.check(self, error)
+        LoadReceiver.check(self, error)
 
     cdef bint waiting(self, int64_t messages) noexcept nogil:
         return self.messages < messages or not self.answered

@@ -9,7 +9,7 @@ cdef enum:
     CLOSING
     CLOSED
 
-cdef class Publisher:
+cdef class LoadPublisher:
     """The base of publishers that send `messages` messages on one connection and check their acks.
 
     Each message is `template` with up to two fields patched in. At `serial_at` goes the serial number that identifies
@@ -21,7 +21,7 @@ cdef class Publisher:
     the window has room.
     """
 
-    cdef readonly Acks acks
+    cdef readonly AckTracker acks
     cdef readonly int64_t first_ns  # when the first message was due
     cdef readonly int64_t sent_ns  # when the last message was sent
     cdef readonly int64_t end_ns  # when the last ack arrived or, without acks, the server confirmed receipt
@@ -79,7 +79,7 @@ cdef class Publisher:
         self.first_serial = <uint64_t> first_serial
         self.interval_ns = interval_ns
         self.phase_ns = phase_ns
-        self.acks = Acks(window, first_serial)
+        self.acks = AckTracker(window, first_serial)
         self.out_room = SEND_BYTES + 2 * self.size
         self.template = <uint8_t*> malloc(self.size)
         self.out = <uint8_t*> malloc(self.out_room + CLOSE_BYTES)

@@ -1,6 +1,6 @@
 # Measures delivery latency. A stamp is the first 16 bytes of a value: its scheduled send time and serial number.
 
-cdef class Stamps:
+cdef class DeliveryTracker:
     """The delivery latencies of a run's stamped messages, with a check that each is delivered only once.
 
     Args:
@@ -8,13 +8,13 @@ cdef class Stamps:
     """
 
     cdef readonly int64_t total  # the number of distinct stamped messages received
-    cdef readonly Histogram latency
+    cdef readonly LatencyHistogram latency
     cdef int64_t messages
     cdef uint8_t* seen
 
     def __cinit__(self, int64_t messages):
         self.messages = messages
-        self.latency = Histogram()
+        self.latency = LatencyHistogram()
         self.seen = <uint8_t*> calloc(<size_t> messages // 8 + 1, 1)
         if self.seen == NULL:
             raise MemoryError

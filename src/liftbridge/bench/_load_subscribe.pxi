@@ -7,15 +7,16 @@ cdef class SubscribeCounter(GrpcReceiver):
         window: the flow-control window in bytes that the caller has granted for the stream and, if it is above 65535,
             for the connection.
         max_frame: SETTINGS_MAX_FRAME_SIZE in bytes, as the caller has announced it.
-        stamped: the number of messages whose values begin with a stamp (see `Stamps`). With 0, messages are not parsed.
+        stamped: the number of messages whose values begin with a stamp (see `DeliveryTracker`). With 0, messages are
+            not parsed.
     """
 
-    cdef readonly Stamps stamps
+    cdef readonly DeliveryTracker stamps
 
     def __cinit__(self, *, int64_t window, int64_t max_frame=16384, int64_t stamped=0):
         self.offer(window, max_frame)
         self.whole = stamped > 0
-        self.stamps = Stamps(stamped)
+        self.stamps = DeliveryTracker(stamped)
 
     cdef int take_message(self, const uint8_t* p, size_t size) noexcept nogil:
         """Record the stamp in the value (field 3) of a protobuf `Message`."""

@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 import trio
 
 from liftbridge.bench import common
-from liftbridge.bench._load import Histogram
+from liftbridge.bench._load import LatencyHistogram
 from liftbridge.bench.cpu import CpuMeter, cpu_figures
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.latency import merged, run_figures
@@ -37,7 +37,7 @@ class DeliveryResult:
     received: list[Received]
     pids: dict[str, int | None]
     used: dict[str, float | None]
-    latency: Histogram = field(compare=False)
+    latency: LatencyHistogram = field(compare=False)
 
     @property
     def seconds(self) -> float:

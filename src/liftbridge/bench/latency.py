@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from liftbridge.bench._load import Histogram
+from liftbridge.bench._load import LatencyHistogram
 from liftbridge.bench.report import Figure
 
 PERCENTILES = (("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9), ("p99_99", 99.99))
@@ -20,7 +20,7 @@ def figures(prefix: str, what: str) -> tuple[Figure, ...]:
     return (*named, Figure(f"{prefix}_max_us", f"{what} max, us", 1))
 
 
-def run_figures(prefix: str, histogram: Histogram) -> dict[str, float | None]:
+def run_figures(prefix: str, histogram: LatencyHistogram) -> dict[str, float | None]:
     """Return the figures of one run; each is None if nothing was recorded."""
     values: dict[str, float | None] = {
         f"{prefix}_{key}_us": histogram.percentile(percent) / 1e3 if histogram.total else None
@@ -29,15 +29,15 @@ def run_figures(prefix: str, histogram: Histogram) -> dict[str, float | None]:
     return values | {f"{prefix}_max_us": histogram.max / 1e3 if histogram.total else None}
 
 
-def merged(histograms: Iterable[Histogram]) -> Histogram:
+def merged(histograms: Iterable[LatencyHistogram]) -> LatencyHistogram:
     """Return the sum of several histograms."""
-    whole = Histogram()
+    whole = LatencyHistogram()
     for histogram in histograms:
         whole.merge(histogram)
     return whole
 
 
-def curve(histogram: Histogram) -> Sequence[tuple[float, float]]:
+def curve(histogram: LatencyHistogram) -> Sequence[tuple[float, float]]:
     """Return (percentile, us) from the fastest to the slowest, as far as there are enough values."""
     if not histogram.total:
         return []

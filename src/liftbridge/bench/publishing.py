@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.bench._load import GrpcPublisher, Histogram, ProtocolError, RefusedError
+from liftbridge.bench._load import GrpcPublisher, LatencyHistogram, ProtocolError, RefusedError
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.latency import merged
 from liftbridge.bench.replay import grpc_status
@@ -39,7 +39,7 @@ class PublishResult:
     end_ns: int
     cpu_ns: int
     acks: int
-    latency: Histogram = field(compare=False)
+    latency: LatencyHistogram = field(compare=False)
 
 
 class PublisherGroup:

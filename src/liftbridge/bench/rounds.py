@@ -13,7 +13,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from liftbridge.bench import common, latency
-from liftbridge.bench._load import Histogram
+from liftbridge.bench._load import LatencyHistogram
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_target import jetstream
 from liftbridge.bench.liftbridge_target import liftbridge
@@ -26,7 +26,7 @@ class Measured:
     """The figures of one run, and its latency histograms by kind."""
 
     figures: Run
-    latencies: Mapping[str, Histogram] = field(default_factory=dict)
+    latencies: Mapping[str, LatencyHistogram] = field(default_factory=dict)
 
 
 T = TypeVar("T")

@@ -12,7 +12,13 @@ from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, replace
 from typing import TypeAlias
 
-from liftbridge.bench._load import GrpcPublisher, Histogram, JetStreamCounter, NatsPublisher, SubscribeCounter
+from liftbridge.bench._load import (
+    GrpcPublisher,
+    JetStreamCounter,
+    LatencyHistogram,
+    NatsPublisher,
+    SubscribeCounter,
+)
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.messages import Template
 from liftbridge.bench.server import ServerUnderTest
@@ -121,7 +127,7 @@ class Subscriber(abc.ABC):
         """Number of received messages."""
 
     @property
-    def latency(self) -> Histogram:
+    def latency(self) -> LatencyHistogram:
         """Latencies of stamped messages."""
         return self._counter.stamps.latency
 

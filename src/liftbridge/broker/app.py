@@ -1,7 +1,7 @@
 """Starts and stops the services of the server.
 
-The services start in the order of `PARTS` and stop in reverse order. Each manages its own components and
-reports its state (`parts.py`).
+The services start in the order of `SERVICES` and stop in reverse order. Each manages its own components and
+reports its state (`services.py`).
 
 The HTTP endpoint starts before anything that may have to wait. A server that waits for NATS or for a cluster
 is healthy and reports what it waits for.
@@ -25,33 +25,43 @@ from typing import Any
 
 import trio
 
-from liftbridge.broker.api.part import Api
-from liftbridge.broker.authz.access import Access
+from liftbridge.broker.api.service import ApiService
+from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.cluster import Cluster
 from liftbridge.broker.cluster.health import ClusterHealth
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config import Config
-from liftbridge.broker.connections.part import Connections, NatsServer
 from liftbridge.broker.connections.port import cannot_listen
+from liftbridge.broker.connections.service import ConnectionService, EmbeddedNatsService
 from liftbridge.broker.datadir.foreign_data import refuse_foreign_data
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.datadir.part import Storage
+from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.lifecycle import Lifecycle, ServerPhase
-from liftbridge.broker.mirrors.part import Mirrors
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.parts import Observe, Parts, background
-from liftbridge.broker.quotas.part import Quotas
-from liftbridge.broker.replication.part import Replication
+from liftbridge.broker.mirrors.service import MirrorService
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.quotas.service import QuotaService
+from liftbridge.broker.replication.service import ReplicationService
+from liftbridge.broker.services import Observe, ServiceRegistry, background
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 
-PARTS = (Connections, Metadata, ClusterHealth, Storage, Replication, Partitions, Mirrors, Quotas, Api)
+SERVICES = (
+    ConnectionService,
+    MetadataService,
+    ClusterHealth,
+    StorageService,
+    ReplicationService,
+    PartitionService,
+    MirrorService,
+    QuotaService,
+    ApiService,
+)
 """The services, in the order in which they start after the HTTP endpoint and the embedded NATS server."""
 
 logger = logging.getLogger("liftbridge")
 
 
 @dataclass(frozen=True)
-class Addresses:
+class ServerAddresses:
     """The addresses of a running server: the bound gRPC host and port, and its NATS servers."""
 
     server_id: str
@@ -74,7 +84,7 @@ class Server:
         parts: the services, available while the server runs.
     """
 
-    parts: Parts
+    services: ServiceRegistry
 
     def __init__(
         self,
@@ -91,7 +101,7 @@ class Server:
         self._observe = observe
         self._lifecycle = lifecycle or Lifecycle()
         self._stop = trio.Event()
-        self._access = Access(config, partial(self._lifecycle.enter, ServerPhase.SERVING))
+        self._access = AccessControlService(config, partial(self._lifecycle.enter, ServerPhase.SERVING))
         self._starting: trio.CancelScope | None = trio.CancelScope()
 
     def stop(self) -> None:
@@ -106,7 +116,7 @@ class Server:
         self._lifecycle.enter(ServerPhase.RELOADING)
         self._access.reload()
 
-    async def serve(self, task_status: trio.TaskStatus[Addresses] = trio.TASK_STATUS_IGNORED) -> None:
+    async def serve(self, task_status: trio.TaskStatus[ServerAddresses] = trio.TASK_STATUS_IGNORED) -> None:
         """Run until `stop`.
 
         `started` is reported with the addresses when the server accepts requests of clients.
@@ -119,28 +129,30 @@ class Server:
         starting = self._starting
         assert starting is not None, "a server can run only once"
         await self._access.read()
-        embedded = partial(NatsServer, host=self._embedded_host, port=self._embedded_port)
+        embedded = partial(EmbeddedNatsService, host=self._embedded_host, port=self._embedded_port)
         with starting:
             async with (
                 self._data_directory() as data,
-                self._observed(Parts(self._config, data, self._access)) as parts,
+                self._observed(ServiceRegistry(self._config, data, self._access)) as services,
                 BRIDGE.opened(),
                 AsyncExitStack() as running,
             ):
-                for create in (embedded, *PARTS):
-                    await running.enter_async_context(parts.running(create))
+                for create in (embedded, *SERVICES):
+                    await running.enter_async_context(services.running(create))
                 self._starting = None  # from here on, a shutdown is graceful
-                parts.serving = True
-                metadata = parts[Metadata]
+                services.serving = True
+                metadata = services[MetadataService]
                 metadata.tasks.start_soon(self._end_when_removed, metadata.cluster)
-                host, port = parts[Connections].bound
+                host, port = services[ConnectionService].bound
                 logger.info("serving clients on %s:%d as server %s", host, port, data.server_id)
                 self._lifecycle.enter(ServerPhase.SERVING)
-                task_status.started(Addresses(data.server_id, host, port, tuple(parts[NatsServer].urls)))
+                task_status.started(
+                    ServerAddresses(data.server_id, host, port, tuple(services[EmbeddedNatsService].urls))
+                )
                 await self._stop.wait()
                 await metadata.stop_wait.wait(self._config.clustering.stop_wait / 1e9)
                 logger.info("stopping")
-                parts.stopping = True
+                services.stopping = True
         logger.info("stopped")
 
     async def _end_when_removed(self, cluster: Cluster) -> None:
@@ -148,19 +160,19 @@ class Server:
         self.stop()
 
     @asynccontextmanager
-    async def _observed(self, parts: Parts) -> AsyncIterator[Parts]:
+    async def _observed(self, services: ServiceRegistry) -> AsyncIterator[ServiceRegistry]:
         """Start the observer before any service that may have to wait."""
-        self.parts = parts
+        self.services = services
         async with background() as tasks:
             if self._observe is not None:
                 try:
-                    await tasks.start(self._observe(parts))
+                    await tasks.start(self._observe(services))
                 except OSError as error:
                     listen = self._config.http.listen
                     assert listen is not None, "otherwise there is no observer"
                     raise cannot_listen(error, listen.host, listen.port, "the key http.listen") from error
-            tasks.start_soon(parts.log_waits)
-            yield parts
+            tasks.start_soon(services.log_waits)
+            yield services
 
     @asynccontextmanager
     async def _data_directory(self) -> AsyncIterator[DataDirectory]:
@@ -176,14 +188,14 @@ class Server:
 class _StartedCallback:
     """A minimal `trio.TaskStatus` that passes the server's addresses to a callback."""
 
-    def __init__(self, callback: Callable[[Addresses], None]) -> None:
+    def __init__(self, callback: Callable[[ServerAddresses], None]) -> None:
         self._callback = callback
 
     def started(self, value: Any = None) -> None:
         self._callback(value)
 
 
-async def run_until_signal(server: Server, started: Callable[[Addresses], None]) -> None:
+async def run_until_signal(server: Server, started: Callable[[ServerAddresses], None]) -> None:
     """Run a server until SIGINT or SIGTERM. A second signal ends the process at once. SIGHUP reloads.
 
     `started` is called when the server accepts requests of clients. It is never called if a signal arrives

@@ -28,7 +28,7 @@ from liftbridge.core.metadata.model import Stream
 from liftbridge.log import ForeignLogError, LogDamagedError, MissingKeyError
 
 
-class Cause(enum.Enum):
+class ProblemCause(enum.Enum):
     """The machine-readable cause of a partition's problem. The values are part of the public interface."""
 
     NATS_DOWN = "nats_down"  # no connection to NATS
@@ -63,7 +63,7 @@ class Problem:
         since_ns: when it began, ns since the epoch.
     """
 
-    cause: Cause
+    cause: ProblemCause
     reason: str
     advice: str = ""
     stores: bool = False
@@ -74,7 +74,7 @@ class Problem:
         return f"{self.reason}; {self.advice}" if self.advice else self.reason
 
 
-class Source(enum.Enum):
+class ProblemSource(enum.Enum):
     """The sources of the problems of a partition with a usable log. Each has at most one at a time."""
 
     SUBSCRIPTION = "subscription"  # NATS does not deliver
@@ -89,16 +89,16 @@ class Source(enum.Enum):
 
 
 _BY_ERRNO = {
-    errno.ENOSPC: Cause.DISK_FULL,
-    errno.EDQUOT: Cause.DISK_FULL,
-    errno.EMFILE: Cause.TOO_MANY_FILES,
-    errno.ENFILE: Cause.TOO_MANY_FILES,
+    errno.ENOSPC: ProblemCause.DISK_FULL,
+    errno.EDQUOT: ProblemCause.DISK_FULL,
+    errno.EMFILE: ProblemCause.TOO_MANY_FILES,
+    errno.ENFILE: ProblemCause.TOO_MANY_FILES,
 }
 
 # Most errors have their own advice, or the server recovers by itself.
 _ADVICE = {
-    Cause.DISK_FULL: "free some space",
-    Cause.TOO_MANY_FILES: "raise the limit of open files (ulimit -n)",
+    ProblemCause.DISK_FULL: "free some space",
+    ProblemCause.TOO_MANY_FILES: "raise the limit of open files (ulimit -n)",
 }
 
 
@@ -109,13 +109,13 @@ def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__
 
 
-def cause_of(error: BaseException, otherwise: Cause) -> Cause:
+def cause_of(error: BaseException, otherwise: ProblemCause) -> ProblemCause:
     """Classify a log error by its chain of causes. Returns `otherwise` if none is recognized."""
     for each in _with_causes(error):
         if isinstance(each, MissingKeyError):
-            return Cause.KEY_MISSING
+            return ProblemCause.KEY_MISSING
         if isinstance(each, LogDamagedError | ForeignLogError):
-            return Cause.LOG_DAMAGED
+            return ProblemCause.LOG_DAMAGED
         if isinstance(each, OSError) and each.errno in _BY_ERRNO:
             return _BY_ERRNO[each.errno]
     return otherwise
@@ -133,15 +133,17 @@ def _lacks_inodes(error: BaseException) -> bool:
     return False
 
 
-def log_problem(reason: str, error: BaseException, otherwise: Cause, *, reads: bool = False) -> Problem:
+def log_problem(
+    reason: str, error: BaseException, otherwise: ProblemCause, *, reads: bool = False
+) -> Problem:
     """Return the problem for a log that raised `error`. `reads` is whether the log is still open."""
     cause = cause_of(error, otherwise)
     advice = _ADVICE.get(cause, "")
-    if cause is Cause.DISK_FULL and _lacks_inodes(error):
+    if cause is ProblemCause.DISK_FULL and _lacks_inodes(error):
         reason += ". The file system has room for bytes, but for no more files: its inodes are used up"
         advice = "delete streams or other files, or use a file system with more inodes"
     # If no file can be opened for writing, none can be opened for reading either.
-    return Problem(cause, reason, advice, reads=reads and cause is not Cause.TOO_MANY_FILES)
+    return Problem(cause, reason, advice, reads=reads and cause is not ProblemCause.TOO_MANY_FILES)
 
 
 def leaderless_problem(stream: Stream, model: PartitionModel) -> Problem:
@@ -162,7 +164,7 @@ def leaderless_problem(stream: Stream, model: PartitionModel) -> Problem:
             "restore the data directory of one of them, or accept the loss with `liftbridge cluster elect "
             f"{stream.name} --unclean` and restore a backup"
         )
-    return Problem(Cause.NO_LEADER, reason, advice, reads=False)
+    return Problem(ProblemCause.NO_LEADER, reason, advice, reads=False)
 
 
 def metadata_problem(stream: Stream, model: PartitionModel) -> Problem | None:
@@ -172,7 +174,7 @@ def metadata_problem(stream: Stream, model: PartitionModel) -> Problem | None:
     needed = model.required_isr(stream.guarantees)
     if len(model.isr) < needed:
         return Problem(
-            Cause.TOO_FEW_IN_SYNC,
+            ProblemCause.TOO_FEW_IN_SYNC,
             f"{len(model.isr)} of {len(model.replicas)} replicas are in sync, and messages are committed "
             f"when {needed} are",
             stores=True,

@@ -1,7 +1,7 @@
 """Splits work on thousands of partitions into short slices, so that it does not delay heartbeats.
 
-Tasks that are woken together all run their next step before the event loop polls any socket again, so `Pacer`
-lets only a few continue at a time. `BurstLogger` limits the log lines about many partitions.
+Tasks that are woken together all run their next step before the event loop polls any socket again, so
+`TaskPacer` lets only a few continue at a time. `BurstLogger` limits the log lines about many partitions.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class BurstLogger:
         self._logger.log(logging.INFO if self._count <= LINES_PER_PERIOD else logging.DEBUG, text, *values)
 
 
-class Pacer:
+class TaskPacer:
     """Lets at most `PARTITIONS_PER_SLICE` tasks continue in each iteration of the event loop, in order."""
 
     def __init__(self) -> None:

@@ -37,7 +37,6 @@ from liftbridge.client._streams.stream_subjects import (
     subjects_of,
 )
 from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscription
-from liftbridge.client._subscribe.filters import Filter
 from liftbridge.client._subscribe.latest import LatestMessageSearch
 from liftbridge.client._subscribe.partition_watch import DefaultPartitionSubscription, PartitionWatcher
 from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec, leader_info
@@ -66,6 +65,7 @@ from liftbridge.client.values import (
     wrong_type,
 )
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.filters import Filter
 from liftbridge.protocol.stream_settings import SETTINGS
 
 if TYPE_CHECKING:

@@ -20,7 +20,7 @@ import anyio
 import anyio.to_thread
 
 from liftbridge.console.responses import ApiError
-from liftbridge.protocol.token_file import Entry, TokenFileError, read, with_password
+from liftbridge.protocol.token_file import TokenEntry, TokenFileError, read, with_password
 
 COOKIE = "liftbridge-console"
 """The prefix of the cookie name. Each console adds a suffix, since browsers share cookies between ports."""
@@ -32,7 +32,7 @@ MAX_PASSWORD = 1024
 
 @dataclass(frozen=True)
 class _LoginSession:
-    entry: Entry
+    entry: TokenEntry
     ends: float
 
 
@@ -46,7 +46,7 @@ class Authenticator:
         """Load the password file at `path`. The console's `port` makes the cookie name unique."""
         self._path = path
         self._seen: tuple[int, int, int] | None = None
-        self._entries: tuple[Entry, ...] = ()
+        self._entries: tuple[TokenEntry, ...] = ()
         self._sessions: dict[str, _LoginSession] = {}
         self._lock = anyio.Lock()
         self._waiting = 0
@@ -58,7 +58,7 @@ class Authenticator:
                 f"{path} has no password; `liftbridge token create NAME --password --file {path}` adds one"
             )
 
-    def _passwords(self) -> tuple[Entry, ...]:
+    def _passwords(self) -> tuple[TokenEntry, ...]:
         """Return the unexpired password entries, reloading the file if it has changed."""
         try:
             found = self._path.stat()
@@ -96,7 +96,7 @@ class Authenticator:
         self._sessions[secret] = _LoginSession(entry, now + SESSION_LIFETIME)
         return secret
 
-    def _checked(self, name: str, password: str) -> Entry | None:
+    def _checked(self, name: str, password: str) -> TokenEntry | None:
         own = [entry for entry in self._passwords() if entry.name == name]
         for entry in own or [self._dummy_entry]:
             if entry.has_password(password) and entry is not self._dummy_entry:

@@ -9,8 +9,8 @@ from functools import cached_property
 from typing import TypedDict
 
 from liftbridge.client import Message
-from liftbridge.client._subscribe.filters import Filter as ServerFilter
 from liftbridge.console.responses import ApiError
+from liftbridge.protocol.filters import Filter as ServerFilter
 from liftbridge.util.words import ADDED_HEADERS
 
 PREVIEW_BYTES = 600

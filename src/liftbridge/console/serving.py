@@ -23,7 +23,7 @@ import uvicorn
 
 from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.admin.errors import CommandError, Exit
-from liftbridge.client._connections.tls import PassPhrase
+from liftbridge.client._connections.tls import PassphraseCallback
 from liftbridge.console.app import ConsoleSettings, make_app
 from liftbridge.console.login import Authenticator
 from liftbridge.console.poller import ClusterPoller
@@ -116,7 +116,7 @@ class CertificateReloader:
     def __init__(self, certificate: Path, key: Path | None) -> None:
         self._certificate = certificate
         self._key = key
-        self._phrase = PassPhrase(key or certificate, None)
+        self._phrase = PassphraseCallback(key or certificate, None)
         self._files = FileWatch([certificate] if key is None else [certificate, key])
         self.context = self._loaded()
 

@@ -21,7 +21,7 @@ from pathlib import Path
 
 from xxhash import xxh3_128_hexdigest
 
-from liftbridge._log import MAX_BATCH_BYTES, BatchBuilder, OriginalMessages
+from liftbridge._log import MAX_BATCH_BYTES, BatchBuilder, OriginalLogParser
 from liftbridge.broker.config import Config
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.datadir.foreign_data import IMPORT_FILE
@@ -36,12 +36,12 @@ from liftbridge.importing.streams import OriginalStreams
 from liftbridge.importing.unfinished import ImportProgress, PartitionProgress
 from liftbridge.importing.values import ValueDecryptor, seems_encrypted
 from liftbridge.log import Log, LogOptions
-from liftbridge.log.encryption_keys import VARIABLE
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.proto import original_pb2 as original
 
 
 @dataclass(frozen=True)
-class Report:
+class ImportReporter:
     """The callbacks of an import: `note` gets lines of text, `progress` the copied and the total bytes."""
 
     note: Callable[[str], None]
@@ -49,7 +49,7 @@ class Report:
 
 
 @dataclass
-class Imported:
+class ImportTotals:
     """The totals of a completed import.
 
     Attributes:
@@ -89,7 +89,7 @@ class Importer:
     With `skip_missing`, partitions without a replica in the directories are imported as empty ones.
     """
 
-    def __init__(self, config: Config, report: Report, *, skip_missing: bool = False) -> None:
+    def __init__(self, config: Config, report: ImportReporter, *, skip_missing: bool = False) -> None:
         self._config = config
         self._target = config.data_dir
         self._report = report
@@ -97,7 +97,7 @@ class Importer:
         self._values = ValueDecryptor(config.keyring)
         self._files = ReplicaFiles(config.data_dir / "streams", "")
 
-    def run(self, directories: Sequence[Path]) -> Imported:
+    def run(self, directories: Sequence[Path]) -> ImportTotals:
         """Import the directories of the servers of one cluster; the new server gets the id of the first.
 
         Raises ImportingError, DataDirectoryError, LogError, JournalError, OSError.
@@ -194,8 +194,8 @@ class Importer:
 
     # ---- copying ----
 
-    def _copy_all(self, jobs: Sequence[_PartitionCopyJob], unfinished: ImportProgress) -> Imported:
-        imported = Imported(partitions=len(jobs))
+    def _copy_all(self, jobs: Sequence[_PartitionCopyJob], unfinished: ImportProgress) -> ImportTotals:
+        imported = ImportTotals(partitions=len(jobs))
         total, done = sum(job.size for job in jobs), 0
         for job in jobs:
             copied = unfinished.partitions.get(job.name) or PartitionProgress()
@@ -212,7 +212,7 @@ class Importer:
         return imported
 
     def _copy(
-        self, job: _PartitionCopyJob, before: PartitionProgress, imported: Imported
+        self, job: _PartitionCopyJob, before: PartitionProgress, imported: ImportTotals
     ) -> Iterator[PartitionProgress]:
         """Copy and verify a partition, and yield its progress at intervals."""
         stream, number = job.stream, job.partition
@@ -249,8 +249,8 @@ class Importer:
         options = partition_settings(self._config, stream).log
         if options.encryption and self._config.keyring is None:
             raise ImportingError(
-                f"stream {stream.name} is encrypted; set {VARIABLE} to the key of the original server, and "
-                f"run the command again ({self._config.keyring_problem})"
+                f"stream {stream.name} is encrypted; set {MASTER_KEY_VARIABLE} to the key of the original "
+                f"server, and run the command again ({self._config.keyring_problem})"
             )
         encryption = options.encryption or self._is_encrypted(stream, segments)
         return _PartitionCopyJob(stream, partition, segments, replace(options, encryption=encryption))
@@ -267,7 +267,7 @@ class Importer:
             self._report.note(
                 f"messages of stream {stream.name} look encrypted, and are imported as they are. If the "
                 "original had streams.encryption, stop this, delete the new directory, set "
-                f"{VARIABLE} to its key, and import again"
+                f"{MASTER_KEY_VARIABLE} to its key, and import again"
             )
         return False
 
@@ -292,7 +292,7 @@ def _first_value(segments: Sequence[SourceSegment]) -> bytes:
             if frame and length <= MAX_BATCH_BYTES:
                 # A value that is damaged is reported when it is copied.
                 data = frame + file.read(length)
-                OriginalMessages(capture).take(BatchBuilder(), data, 0, 0, MAX_BATCH_BYTES)
+                OriginalLogParser(capture).take(BatchBuilder(), data, 0, 0, MAX_BATCH_BYTES)
                 break
     return values[-1]
 

@@ -18,11 +18,11 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from liftbridge._log import BatchBuilder, OriginalMessages
+from liftbridge._log import BatchBuilder, OriginalLogParser
 from liftbridge.importing.errors import ImportingError
 from liftbridge.importing.source import SourceSegment
 from liftbridge.log import Log
-from liftbridge.log.segments import PlainBodies, PrecedingBatch, open_segment, scan_through
+from liftbridge.log.segments import PassThroughCodecs, PrecedingBatch, open_segment, scan_through
 
 WINDOW_BYTES = 4 << 20
 BATCH_BYTES = 256 << 10
@@ -55,7 +55,7 @@ class PartitionCopy:
         self._log = log
         self._epoch = epoch
         self._report = report
-        self._messages = OriginalMessages(decrypt)
+        self._messages = OriginalLogParser(decrypt)
         self._builder = BatchBuilder()
         self.damaged = 0
 
@@ -169,7 +169,7 @@ def count_messages(directory: Path) -> int:
     """
     count = 0
     for path in sorted(directory.glob("*.log")):
-        segment, _ = open_segment(path, os.O_RDONLY, PlainBodies(), PrecedingBatch())
+        segment, _ = open_segment(path, os.O_RDONLY, PassThroughCodecs(), PrecedingBatch())
         problem = scan_through(segment, os.fstat(segment.fileno()).st_size)
         if problem or segment.holes:
             raise ImportingError(

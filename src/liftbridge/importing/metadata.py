@@ -30,7 +30,7 @@ from liftbridge.broker.datadir.identity import (
 from liftbridge.broker.internal_streams.activity import POSITION_FILE
 from liftbridge.broker.internal_streams.creation import ACTIVITY_SETTINGS, CURSORS_SETTINGS
 from liftbridge.broker.metadata.journal import Journal
-from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker
+from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import Guarantees, StreamSettings
 from liftbridge.core.metadata.operations import (
@@ -89,7 +89,7 @@ def _operations(
     for node_id, other in enumerate(sorted(_others(replicas, own)), 1):
         incarnation = uuid.uuid5(cluster_id, f"server {other}")
         yield RegisterBroker(
-            other, incarnation, feature_level=FEATURE_LEVEL, ended=Ended.LOST, node_id=node_id
+            other, incarnation, feature_level=FEATURE_LEVEL, ended=ShutdownKind.LOST, node_id=node_id
         )
     yield FinishUpgrade(FEATURE_LEVEL)
     now = time.time_ns()

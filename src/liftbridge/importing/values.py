@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap_with_padding
 
 from liftbridge.importing.errors import ImportingError
-from liftbridge.log.encryption_keys import VARIABLE, Keyring
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, Keyring
 
 _WRAPPED_KEY_BYTES = 40  # bytes of a wrapped data key
 _NONCE_BYTES = 12
@@ -42,8 +42,8 @@ class ValueDecryptor:
         cipher = self._ciphers.get(wrapped) or self._unwrap(wrapped)
         if cipher is None:
             raise ImportingError(
-                f"it is encrypted, and {VARIABLE} has another key or none; set it to the key of the original "
-                "server, and run the command again"
+                f"it is encrypted, and {MASTER_KEY_VARIABLE} has another key or none; set it to the key of "
+                "the original server, and run the command again"
             )
         nonce = 1 + _WRAPPED_KEY_BYTES
         try:

@@ -1,6 +1,6 @@
 """The commit log of a partition: segments, indexes, recovery, retention, compaction, group commit."""
 
-from liftbridge._log import BatchBuilder, CorruptBatchError, ReceivedBatches, differing, xxh64
+from liftbridge._log import BatchBuilder, CorruptBatchError, ReceivedBatches, differing_digests, xxh64
 from liftbridge.log.compaction import CompactionResult
 from liftbridge.log.encryption_keys import DamagedKeyError, Keyring, MissingKeyError
 from liftbridge.log.errors import (
@@ -15,8 +15,8 @@ from liftbridge.log.files import delete_log
 from liftbridge.log.flusher import Flusher
 from liftbridge.log.log import Log
 from liftbridge.log.options import LogOptions
-from liftbridge.log.range_reader import Piece, read_range
-from liftbridge.log.range_repair import Copied, RangeMismatchError
+from liftbridge.log.range_reader import RangePiece, read_range
+from liftbridge.log.range_repair import CopiedRange, RangeMismatchError
 from liftbridge.log.recovery import Damage
 from liftbridge.log.throttle import Throttle
 
@@ -24,10 +24,10 @@ __all__ = [
     "Log",
     "LogOptions",
     "Damage",
-    "Copied",
-    "differing",
+    "CopiedRange",
+    "differing_digests",
     "xxh64",
-    "Piece",
+    "RangePiece",
     "read_range",
     "RangeMismatchError",
     "Throttle",

@@ -30,7 +30,7 @@ DAMAGED_SUFFIX = ".damaged"
 
 
 @dataclass(frozen=True)
-class Repaired:
+class RepairedSegment:
     """A segment that was rewritten without its damaged parts. `kept` is the path of the damaged original."""
 
     path: Path
@@ -38,7 +38,9 @@ class Repaired:
     damage: tuple[Damage, ...]
 
 
-def repair(directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecSource) -> list[Repaired]:
+def repair(
+    directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecSource
+) -> list[RepairedSegment]:
     """Drop the damaged parts of a log that no server has open. Blocks.
 
     Reads the whole log. Returns the segments that were rewritten. Raises the errors of `recover`, and OSError
@@ -50,7 +52,7 @@ def repair(directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecS
         if sealed.damaged:
             damage = tuple(each for each in found.damage if each.path == sealed.path)
             kept = _rewrite_as_sparse(sealed, stream_id, partition)
-            repaired.append(Repaired(sealed.path, kept, damage))
+            repaired.append(RepairedSegment(sealed.path, kept, damage))
     return repaired
 
 

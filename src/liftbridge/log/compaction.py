@@ -41,7 +41,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from liftbridge._log import CompactionKeys, CompactionOutput, CompactionWalk, CorruptBatchError, Segment
+from liftbridge._log import CompactionKeys, CompactionOutput, CompactionPass, CorruptBatchError, Segment
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.compaction_state import CleanPoint, CompactionState, read_state, write_state
 from liftbridge.log.errors import LogClosedError
@@ -233,7 +233,7 @@ class Compaction:
             if segment is None:
                 return self._build_key_map(clean, max(sealed.base_offset, clean))
             known = min(limit, segment.holes[0][0]) if segment.holes else limit
-            walk = CompactionWalk(segment, 0, clean)
+            walk = CompactionPass(segment, 0, clean)
             try:
                 while not walk.done:
                     self._spend(walk.note(keys, clean, known))
@@ -287,7 +287,7 @@ class Compaction:
         segment = self._open(sealed)
         if segment is None or segment.holes:
             return _MeasuredSegment(sealed, before, sealed.size, readable=False)
-        walk = CompactionWalk(segment, before.last_epoch)
+        walk = CompactionPass(segment, before.last_epoch)
         try:
             while not walk.done:
                 self._spend(walk.measure(keys))
@@ -350,7 +350,7 @@ class Compaction:
         output = CompactionOutput(fd, cleaned, codec, group[0].before.last_timestamp)
         synced = output.end
         for each in group:
-            walk = CompactionWalk(each.sealed.open(), each.before.last_epoch)
+            walk = CompactionPass(each.sealed.open(), each.before.last_epoch)
             while not walk.done:
                 end = output.end
                 read = walk.copy(keys, output)

@@ -40,7 +40,7 @@ from liftbridge.log.files import sync_data
 from liftbridge.util.durable_files import write_all
 from liftbridge.util.user_text import TextError, decode, suspicion
 
-VARIABLE = "LIFTBRIDGE_ENCRYPTION_KEY"
+MASTER_KEY_VARIABLE = "LIFTBRIDGE_ENCRYPTION_KEY"
 OLD_KEYS_SETTING = "streams.encryption.old.keys.file"
 MAX_OLD_KEYS_BYTES = 65536
 SLOT_POSITIONS = (1024, 2048)
@@ -122,14 +122,16 @@ class Keyring:
 
         The file has one key per line. Empty lines are ignored. Raises MasterKeyError.
         """
-        text = environ.get(VARIABLE, "")
+        text = environ.get(MASTER_KEY_VARIABLE, "")
         if not text:
             raise MasterKeyError(
-                f"{VARIABLE} is not set (invalid AES key size: 0 bytes); "
+                f"{MASTER_KEY_VARIABLE} is not set (invalid AES key size: 0 bytes); "
                 "set it to a text of exactly 16 or 32 bytes, the same at every start"
             )
         doubt = suspicion(text)
-        active = MasterKey.of(os.fsencode(text), f"{VARIABLE} {doubt}" if doubt else VARIABLE)
+        active = MasterKey.of(
+            os.fsencode(text), f"{MASTER_KEY_VARIABLE} {doubt}" if doubt else MASTER_KEY_VARIABLE
+        )
         return cls(active, [] if old_keys is None else _read_old_keys(old_keys))
 
     @property
@@ -178,7 +180,7 @@ def unwrap(key: WrappedKey, keyring: Keyring | None, path: Path) -> bytes:
 def _missing_key_error(key: WrappedKey, path: Path) -> MissingKeyError:
     return MissingKeyError(
         f"{path}: the segment is encrypted, and this server does not have master key {key.key_id:08x}; "
-        f"start it with that key in {VARIABLE}, or, if it is an older one, in the file named by "
+        f"start it with that key in {MASTER_KEY_VARIABLE}, or, if it is an older one, in the file named by "
         f"{OLD_KEYS_SETTING}"
     )
 

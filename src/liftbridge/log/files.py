@@ -18,7 +18,7 @@ INDEX_SUFFIX = ".index"
 SUMMARY_SUFFIX = ".summary"
 FAILED_SYNC_NAME = "sync-failed"
 FILE_MODE = 0o640
-PIECE_BYTES = 1 << 20
+READ_CHUNK_BYTES = 1 << 20
 
 
 def segment_path(directory: Path, base_offset: int) -> Path:
@@ -60,7 +60,7 @@ def note_failed_sync(directory: Path) -> None:
 def rewrite_file(path: Path) -> None:
     """Replace a file with a synced copy of itself. Raises OSError, in which case the file is unchanged."""
     with path.open("rb") as file:
-        replace_log_file(path, iter(partial(file.read, PIECE_BYTES), b""))
+        replace_log_file(path, iter(partial(file.read, READ_CHUNK_BYTES), b""))
 
 
 def replace_log_file(path: Path, content: bytes | Iterable[bytes]) -> None:

@@ -39,7 +39,7 @@ import trio
 from liftbridge._log import SyncThread
 from liftbridge.log.errors import LogError
 from liftbridge.net.poller import Poller, current_poller
-from liftbridge.net.sockets import Turn
+from liftbridge.net.sockets import ReadCycle
 
 if TYPE_CHECKING:
     from outcome import Outcome
@@ -67,8 +67,8 @@ class Flusher:
     `seconds` is the sum of those latencies.
     """
 
-    def __init__(self, turn: Turn | None = None) -> None:
-        self._turn = turn or Turn()
+    def __init__(self, read_cycle: ReadCycle | None = None) -> None:
+        self._read_cycle = read_cycle or ReadCycle()
         self._requests: _Requests = {}  # the callbacks for each log, in order
         self._due: dict[LogWriter, float] = {}  # the latest start of the sync of each log, by Trio's clock
         self._wake = trio.Event()
@@ -97,7 +97,7 @@ class Flusher:
         due = trio.current_time() + delay if delay > 0 else -inf
         if due < self._due.get(log, inf):
             self._due[log] = due
-            if due > -inf or not self._turn.later(self._begin_due):
+            if due > -inf or not self._read_cycle.later(self._begin_due):
                 self._wake.set()
 
     def slow_sync(self) -> float:
@@ -116,7 +116,7 @@ class Flusher:
         if self._poller is not None:
             self._thread = SyncThread()
             self._poller.add(
-                self._thread.fileno(), self._end_in_thread, self._turn, self._record_unexpected_error
+                self._thread.fileno(), self._end_in_thread, self._read_cycle, self._record_unexpected_error
             )
         task_status.started()
         self._serving = True
@@ -233,7 +233,7 @@ class Flusher:
 
     def _deliver(self, token: trio.lowlevel.TrioToken, taken: _Requests, synced: Outcome[_Results]) -> None:
         def end() -> None:
-            with self._turn:
+            with self._read_cycle:
                 self._end_share(taken, synced.unwrap)
 
         token.run_sync_soon(end)
@@ -261,7 +261,7 @@ class Flusher:
             self._flush_done.set()
             self._flush_done = None
         if self._due:
-            self._turn.later(self._begin_due)
+            self._read_cycle.later(self._begin_due)
 
 
 def _sync_all(logs: list[LogWriter]) -> _Results:

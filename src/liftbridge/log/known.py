@@ -1,6 +1,7 @@
 """Rebuilds a log's deduplication state when it opens: recent message ids and producer sequence numbers.
 
-Invariant: if the log has a message from `KnownMessages.complete_since` or later, its producer is known. A
+Invariant: if the log has a message from `DeduplicationState.complete_since` or later, its producer is known.
+    A
 damaged range may have held the last messages of any producer. All producers before its end therefore count as
 forgotten, and a message that they retry is refused rather than stored twice.
 

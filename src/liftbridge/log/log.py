@@ -15,7 +15,7 @@ import uuid
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, KnownMessages
+from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, DeduplicationState
 from liftbridge.core.epochs import epochs_of
 from liftbridge.log.encryption_keys import Keyring
 from liftbridge.log.known import learn_known
@@ -138,7 +138,7 @@ class Log:
         return self.maintenance.damage
 
     @property
-    def known(self) -> KnownMessages:
+    def known(self) -> DeduplicationState:
         """The ids and sequence numbers of recent messages, which a leader uses to detect duplicates."""
         return self._state.known
 

@@ -40,7 +40,7 @@ from liftbridge.log.clock import machine_clock
 from liftbridge.log.compaction import Compaction, CompactionResult
 from liftbridge.log.erasure import ErasureResult, erase_records, sealed_early
 from liftbridge.log.errors import CleaningStoppedError
-from liftbridge.log.range_repair import Copied, RangeRepair, first_bounds
+from liftbridge.log.range_repair import CopiedRange, RangeRepair, first_bounds
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import Damage
 from liftbridge.log.segment_swap import swap_steps
@@ -425,7 +425,7 @@ class LogMaintenance:
 
     # ---- repair ----
 
-    def fill(self, offset: int, copied: Sequence[Copied]) -> list[Damage]:
+    def fill(self, offset: int, copied: Sequence[CopiedRange]) -> list[Damage]:
         """Repair the segment that contains `offset` with batches from another replica.
 
         `copied` holds committed ranges in offset order; only those that are damaged here are used. Returns
@@ -438,7 +438,7 @@ class LogMaintenance:
             finally:
                 self._state.replacements += 1
 
-    def _fill(self, offset: int, copied: Sequence[Copied]) -> list[Damage]:
+    def _fill(self, offset: int, copied: Sequence[CopiedRange]) -> list[Damage]:
         state, writer = self._state, self._writer
         active = self._seal(offset)
         writer.sync_sealed()

@@ -65,7 +65,7 @@ class RangeMismatchError(LogError):
 
 
 @dataclass(frozen=True)
-class Copied:
+class CopiedRange:
     """All batches that another replica has for the offsets in [`first`, `next_offset`).
 
     `batches` is None if that replica has removed all records of the range.
@@ -155,7 +155,7 @@ class RangeRepair:
     behind: HoleBounds
     install: Callable[[SealedSegment, Sequence[Segment]], SealedSegment]
 
-    def run(self, copied: Sequence[Copied]) -> list[Damage]:
+    def run(self, copied: Sequence[CopiedRange]) -> list[Damage]:
         """Insert `copied`, which is in the order of the offsets. Blocks. Returns what is still damaged.
 
         Raises RangeMismatchError, and OSError if there is no space. Then the segment is
@@ -207,7 +207,7 @@ class RangeRepair:
     # ---- writing ----
 
     def _write(
-        self, old: Segment | None, before: PrecedingBatch, first: int, end: int, copied: Sequence[Copied]
+        self, old: Segment | None, before: PrecedingBatch, first: int, end: int, copied: Sequence[CopiedRange]
     ) -> Segment:
         """Write a `.cleaned` file for the offsets in [`first`, `end`), which follow the batch `before`.
 
@@ -224,7 +224,7 @@ class RangeRepair:
             raise
 
     def _write_file(
-        self, old: Segment | None, before: PrecedingBatch, path: Path, end: int, copied: Sequence[Copied]
+        self, old: Segment | None, before: PrecedingBatch, path: Path, end: int, copied: Sequence[CopiedRange]
     ) -> Segment:
         codec: BodyCodec | None
         if old is None:
@@ -250,11 +250,13 @@ class RangeRepair:
         return segment
 
 
-def _lies_in(copied: Copied, hole: Damage) -> bool:
+def _lies_in(copied: CopiedRange, hole: Damage) -> bool:
     return hole.first_offset <= copied.first <= copied.next_offset <= hole.next_offset
 
 
-def _is_outdated(old: Segment, start: int, inside: Sequence[Copied], missing: Sequence[Copied]) -> bool:
+def _is_outdated(
+    old: Segment, start: int, inside: Sequence[CopiedRange], missing: Sequence[CopiedRange]
+) -> bool:
     """Return whether a segment, whose batches end at the offset `start`, has to be rewritten.
 
     It does if there are copied batches for its holes, if its header or a batch without records is damaged, or
@@ -307,7 +309,7 @@ class _SparseSegmentWriter:
                 self._put(piece)
             self._check()
 
-    def fill(self, first: int, following: int, copied: Iterable[Copied], behind: HoleBounds) -> None:
+    def fill(self, first: int, following: int, copied: Iterable[CopiedRange], behind: HoleBounds) -> None:
         """Write the received batches of a hole, and mark the other offsets as lost."""
         place = first
         for each in copied:
@@ -340,7 +342,7 @@ class _SparseSegmentWriter:
         self._lost.append((first, following))
         self._lost_last = True
 
-    def _receive(self, copied: Copied, batches: ReceivedBatches, behind: HoleBounds) -> None:
+    def _receive(self, copied: CopiedRange, batches: ReceivedBatches, behind: HoleBounds) -> None:
         segment = self._segment
         for number, (_, following, epoch, _) in enumerate(batches):
             base = batches.base_offset(number)

@@ -38,7 +38,7 @@ from liftbridge._log import (
 )
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.errors import LogClosedError, LogError
-from liftbridge.log.files import PIECE_BYTES, index_path
+from liftbridge.log.files import READ_CHUNK_BYTES, index_path
 from liftbridge.log.layout import BATCH_HEADER
 from liftbridge.log.range_repair import damage_of, examine
 from liftbridge.log.recovery import Damage
@@ -331,7 +331,7 @@ class LogReader:
 
         Raises the errors of `digests`.
         """
-        return bool(self.digests(offset, offset + 1, PIECE_BYTES)[0])
+        return bool(self.digests(offset, offset + 1, READ_CHUNK_BYTES)[0])
 
     def batch_with(self, offset: int) -> tuple[Path, int, bytes] | None:
         """Return the file, the position and the header of the batch with an offset, or None. Blocks.
@@ -425,7 +425,7 @@ def _scan_incrementally(sealed: SealedSegment, before: PrecedingBatch, spend: Ca
         segment, header = open_source(sealed.store.open(sealed.path), sealed.path, sealed.codecs, before)
     except FileNotFoundError:
         return False
-    end, size = sealed.summary.end, PIECE_BYTES
+    end, size = sealed.summary.end, READ_CHUNK_BYTES
     if header is None or sealed.damaged or segment.size < end:
         return False
     while segment.end < end:
@@ -433,7 +433,7 @@ def _scan_incrementally(sealed: SealedSegment, before: PrecedingBatch, spend: Ca
         segment.scan(stop, stop == end)
         spend(segment.end - start)
         if segment.end > start:
-            size = PIECE_BYTES
+            size = READ_CHUNK_BYTES
         elif stop < end:
             size *= 2  # for a batch that is larger than a piece
         else:

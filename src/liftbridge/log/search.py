@@ -20,7 +20,7 @@ from liftbridge.log.reader import DEFAULT_READ_BYTES, LogReader
 from liftbridge.log.summaries import MatchForecast
 
 
-class Search:
+class FilteredSearch:
     """The filtered reads of one subscription, which must not run concurrently.
 
     `only` is the filter. `skips` says whether it tests subjects or keys; summaries do not cover headers.

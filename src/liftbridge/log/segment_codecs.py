@@ -23,7 +23,7 @@ from pathlib import Path
 
 from liftbridge.log.batch_codec import BatchCodec
 from liftbridge.log.encryption_keys import (
-    VARIABLE,
+    MASTER_KEY_VARIABLE,
     DamagedKeyError,
     Keyring,
     MissingKeyError,
@@ -66,7 +66,7 @@ class SegmentCodecs:
         if self._keyring is None:
             raise MissingKeyError(
                 "the log is to be encrypted, and this server has no usable master key; "
-                f"start it with one in {VARIABLE}"
+                f"start it with one in {MASTER_KEY_VARIABLE}"
             )
         data_key = new_data_key()
         return self._codec(data_key), encode_slot(self._keyring.wrap(data_key))

@@ -20,7 +20,14 @@ from typing import TYPE_CHECKING, Protocol
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, Segment
 from liftbridge.log.batch_codec import ENCRYPTED
-from liftbridge.log.files import FILE_MODE, PIECE_BYTES, index_path, replace_log_file, segment_path, sync_data
+from liftbridge.log.files import (
+    FILE_MODE,
+    READ_CHUNK_BYTES,
+    index_path,
+    replace_log_file,
+    segment_path,
+    sync_data,
+)
 from liftbridge.log.header import KEY_SLOTS, SegmentHeader
 from liftbridge.log.index import SegmentSummary, load_index
 from liftbridge.log.segment_store import SegmentStore, local_files
@@ -49,7 +56,7 @@ class CodecSource(Protocol):
         """Return the codec of batches that are not encrypted."""
 
 
-class PlainBodies:
+class PassThroughCodecs:
     """The `CodecSource` implementation for tools that neither decode nor encode batch bodies."""
 
     def fresh(self) -> tuple[None, bytes]:
@@ -89,7 +96,7 @@ class SealedSegment:
     path: Path
     base_offset: int
     summary: SegmentSummary
-    codecs: CodecSource = field(default_factory=PlainBodies, repr=False)
+    codecs: CodecSource = field(default_factory=PassThroughCodecs, repr=False)
     sparse: bool = False
     damaged: bool = False
     created: int = MAX_TIMESTAMP
@@ -305,7 +312,7 @@ def scan_to(segment: Segment, size: int, following: int, missing: str = "the seg
 def pieces(segment: Segment, start: int, stop: int) -> Iterator[bytes]:
     """Yield the bytes between two positions of a segment. Raises OSError, also if it ends too early."""
     while start < stop:
-        piece = segment.read(start, min(stop - start, PIECE_BYTES))
+        piece = segment.read(start, min(stop - start, READ_CHUNK_BYTES))
         if not piece:
             raise OSError(errno.EIO, f"the file ends at byte {start}, before byte {stop}")
         yield piece
@@ -316,7 +323,7 @@ def is_zero(segment: Segment, end: int) -> bool:
     """Return whether there are only zeros after the last batch, up to byte `end`. Raises OSError."""
     start = segment.end
     while start < end:
-        piece = segment.read(start, min(end - start, PIECE_BYTES))
+        piece = segment.read(start, min(end - start, READ_CHUNK_BYTES))
         if piece != bytes(len(piece)):
             return False
         if not piece:

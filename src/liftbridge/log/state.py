@@ -18,7 +18,7 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from pathlib import Path
 
-from liftbridge._log import KnownMessages, LogTail, Segment
+from liftbridge._log import DeduplicationState, LogTail, Segment
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.errors import LogClosedError, LogFailedError
 from liftbridge.log.header import SegmentHeader
@@ -102,7 +102,7 @@ class LogState(LogTail):
         self.attributes = 0
         for each in segments.sealed:
             self.attributes |= each.summary.attributes
-        self.known = KnownMessages()
+        self.known = DeduplicationState()
         self.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
         self.erased: tuple[int, ...] = ()
         self.replacements = 0

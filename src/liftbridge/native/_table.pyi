@@ -7,7 +7,7 @@ from typing_extensions import Buffer
 
 from liftbridge.client._tables.columns import Column
 
-class Span:
+class PartitionRange:
     next_offset: Final[int]
     first_taken: Final[int]
     last: Final[int]
@@ -30,7 +30,7 @@ class FilterRules:
         headers: Sequence[tuple[bytes, bytes | None]] = (),
     ) -> None: ...
 
-class Rows:
+class ArrowBatchBuilder:
     full: Final[bool]
     no_objects: Final[tuple[int, int, int]]
     other_fields: Final[tuple[int, int, int]]
@@ -45,7 +45,7 @@ class Rows:
     def misfits(self) -> dict[str, tuple[int, int, int]]: ...
 
 class _Scan(Protocol):
-    rows: Rows
+    rows: ArrowBatchBuilder
     def fill(self) -> bool: ...
     def close(self) -> None: ...
 

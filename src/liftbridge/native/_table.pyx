@@ -4,8 +4,8 @@
 Python makes one call for each piece that it has received or read. That call creates no Python object per message,
 and releases the GIL.
 
-* `Span` selects the messages of a partition that lie in the table's range.
-* `Rows` filters them, parses their JSON, and appends them to columns.
+* `PartitionRange` selects the messages of a partition that lie in the table's range.
+* `ArrowBatchBuilder` filters them, parses their JSON, and appends them to columns.
 * `stream_capsule` offers the batches of columns to Polars, DuckDB and others.
 
 Invariants: the bounds of all input are checked before it is used. One thread at a time uses an object.
@@ -142,7 +142,7 @@ cdef object _counted(tally counted):
     return counted.count, counted.partition, counted.offset
 
 
-cdef class Rows:
+cdef class ArrowBatchBuilder:
     """A builder of Arrow record batches, which adds one row per message.
 
     Arguments:

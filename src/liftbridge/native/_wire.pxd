@@ -2,7 +2,7 @@
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 
-from liftbridge._log cimport Appender, BatchBuilder, KnownMessages
+from liftbridge._log cimport LogAppender, BatchBuilder, DeduplicationState
 
 include "wire/bytes.pxd"
 include "wire/grpc.pxd"

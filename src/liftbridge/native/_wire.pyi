@@ -5,7 +5,7 @@ from typing import Any, Final, Generic, NoReturn, Protocol, TypeVar
 
 from typing_extensions import Buffer, Self
 
-from liftbridge._log import BatchBuilder, KnownMessages
+from liftbridge._log import BatchBuilder, DeduplicationState
 
 _Owner = TypeVar("_Owner")
 
@@ -46,7 +46,7 @@ class InboundStream:
     def drop(self) -> int: ...
     def on_data(self) -> None: ...
 
-class RequestReader:
+class Http2FrameReader:
     window: int
     in_header_block: bool
     progress: Final[bool]
@@ -66,14 +66,14 @@ class AckQueue:
     def __len__(self) -> int: ...
     def release(self, below: int, now: int) -> bytes: ...
 
-class Sink:
+class SubscriptionSink:
     owner: Final[Any]
 
-class CollectingSink(Sink):
+class CollectingSink(SubscriptionSink):
     def __init__(self, owner: object) -> None: ...
     def take(self) -> list[tuple[bytes, bytes, bytes]]: ...
 
-class Counts:
+class ReceiveCounters:
     messages_received: int
     bytes_received: int
     bytes_from_nats: int
@@ -81,10 +81,10 @@ class Counts:
     headers_dropped: int
     duplicates: int
     copies_dropped: int
-    total: Counts | None
+    total: ReceiveCounters | None
     delays: StoredDelays
     has_delays: bool
-    def __init__(self, total: Counts | None = None) -> None: ...
+    def __init__(self, total: ReceiveCounters | None = None) -> None: ...
 
 MAX_UNCONFIRMED_BYTES: int
 
@@ -96,7 +96,7 @@ class CopyQueue:
     total: Final[int]
     repeated: Final[int]
     dropped: Final[int]
-    def __init__(self, turn: Turn, upstream: SendBuffer) -> None: ...
+    def __init__(self, read_cycle: ReadCycle, upstream: SendBuffer) -> None: ...
     def send(self) -> int: ...
     def confirm(self, size: int, count: int) -> None: ...
     def lose(self) -> None: ...
@@ -107,7 +107,7 @@ class DirectPath:
     def __init__(self, copies: CopyQueue, producer: int) -> None: ...
     def close(self) -> None: ...
 
-class PartitionSink(Sink):
+class PartitionSink(SubscriptionSink):
     path: DirectPath
     builder: BatchBuilder
     leader_acks: AckQueue
@@ -117,7 +117,7 @@ class PartitionSink(Sink):
     readonly: bool
     reason: str
     holding: bool
-    counts: Counts
+    counts: ReceiveCounters
     messages_undecodable: int
     acks_unsendable: int
     def __init__(
@@ -134,9 +134,9 @@ class PartitionSink(Sink):
         check_offsets: bool,
         max_ack_bytes: int = 1048576,
         router: AckRouter | None = None,
-        counts: Counts | None = None,
+        counts: ReceiveCounters | None = None,
         internal: bytes = b"",
-        known: KnownMessages | None = None,
+        known: DeduplicationState | None = None,
         json_name: bytes = b"",
         mark: bytes | None = None,
     ) -> None: ...
@@ -154,9 +154,9 @@ class PartitionSink(Sink):
     def take_held(self) -> bytes: ...
     def refusals(self) -> bytes: ...
     def shrink(self) -> None: ...
-    def leave_known(self) -> None: ...
+    def detach_deduplication(self) -> None: ...
 
-class Timeline:
+class OffsetTimeline:
     def note(self, end: int, now: int) -> int: ...
     def continue_at(self, end: int) -> None: ...
     def time_of(self, offset: int) -> int: ...
@@ -171,7 +171,7 @@ class EventTimes:
     latest: int
     def note(self, now: int) -> None: ...
 
-class Histogram:
+class DurationHistogram:
     counts: Final[list[int]]
     seconds: Final[float]
     def __init__(self, bounds: tuple[float, ...]) -> None: ...
@@ -188,13 +188,13 @@ class ReplicaProgress:
     received: EventTimes
     stored: Final[TrafficMeter]
     sent: Final[TrafficMeter]
-    sync_times: Final[Timeline]
-    commit_times: Final[Timeline]
+    sync_times: Final[OffsetTimeline]
+    commit_times: Final[OffsetTimeline]
     def __init__(self, flusher: object, waiters: object) -> None: ...
     def advance(self, high_watermark: int) -> int: ...
     def request_sync(self, log: object) -> None: ...
 
-class Committer:
+class BatchCommitter:
     sink: Final[PartitionSink]
     followers: Any
     ended: bool
@@ -216,11 +216,11 @@ class NatsParser:
     unknown_subscription: int
     def __init__(self, chunk: int = 524288, max_payload: int = 67108864) -> None: ...
     def reset(self) -> None: ...
-    def attach(self, sid: int, sink: Sink) -> None: ...
+    def attach(self, sid: int, sink: SubscriptionSink) -> None: ...
     def detach(self, sid: int) -> None: ...
     def feed(self, data: Buffer) -> None: ...
     def parse(self, now: int) -> None | bool | bytes: ...
-    def hand_out(self, now: int) -> bytes | None: ...
+    def dispatch_messages(self, now: int) -> bytes | None: ...
     def take_touched(self) -> list[Any]: ...
 
 class PlainRoute:
@@ -258,33 +258,33 @@ class RouteTable:
 
 BURST_SECONDS: float
 
-class Bucket:
+class QuotaBucket:
     spent_until: Final[float]
     waiting: int
 
-class Buckets:
+class QuotaBuckets:
     rate: Final[int]
     slice: int
     counts_messages: Final[bool]
     of_streams: Final[bool]
-    buckets: Final[dict[str, Bucket]]
+    buckets: Final[dict[str, QuotaBucket]]
     def __init__(self, rate: int, counts_messages: bool, of_streams: bool) -> None: ...
     def available_at(self, owner: str, now: float) -> float: ...
     def charge_at(self, owner: str, amount: int, now: float) -> int: ...
 
-class Meter:
+class QuotaMeter:
     due: Final[tuple[Any, str, int]]
-    def __init__(self, quotas: tuple[Buckets, ...], client: str, clock: Callable[[], float]) -> None: ...
+    def __init__(self, quotas: tuple[QuotaBuckets, ...], client: str, clock: Callable[[], float]) -> None: ...
     def note_paid(self) -> None: ...
 
-class Obstacle(IntEnum):
+class PublishObstacle(IntEnum):
     NO_OBSTACLE = 0
     PARTITION_NOT_READY = 1
     ACK_INBOX_UNCHECKED = 2
     PAYLOAD_LIMIT = 3
     QUOTA_EXCEEDED = 4
 
-class PublishCall(Intake, Generic[_Owner]):
+class PublishCall(InlineRequestHandler, Generic[_Owner]):
     slot: int
     generation: int
     inbox: bytes
@@ -295,8 +295,8 @@ class PublishCall(Intake, Generic[_Owner]):
     silent: bool
     permit: Callable[[bytes], bytes | None] | None
     denied: int
-    meter: Meter | None
-    obstacle: Final[Obstacle]
+    meter: QuotaMeter | None
+    obstacle: Final[PublishObstacle]
     blocked: Final[tuple[str, int, str]]
     limit_checked: bool
     inbox_checked: bool
@@ -315,7 +315,7 @@ class PublishCall(Intake, Generic[_Owner]):
     def lose(self, reason: str) -> None: ...
     def forget_outstanding(self) -> None: ...
 
-class AckRouter(Sink):
+class AckRouter(SubscriptionSink):
     inboxes: bytes
     acks_received: int
     acks_late: int
@@ -334,7 +334,7 @@ class AckRouter(Sink):
 MAX_OUTSTANDING: int
 MAX_ANSWERS: int
 
-class Turn:
+class ReadCycle:
     is_open: Final[bool]
     def __enter__(self) -> None: ...
     def __exit__(self, kind: object, error: object, trace: object) -> None: ...
@@ -343,7 +343,7 @@ class Turn:
     def before_end(self, call: Callable[[], object]) -> bool: ...
     def later(self, call: Callable[[], object]) -> bool: ...
     def linger(self) -> None: ...
-    def at_rest(self, call: Callable[[], object]) -> int: ...
+    def when_idle(self, call: Callable[[], object]) -> int: ...
 
 class SendBuffer:
     max_message: int
@@ -351,7 +351,7 @@ class SendBuffer:
     closed_reason: bytes | None
     is_open: bool
     queued: Final[int]
-    def __new__(cls, turn: Turn, *args: Any, **kwargs: Any) -> Self: ...
+    def __new__(cls, read_cycle: ReadCycle, *args: Any, **kwargs: Any) -> Self: ...
     def has_room(self) -> bool: ...
     def write(self, data: bytes) -> int: ...
     def write_urgent(self, data: bytes) -> None: ...
@@ -366,14 +366,14 @@ class SocketCore:
     tls_output: ssl.MemoryBIO
     error: OSError | None
     max_read: int
-    turn: Final[Turn]
+    read_cycle: Final[ReadCycle]
     @property
     def fd(self) -> int: ...
     @property
     def output(self) -> SendBuffer: ...
     @property
     def at_eof(self) -> bool: ...
-    def __init__(self, fd: int, turn: Turn) -> None: ...
+    def __init__(self, fd: int, read_cycle: ReadCycle) -> None: ...
     def replace_output(self, output: SendBuffer) -> SendBuffer: ...
     def detach(self) -> None: ...
     def read_once(self) -> memoryview | None: ...
@@ -393,7 +393,7 @@ class EpollLoop:
         self,
         fd: int,
         on_readable: Callable[[], bool],
-        turn: Turn,
+        read_cycle: ReadCycle,
         on_end: Callable[[Exception | None], object],
     ) -> None: ...
     def remove(self, fd: int) -> None: ...
@@ -410,15 +410,15 @@ class _Limits(Protocol):
     @property
     def write_buffer(self) -> int: ...
 
-class Account:
+class BufferAccount:
     connections: int
     held: int
     unsent: int
     def __init__(self, limits: _Limits) -> None: ...
-    def too_much(self, held: int) -> bool: ...
+    def exceeds_share(self, held: int) -> bool: ...
     def write_room(self, unsent: int) -> int: ...
 
-class Flow:
+class ConnectionFlow:
     send_window: int
     frame_size: int
     partial_bytes: int
@@ -429,8 +429,8 @@ class Flow:
     def __init__(
         self,
         writer: SendBuffer,
-        reader: RequestReader,
-        account: Account,
+        reader: Http2FrameReader,
+        account: BufferAccount,
         *,
         send_window: int,
         frame_size: int,
@@ -438,24 +438,24 @@ class Flow:
     ) -> None: ...
     def send_room(self) -> int: ...
     def hold(self, change: int) -> bool: ...
-    def move_to(self, account: Account) -> None: ...
+    def move_to(self, account: BufferAccount) -> None: ...
     def give_back(self, size: int) -> int: ...
     def write(self, frames: bytes) -> int: ...
     def respond(self, stream_id: int, head: bytes, data: bytes, trailers: bytes) -> None: ...
     def expect_updates(self, size: int, whole: bool) -> int: ...
 
-class Intake: ...
+class InlineRequestHandler: ...
 
 class CallStream(InboundStream):
     send_window: int
     max_message: int
     needed: int
     responding: bool
-    mid_item: bool
-    intake: Intake | Callable[[bytes], int] | None
-    flow: Final[Flow]
+    mid_message: bool
+    intake: InlineRequestHandler | Callable[[bytes], int] | None
+    flow: Final[ConnectionFlow]
     id: Final[int]
-    def __new__(cls, flow: Flow, stream_id: int, *args: Any, **kwargs: Any) -> Self: ...
+    def __new__(cls, flow: ConnectionFlow, stream_id: int, *args: Any, **kwargs: Any) -> Self: ...
     def open_windows(self, send_window: int, receive_window: int) -> None: ...
     def consumed(self, size: int) -> int: ...
     def give_back_ahead(self) -> int: ...

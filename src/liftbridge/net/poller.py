@@ -26,7 +26,7 @@ from typing import Any
 import outcome
 import trio
 
-from liftbridge.native._wire import POLLER_POSSIBLE, EpollLoop, Turn
+from liftbridge.native._wire import POLLER_POSSIBLE, EpollLoop, ReadCycle
 from liftbridge.util.processors import usable_processors
 
 # The environment variable lets tests cover the fallback without epoll on Linux.
@@ -91,7 +91,7 @@ def allow_spinning() -> None:
         poller.may_spin = usable_processors() >= 2
 
 
-async def read_ready(fd: int, on_readable: Callable[[], bool], turn: Turn) -> None:
+async def read_ready(fd: int, on_readable: Callable[[], bool], read_cycle: ReadCycle) -> None:
     """Call `on_readable` whenever a socket is readable, until the callback returns False.
 
     Each call happens within a read cycle. Exceptions from the callback propagate to the caller.
@@ -101,7 +101,7 @@ async def read_ready(fd: int, on_readable: Callable[[], bool], turn: Turn) -> No
         more = True
         while more:
             await trio.lowlevel.wait_readable(fd)
-            with turn:
+            with read_cycle:
                 more = on_readable()
         return
     task = trio.lowlevel.current_task()
@@ -113,7 +113,7 @@ async def read_ready(fd: int, on_readable: Callable[[], bool], turn: Turn) -> No
         poller.remove(fd)
         return trio.lowlevel.Abort.SUCCEEDED
 
-    poller.add(fd, on_readable, turn, on_end)
+    poller.add(fd, on_readable, read_cycle, on_end)
     await trio.lowlevel.wait_task_rescheduled(abort)
 
 

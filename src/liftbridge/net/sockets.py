@@ -19,10 +19,10 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.native._wire import SendBuffer, SocketCore, Turn
+from liftbridge.native._wire import ReadCycle, SendBuffer, SocketCore
 from liftbridge.net.poller import read_ready, when_writable
 
-__all__ = ["BROKEN", "SendBuffer", "SocketConnection", "Turn", "wait_sent"]
+__all__ = ["BROKEN", "SendBuffer", "SocketConnection", "ReadCycle", "wait_sent"]
 
 BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError)
 """The exceptions that Trio's own streams raise when their connection is lost."""
@@ -35,15 +35,15 @@ class SocketConnection(SocketCore):
 
     __slots__ = ("_cancel_wait", "socket")
 
-    def __init__(self, sock: trio.socket.SocketType, turn: Turn) -> None:
-        super().__init__(sock.fileno(), turn)
+    def __init__(self, sock: trio.socket.SocketType, read_cycle: ReadCycle) -> None:
+        super().__init__(sock.fileno(), read_cycle)
         self.socket = sock
         self._cancel_wait: Callable[[], object] | None = None
 
     @classmethod
-    async def connect(cls, host: str, port: int, turn: Turn) -> SocketConnection:
+    async def connect(cls, host: str, port: int, read_cycle: ReadCycle) -> SocketConnection:
         """Open a TCP connection. Raises OSError."""
-        return cls((await trio.open_tcp_stream(host, port)).socket, turn)
+        return cls((await trio.open_tcp_stream(host, port)).socket, read_cycle)
 
     async def start_tls(self, context: ssl.SSLContext, server_hostname: str | None = None) -> ssl.SSLObject:
         """Perform the TLS handshake, as a client if `server_hostname` is given and otherwise as a server.
@@ -85,10 +85,10 @@ class SocketConnection(SocketCore):
             return wanted and not self.at_eof
 
         if self.session is not None and self.tls_input.pending and not self.at_eof:
-            with self.turn:
+            with self.read_cycle:
                 on_readable()
         if wanted and not self.at_eof:
-            await read_ready(self.fd, on_readable, self.turn)
+            await read_ready(self.fd, on_readable, self.read_cycle)
         if wanted and self.error is not None:
             raise self.error
         return not wanted
@@ -128,7 +128,7 @@ class SocketConnection(SocketCore):
 
     def _end_session(self) -> None:
         """Send the buffered bytes and TLS's close_notify. Later writes to that buffer are not sent."""
-        self.replace_output(SendBuffer(self.turn)).close()
+        self.replace_output(SendBuffer(self.read_cycle)).close()
         if self.session is not None and self.error is None:
             with suppress(ssl.SSLError):  # raised because the peer's close_notify has not arrived
                 self.session.unwrap()
@@ -139,8 +139,8 @@ class SocketConnection(SocketCore):
     def wait_writable(self) -> None:
         self._cancel_wait = when_writable(self.fd, self.on_writable)
 
-    def schedule_turn(self) -> None:
-        trio.lowlevel.spawn_system_task(_run_turn, self.turn)
+    def schedule_read_cycle(self) -> None:
+        trio.lowlevel.spawn_system_task(_run_read_cycle, self.read_cycle)
 
     def break_off(self, error: OSError) -> None:
         self.error = self.error or error
@@ -149,10 +149,10 @@ class SocketConnection(SocketCore):
             self.socket.shutdown(socket.SHUT_RDWR)
 
 
-async def _run_turn(turn: Turn) -> None:
+async def _run_read_cycle(read_cycle: ReadCycle) -> None:
     """Run an empty read cycle, which flushes the output of tasks with one system call per socket."""
-    turn.begin()
-    turn.end()
+    read_cycle.begin()
+    read_cycle.end()
 
 
 async def wait_sent(output: SendBuffer) -> None:

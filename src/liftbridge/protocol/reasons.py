@@ -26,7 +26,7 @@ from functools import lru_cache
 
 TRAILER = "liftbridge-reason"
 
-LED_ELSEWHERE = "Server not partition leader"
+NOT_LEADER_PHRASE = "Server not partition leader"
 """The phrase with which the text of every NOT_LEADER error begins."""
 
 
@@ -79,7 +79,7 @@ _PHRASES: tuple[tuple[Reason, tuple[str, ...], str], ...] = (
     (Reason.GROUP_NOT_FOUND, _NOT_FOUND, r"^there is no consumer group"),
     (Reason.QUEUE_NOT_FOUND, _NOT_FOUND, r"^stream '' has no queue"),
     (Reason.SERVER_NOT_FOUND, _NOT_FOUND, r"^no such broker"),
-    (Reason.NOT_LEADER, _PRECONDITION, f"^{LED_ELSEWHERE}"),
+    (Reason.NOT_LEADER, _PRECONDITION, f"^{NOT_LEADER_PHRASE}"),
     (Reason.PARTITION_PAUSED, _PRECONDITION, r"^partition \d+ of stream '' is paused"),
     (Reason.NO_CONTROLLER, _FAILED, r"^no known metadata leader"),
     (Reason.SUBJECT_MISSING, _INVALID, r"^the stream needs a NATS subject$"),

@@ -56,7 +56,7 @@ class TokenFileError(Exception):
 
 
 @dataclass(frozen=True)
-class Entry:
+class TokenEntry:
     """One line of the token file: a client and the hash of its secret.
 
     Attributes:
@@ -101,13 +101,13 @@ def digest_of(token: str) -> bytes:
     return hashlib.sha256(token.encode()).digest()
 
 
-def with_token(name: str, expires: float) -> tuple[Entry, str]:
+def with_token(name: str, expires: float) -> tuple[TokenEntry, str]:
     """Generate a token, and return its entry and the token. Raises ValueError for an invalid name."""
     token = PREFIX + secrets.token_urlsafe(32)
-    return Entry(_check_name(name), expires, digest=digest_of(token)), token
+    return TokenEntry(_check_name(name), expires, digest=digest_of(token)), token
 
 
-def with_password(name: str, expires: float, password: str) -> tuple[Entry, str]:
+def with_password(name: str, expires: float, password: str) -> tuple[TokenEntry, str]:
     """Return the entry for a password, and the credentials that the client must send.
 
     Raises ValueError for an invalid name, and for a password that is too short or cannot be sent.
@@ -116,7 +116,7 @@ def with_password(name: str, expires: float, password: str) -> tuple[Entry, str]
         raise ValueError(f"the password has {len(password)} characters; {MIN_PASSWORD} are the least")
     credentials = check_credentials(f"{_check_name(name)}:{password}")
     salt = secrets.token_bytes(16)
-    return Entry(name, expires, salt=salt, key=_derive_key(password, salt, _SCRYPT_COST)), credentials
+    return TokenEntry(name, expires, salt=salt, key=_derive_key(password, salt, _SCRYPT_COST)), credentials
 
 
 def _check_name(name: str) -> str:
@@ -142,7 +142,7 @@ def _from_base64(text: str) -> bytes:
     return base64.urlsafe_b64decode(text + "=" * (-len(text) % 4))
 
 
-def read(path: Path) -> tuple[Entry, ...]:
+def read(path: Path) -> tuple[TokenEntry, ...]:
     """Return the entries of a token file. Raises TokenFileError, which names the line of an invalid entry."""
     entries = []
     for number, line in enumerate(_lines(path), 1):
@@ -164,7 +164,7 @@ def _lines(path: Path) -> list[str]:
         raise TokenFileError(f"{path}: {error}") from None
 
 
-def _parse_entry(words: Sequence[str]) -> Entry:
+def _parse_entry(words: Sequence[str]) -> TokenEntry:
     if len(words) != 3:
         raise ValueError(f"an entry is a name, a time and a hash, and not {len(words)} words")
     name, time, hashed = words
@@ -176,18 +176,18 @@ def _parse_entry(words: Sequence[str]) -> Entry:
         except ValueError:
             raise ValueError("the time is neither `never` nor like 2027-06-30T00:00:00Z") from None
     if found := _SHA256.fullmatch(hashed):
-        return Entry(name, expires, digest=bytes.fromhex(found[1]))
+        return TokenEntry(name, expires, digest=bytes.fromhex(found[1]))
     if found := _SCRYPT.fullmatch(hashed):
         n, r, p = cost = (int(found[1]), int(found[2]), int(found[3]))
         if n < 2 or n & (n - 1) or not r or not p or 128 * n * r > _MAX_SCRYPT_MEMORY or p > 16:
             raise ValueError(
                 f"scrypt cannot have the cost {n}:{r}:{p}; `liftbridge token` writes {_SCRYPT_COST}"
             )
-        return Entry(name, expires, cost=cost, salt=_from_base64(found[4]), key=_from_base64(found[5]))
+        return TokenEntry(name, expires, cost=cost, salt=_from_base64(found[4]), key=_from_base64(found[5]))
     raise ValueError("the hash is neither sha256:<64 hexadecimal digits> nor what `liftbridge token` writes")
 
 
-def change(path: Path, edit: Callable[[tuple[Entry, ...]], tuple[Entry, ...]]) -> None:
+def change(path: Path, edit: Callable[[tuple[TokenEntry, ...]], tuple[TokenEntry, ...]]) -> None:
     """Replace a file's entries with the result of `edit`, keeping comments. A missing file counts as empty.
 
     Raises TokenFileError and the errors of `edit`, and then leaves the file unchanged.
@@ -202,7 +202,7 @@ def change(path: Path, edit: Callable[[tuple[Entry, ...]], tuple[Entry, ...]]) -
         raise TokenFileError(f"cannot write {path}: {error.strerror or error}") from None
 
 
-def _rewritten(path: Path, old: Sequence[Entry], new: Sequence[Entry]) -> str:
+def _rewritten(path: Path, old: Sequence[TokenEntry], new: Sequence[TokenEntry]) -> str:
     """Return the file's new text: the old lines without the removed entries, followed by the new entries."""
     kept, lines = set(new), _lines(path) if path.exists() else []
     while lines and not lines[-1]:

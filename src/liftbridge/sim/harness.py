@@ -13,7 +13,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable, Mapping
 from typing import ClassVar, NamedTuple
 
-from liftbridge.sim.results import Result
+from liftbridge.sim.results import SimulationResult
 from liftbridge.sim.scheduler import SECOND
 from liftbridge.sim.world import InvariantViolation, SimulatedWorld
 
@@ -44,7 +44,7 @@ class Simulation(ABC):
         self.profile = profile
 
     @classmethod
-    def run(cls, seed: int, profile: str, *, trace: bool = False, digest: bool = False) -> Result:
+    def run(cls, seed: int, profile: str, *, trace: bool = False, digest: bool = False) -> SimulationResult:
         """Run the workload once. The same seed and profile reproduce the same run.
 
         With `trace`, the result has the last events even if the run passes. With `digest`, it has a checksum
@@ -62,7 +62,7 @@ class Simulation(ABC):
         except Exception:
             # This is a bug in a core or in the simulator, and both need to be reported.
             problem = f"a {cls.PROCESS} raised an exception:\n{traceback.format_exc()}"
-        return Result(
+        return SimulationResult(
             cls.KIND,
             seed,
             profile,

@@ -6,7 +6,7 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class Result:
+class SimulationResult:
     """The outcome and the statistics of one simulated run.
 
     Attributes:

@@ -15,7 +15,7 @@ from typing import Final
 from liftbridge.sim.cluster.simulation import ClusterSimulation
 from liftbridge.sim.harness import Simulation
 from liftbridge.sim.raft.simulation import RaftSimulation
-from liftbridge.sim.results import Result
+from liftbridge.sim.results import SimulationResult
 
 _WORKLOADS: Mapping[str, type[Simulation]] = {each.KIND: each for each in (RaftSimulation, ClusterSimulation)}
 KINDS: Final = {kind: tuple(workload.PROFILES) for kind, workload in _WORKLOADS.items()}
@@ -27,7 +27,9 @@ def profile_of(kind: str, seed: int) -> str:
     return names[seed % len(names)]
 
 
-def runs(kind: str, first: int, count: int, profile: str | None, *, trace: bool = False) -> Iterator[Result]:
+def runs(
+    kind: str, first: int, count: int, profile: str | None, *, trace: bool = False
+) -> Iterator[SimulationResult]:
     """Run `count` consecutive seeds, and yield each result as soon as its run has finished."""
     for seed in range(first, first + count):
         with _infrequent_gc():
@@ -50,7 +52,7 @@ def _infrequent_gc() -> Iterator[None]:
 
 
 @dataclass
-class Sum:
+class SimulationTotals:
     """The totals of many runs, and how many of them found a problem."""
 
     seeds: int = 0
@@ -61,7 +63,7 @@ class Sum:
     terms: int = 0
     counts: dict[str, int] = field(default_factory=dict)
 
-    def add(self, result: Result) -> None:
+    def add(self, result: SimulationResult) -> None:
         self.seeds += 1
         self.problems += bool(result.problem)
         self.events += result.events

@@ -20,7 +20,7 @@ from liftbridge.client._tables.query import TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import Gap
-from liftbridge.native._table import Span, frames_of_backup
+from liftbridge.native._table import PartitionRange, frames_of_backup
 from liftbridge.proto import api_pb2, backup_pb2
 
 
@@ -72,7 +72,8 @@ class BackupFileSource:
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         query = self._query
         spans = {
-            each: Span(query.first or 0, query.last, query.since, query.until) for each in self._partitions
+            each: PartitionRange(query.first or 0, query.last, query.since, query.until)
+            for each in self._partitions
         }
         with self._opened() as file:
             size = os.fstat(file.fileno()).st_size
@@ -91,13 +92,13 @@ class BackupFileSource:
                 if all(span.done for span in spans.values()):
                     return
 
-    def _note_end(self, end: backup_pb2.PartitionEnd, spans: dict[int, Span]) -> None:
+    def _note_end(self, end: backup_pb2.PartitionEnd, spans: dict[int, PartitionRange]) -> None:
         """Stop tracking a complete partition. For incomplete ones, read on: the last block may say why."""
         if end.partition in spans and spans[end.partition].next_offset >= end.next_offset:
             del spans[end.partition]
 
 
-def frames_in_span(messages: backup_pb2.Messages, span: Span, source: object) -> bytearray:
+def frames_in_span(messages: backup_pb2.Messages, span: PartitionRange, source: object) -> bytearray:
     """Return the messages of a backup block that lie within `span`, as gRPC frames. Raises TableError."""
     try:
         return span.take(frames_of_backup(messages.SerializeToString()))[0]

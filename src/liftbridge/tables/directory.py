@@ -17,7 +17,7 @@ from pathlib import Path
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.metadata.journal_format import JournalError
-from liftbridge.broker.metadata.journal_recovery import Recovery
+from liftbridge.broker.metadata.journal_recovery import JournalRecovery
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
@@ -27,7 +27,7 @@ from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import EntryKind
 from liftbridge.log.errors import LogError
-from liftbridge.native._table import Span
+from liftbridge.native._table import PartitionRange
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.tables.partition_files import PartitionFiles
 
@@ -56,7 +56,7 @@ class DataDirectorySource:
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         query, total, before = self._query, sum(map(len, self._ranges.values())), 0
         for files, offsets in self._ranges.items():
-            span = Span(offsets.start, offsets.stop - 1, query.since, query.until)
+            span = PartitionRange(offsets.start, offsets.stop - 1, query.since, query.until)
             with _table_errors(files.directory):
                 for found in files.read(span, self._now):
                     if isinstance(found, range):
@@ -111,7 +111,7 @@ def _streams(path: Path) -> Mapping[str, Stream]:
             for file in (path / METADATA_DIRECTORY).iterdir():
                 with suppress(FileNotFoundError, IsADirectoryError):  # a running server replaces files
                     shutil.copyfile(file, Path(copy) / file.name)
-            journal = Recovery(Path(copy))
+            journal = JournalRecovery(Path(copy))
             journal.run()
         if journal.snapshot is not None:
             state.restore(journal.snapshot.state)

@@ -13,14 +13,14 @@ from contextlib import contextmanager
 from itertools import dropwhile
 
 from liftbridge.backup.file_format import gap_text
-from liftbridge.backup.objects.reading import Reader, objects_until
-from liftbridge.backup.reporting import BackupError, Failure
+from liftbridge.backup.objects.reading import ObjectBackupReader, objects_until
+from liftbridge.backup.reporting import BackupError, BackupFailureKind
 from liftbridge.client._subscribe.subscription import logger
 from liftbridge.client._tables.query import LATEST, TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import Gap
-from liftbridge.native._table import Span
+from liftbridge.native._table import PartitionRange
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.tables.backup import frames_in_span, gap_affects
 
@@ -31,7 +31,7 @@ class ObjectBackupSource:
     def __init__(self, url: str, query: TableQuery) -> None:
         self._query = query
         with _table_errors():
-            self._reader = Reader(url, lambda text: logger.warning("%s", text))
+            self._reader = ObjectBackupReader(url, lambda text: logger.warning("%s", text))
             manifest = self._manifest = self._reader.manifest(None if query.until == LATEST else query.until)
         store = self._reader.store
         if query.stream not in manifest.streams:
@@ -53,7 +53,7 @@ class ObjectBackupSource:
         with _table_errors():
             for partition, objects in wanted:
                 number = partition.partition
-                span = Span(
+                span = PartitionRange(
                     max(query.first or 0, partition.first_offset), query.last, query.since, query.until
                 )
                 for blocks in self._reader.contents(self._manifest, partition, objects):
@@ -79,6 +79,6 @@ def _table_errors() -> Iterator[None]:
     try:
         yield
     except BackupError as error:
-        if error.failure is Failure.NOT_FOUND:
+        if error.failure is BackupFailureKind.NOT_FOUND:
             raise NotFoundError(StatusCode.NOT_FOUND, str(error)) from None
         raise TableError(str(error)) from None

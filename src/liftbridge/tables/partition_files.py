@@ -24,12 +24,12 @@ from liftbridge.client._tables.table import TableError
 from liftbridge.log.batch_codec import BatchCodec
 from liftbridge.log.encryption_keys import Keyring, MasterKeyError, MissingKeyError, key_of
 from liftbridge.log.errors import LogError
-from liftbridge.log.files import INDEX_SUFFIX, PIECE_BYTES
+from liftbridge.log.files import INDEX_SUFFIX, READ_CHUNK_BYTES
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import load_index, read_summary
 from liftbridge.log.segments import scan_through, scan_to
 from liftbridge.log.start_note import read_start
-from liftbridge.native._table import Span
+from liftbridge.native._table import PartitionRange
 
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log(\.swap)?")
 
@@ -51,7 +51,7 @@ class PartitionFiles:
                 return range(self._start(files), last if segment is None else segment.next_offset)
         raise LogError("it has no segment")
 
-    def read(self, span: Span, now: int) -> Iterator[bytearray | range]:
+    def read(self, span: PartitionRange, now: int) -> Iterator[bytearray | range]:
         """Yield the messages in `span` that have not expired at `now`, and the ranges of removed offsets."""
         while not span.done:
             files = self._listed()
@@ -146,13 +146,15 @@ class _SegmentRemovedError(Exception):
     """A running server removed a segment file after it was listed."""
 
 
-def _read_segment(segment: Segment, span: Span, now: int) -> Iterator[bytearray]:
+def _read_segment(segment: Segment, span: PartitionRange, now: int) -> Iterator[bytearray]:
     # Search by time only in an undamaged segment, since the search would skip damage unnoticed.
     if span.since != EARLIEST and not segment.holes:
         found = segment.offset_at_or_after(span.since)
         span.skip_to(segment.next_offset if found < 0 else found)
     while not span.done and span.next_offset < segment.next_offset:
-        frames, following = segment.read_frames(span.next_offset, span.last + 1, b"", PIECE_BYTES, False, now)
+        frames, following = segment.read_frames(
+            span.next_offset, span.last + 1, b"", READ_CHUNK_BYTES, False, now
+        )
         taken = span.take(frames)[0]
         span.skip_to(following)
         yield taken

@@ -27,7 +27,7 @@ _POLL_SECONDS = 0.05
 
 
 @dataclass(frozen=True)
-class Ready:
+class ReadyNotification:
     """The addresses that a server reports when it is ready. The NATS URLs have no credentials."""
 
     host: str
@@ -56,7 +56,7 @@ class Readiness:
         self._socket.settimeout(_POLL_SECONDS)
         self.environment = {"NOTIFY_SOCKET": path}
 
-    def wait(self, poll: Callable[[], int | None], seconds: float) -> Ready | None:
+    def wait(self, poll: Callable[[], int | None], seconds: float) -> ReadyNotification | None:
         """Block until the server is ready. Returns None if it exits first, or takes longer than `seconds`.
 
         `poll` returns the exit status of the server, or None while it runs.
@@ -71,7 +71,7 @@ class Readiness:
         finally:
             self._directory.cleanup()  # the server is connected, and a killed parent must leave no files
 
-    async def wait_async(self, poll: Callable[[], int | None], seconds: float) -> Ready | None:
+    async def wait_async(self, poll: Callable[[], int | None], seconds: float) -> ReadyNotification | None:
         """Like `wait`, for Trio. It can be cancelled."""
         import trio
 
@@ -92,8 +92,8 @@ class Readiness:
         self.close()
 
 
-def _decode(message: str) -> Ready | None:
+def _decode(message: str) -> ReadyNotification | None:
     if not message.startswith(_FIELD):
         return None
     fields = json.loads(message.removeprefix(_FIELD))
-    return Ready(fields["host"], fields["port"], tuple(fields["nats"]))
+    return ReadyNotification(fields["host"], fields["port"], tuple(fields["nats"]))

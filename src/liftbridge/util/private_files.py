@@ -3,7 +3,7 @@
 Invariant: only one process at a time writes a file opened with `open_private`. It holds a lock until it
 closes the file, even while it renames or deletes it.
 
-Tests: tests/cli/test_cli_backup.py.
+Tests: tests/cli/transfer/test_cli_backup.py.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Children get their own process group, but not their own session. Linux divides C
 first. A message passes through several of these processes, so with one session each they would wait longer
 for each other, for seconds on a busy machine.
 
-Tests: tests/cli/test_cli_dev.py.
+Tests: tests/cli/servers/test_cli_dev.py.
 """
 
 from __future__ import annotations

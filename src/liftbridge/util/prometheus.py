@@ -18,7 +18,7 @@ _HELP = str.maketrans({"\\": r"\\", "\n": r"\n"})
 
 
 @dataclass
-class Family:
+class MetricFamily:
     """A metric family. Each sample consists of a name suffix, labels and a value.
 
     `name` includes the prefix, and `_total` for a counter. `text` is the help text.
@@ -43,27 +43,27 @@ class Family:
         self.samples.append(("_count", {}, below))
 
 
-class Families(list[Family]):
+class MetricFamilies(list[MetricFamily]):
     """The list of the server's metric families, whose names get the prefix `liftbridge_`.
 
     A metric with labels is added without a value, and gets its samples afterwards.
     """
 
-    def add(self, kind: Kind, name: str, text: str, value: float | None = None) -> Family:
-        family = Family(f"liftbridge_{name}", kind, text)
+    def add(self, kind: Kind, name: str, text: str, value: float | None = None) -> MetricFamily:
+        family = MetricFamily(f"liftbridge_{name}", kind, text)
         if value is not None:
             family.add(value)
         self.append(family)
         return family
 
-    def gauge(self, name: str, text: str, value: float | None = None) -> Family:
+    def gauge(self, name: str, text: str, value: float | None = None) -> MetricFamily:
         return self.add("gauge", name, text, value)
 
-    def counter(self, name: str, text: str, value: float | None = None) -> Family:
+    def counter(self, name: str, text: str, value: float | None = None) -> MetricFamily:
         return self.add("counter", name, text, value)
 
 
-def exposition(families: Sequence[Family]) -> bytes:
+def exposition(families: Sequence[MetricFamily]) -> bytes:
     """Render metric families in the Prometheus text format."""
     lines = []
     for family in families:

@@ -10,7 +10,7 @@ Invariants:
   second one would interrupt the cleanup. SIGINT can still interrupt it.
 - A program that ignores SIGINT, as the background commands of a shell script do, continues to ignore it.
 
-Tests: tests/client/test_client_termination.py, tests/cli/test_cli_group_reading.py.
+Tests: tests/client/test_client_termination.py, tests/cli/consumers/test_cli_group_reading.py.
 """
 
 from __future__ import annotations

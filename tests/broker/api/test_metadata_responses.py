@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
-from liftbridge.broker.connections.own_addresses import OwnAddresses
+from liftbridge.broker.connections.own_addresses import AdvertisedAddresses
 from liftbridge.core.metadata.broker_operations import RegisterBroker, UnfenceBroker
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import (
@@ -42,7 +42,9 @@ class World:
         for number, name in enumerate((HERE, "there")):
             self.apply(RegisterBroker(name, uuid.UUID(int=number), (f"{name}:9292",), feature_level=2))
             self.apply(UnfenceBroker(name, self.state.brokers[name].epoch))
-        self.answers = MetadataResponseBuilder(HERE, OwnAddresses(("localhost", 9292), ()), self.state, self)
+        self.answers = MetadataResponseBuilder(
+            HERE, AdvertisedAddresses(("localhost", 9292), ()), self.state, self
+        )
 
     def partition(self, stream: str, number: int) -> SimpleNamespace | None:
         return self.replicas.get((stream, number))
@@ -214,7 +216,9 @@ async def test_clients_of_a_single_server_get_the_address_they_connected_to(
     state = ClusterState()
     for number, name in enumerate([HERE, "there"][:brokers], 1):
         state.apply(number, RegisterBroker(name, uuid.UUID(int=number), (f"{name}:9292",), feature_level=2))
-    answers = MetadataResponseBuilder(HERE, OwnAddresses(("10.0.0.1", 9292), (), dialled), state, World())
+    answers = MetadataResponseBuilder(
+        HERE, AdvertisedAddresses(("10.0.0.1", 9292), (), dialled), state, World()
+    )
     for _ in range(2):
         frames = await answers.of_cluster(api_pb2.FetchMetadataRequest(), authority)
         response = api_pb2.FetchMetadataResponse.FromString(bytes(frames.data)[5:])

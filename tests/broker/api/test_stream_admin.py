@@ -11,7 +11,7 @@ import trio
 from liftbridge.broker.api.stream_admin import StreamAdmin
 from liftbridge.broker.config import Config
 from liftbridge.broker.metadata.forwarding import UnreachableError
-from liftbridge.core.metadata.model import NO_MORE, StreamSettings
+from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, StreamSettings
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
@@ -30,7 +30,7 @@ class FakeCluster:
             name="orders",
             stream_id=uuid.uuid4(),
             settings=StreamSettings(),
-            guarantees=NO_MORE,
+            guarantees=DEFAULT_GUARANTEES,
             partitions=[SimpleNamespace(id=n, leader=f"s{n + 1}", paused=False) for n in range(2)],
         )
         self.faults = {}
@@ -44,7 +44,7 @@ class FakeCluster:
         return self
 
     def guarantees_of(self, _settings):
-        return NO_MORE
+        return DEFAULT_GUARANTEES
 
     async def refresh(self):
         pass

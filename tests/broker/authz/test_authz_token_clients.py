@@ -8,9 +8,9 @@ import trio
 import trio.testing
 
 from liftbridge.broker.authz import TokenAuthenticator, token_clients
-from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode, Undecided
+from liftbridge.net.rpc import CallContext, GuardNotReady, RpcFailedError, StatusCode
 from liftbridge.protocol import token_file as tokens
-from liftbridge.protocol.token_file import NEVER, Entry, TokenFileError
+from liftbridge.protocol.token_file import NEVER, TokenEntry, TokenFileError
 
 PASSWORD = "correct horse battery"
 
@@ -35,7 +35,7 @@ async def identified(clients, context) -> str | None:
     while True:
         try:
             return clients.identify(context)
-        except Undecided as undecided:
+        except GuardNotReady as undecided:
             wait = undecided.wait
         await wait()
 
@@ -77,13 +77,13 @@ async def test_password_is_checked_once_and_in_a_thread(path, monkeypatch):
     entry, credentials = tokens.with_password("ann", NEVER, PASSWORD)
     put(path, entry)
     clients, threads = TokenAuthenticator(path), []
-    check = Entry.has_password
+    check = TokenEntry.has_password
 
     def slowly(self, password):
         threads.append(threading.current_thread())
         return check(self, password)
 
-    monkeypatch.setattr(Entry, "has_password", slowly)
+    monkeypatch.setattr(TokenEntry, "has_password", slowly)
     found = []
 
     async def one():
@@ -112,7 +112,7 @@ async def test_checks_of_wrong_passwords_are_limited(path, monkeypatch):
         running.pop()
         return False
 
-    monkeypatch.setattr(Entry, "has_password", wait)
+    monkeypatch.setattr(TokenEntry, "has_password", wait)
     results = []
 
     async def one(number, address):

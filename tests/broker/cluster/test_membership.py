@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from liftbridge.broker.cluster.membership import AddLearner, DemoteVoter, PromoteLearner, RemoveNode, changes
-from liftbridge.core.metadata.broker_operations import Ended
+from liftbridge.core.metadata.broker_operations import ShutdownKind
 from liftbridge.core.metadata.brokers import Broker, BrokerState
 from liftbridge.core.raft import Members
 
@@ -19,7 +19,7 @@ ACTIVE, FENCED, REMOVED = BrokerState.ACTIVE, BrokerState.FENCED, BrokerState.RE
 
 def brokers(**nodes: tuple[int, BrokerState]) -> dict[str, Broker]:
     return {
-        name: Broker(name, uuid.UUID(int=node), 1, (), "", 0, Ended.CLEAN, node, state)
+        name: Broker(name, uuid.UUID(int=node), 1, (), "", 0, ShutdownKind.CLEAN, node, state)
         for name, (node, state) in nodes.items()
     }
 

@@ -11,7 +11,7 @@ from waiting import until_async
 from liftbridge.broker.cluster import nats_paths
 from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
 from liftbridge.broker.metadata.forwarding import UnreachableError
-from liftbridge.net.nats.gaps import Gaps
+from liftbridge.net.nats.gaps import DeliveryGapTracker
 
 
 class Network:
@@ -91,9 +91,9 @@ async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, mon
         connected(first.url) as one,
         connected(second.url) as two,
     ):
-        gaps = Gaps()
+        gaps = DeliveryGapTracker()
         everybody = {"old": None}  # a server that does not know the request
-        everybody["s1"] = paths("s1", one, everybody, Gaps())
+        everybody["s1"] = paths("s1", one, everybody, DeliveryGapTracker())
         everybody["s2"] = paths("s2", two, everybody, gaps)
         for each in ("s1", "s2"):
             nursery.start_soon(everybody[each].run)
@@ -119,6 +119,6 @@ async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, mon
 async def test_only_inboxes_get_a_message(tmp_path, subject):
     with start(tmp_path) as nats:
         async with connected(nats.url) as connection:
-            server = paths("s1", connection, {}, Gaps())
+            server = paths("s1", connection, {}, DeliveryGapTracker())
             assert await server.answer(subject) == b""
             assert await server.answer(b"a-b.ack.1") == connection.server_name.encode()

@@ -11,7 +11,7 @@ import pytest
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex
 from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, encode
 from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, CursorTableError
-from liftbridge.broker.partitions.partition import State
+from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
@@ -45,7 +45,7 @@ class Partition:
         self.log = Log()
         self.model = SimpleNamespace(id=0)
         self.prefix = b""
-        self.state = State.LEADING
+        self.state = ReplicaState.LEADING
 
     @property
     def high_watermark(self) -> int:

@@ -14,10 +14,10 @@ from liftbridge.broker.cluster.membership import RaftMembershipManager
 from liftbridge.broker.cluster.registration import Registration
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER, LostError, UnreachableError
+from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER, ResponseLostError, UnreachableError
 from liftbridge.broker.metadata.initial_journal import JoinCluster, create_initial_journal
 from liftbridge.broker.metadata.journal import Journal
-from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker, UnfenceBroker
+from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind, UnfenceBroker
 from liftbridge.core.raft import (
     Entry,
     EntryKind,
@@ -75,7 +75,7 @@ class Controllers:
         controller = self.running[name]
         node = controller.consensus.core.node_id
         record = RegisterBroker(
-            f"node{name}", uuid.UUID(int=incarnation), node_id=node, ended=Ended.CLEAN, **changes
+            f"node{name}", uuid.UUID(int=incarnation), node_id=node, ended=ShutdownKind.CLEAN, **changes
         )
         registration = Registration(controller, record)
         scope = self._scopes[name]
@@ -200,9 +200,9 @@ class _Links:
         if kind == PROPOSE and name in controllers.swallow:
             controllers.swallow.remove(name)
             await controllers.meanwhile()
-            raise LostError
+            raise ResponseLostError
         if not controllers.reaches(name, self._own):
-            raise LostError
+            raise ResponseLostError
         return answer
 
 

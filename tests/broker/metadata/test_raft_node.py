@@ -24,8 +24,8 @@ from liftbridge.core.raft import (
     Entry,
     EntryKind,
     Members,
+    MembershipRefusal,
     Options,
-    Refusal,
     Snapshot,
     decode_message,
     encode_members,
@@ -324,7 +324,7 @@ async def test_new_node_catches_up_and_becomes_voter(tmp_path):
             try:
                 await nodes.at_leader(lambda leader, change=change: leader.change_members(change))
             except MembershipChangeError as error:  # agreed on, and its leader lost before it could say so
-                assert error.refusal is Refusal.SAME
+                assert error.refusal is MembershipRefusal.SAME
             await nodes.agree()
         await nodes.propose(b"20")
         assert await nodes.agree() == numbered(0, 21)

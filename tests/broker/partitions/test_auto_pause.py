@@ -15,7 +15,7 @@ from liftbridge.broker.partitions.auto_pause import (
     is_idle,
     seconds_until_idle,
 )
-from liftbridge.broker.partitions.partition import State
+from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
 MILLISECOND = 1_000_000
@@ -30,7 +30,7 @@ class Fake:
         self.settings = SimpleNamespace(
             auto_pause_time=limit_ms * MILLISECOND, auto_pause_disable_if_subscribers=unless_subscribed
         )
-        self.state = State.LEADING
+        self.state = ReplicaState.LEADING
         self.closing = False
         self.subscribers = 0
         self.data = SimpleNamespace(active_at=time.monotonic() - idle_seconds)
@@ -45,7 +45,7 @@ def test_partition_is_idle_without_messages_and_subscribers():
     assert not is_idle(watched)
     watched.settings.auto_pause_disable_if_subscribers = False
     assert is_idle(watched)
-    for change in ({"closing": True}, {"state": State.OPENING}, {"state": State.OFFLINE}):
+    for change in ({"closing": True}, {"state": ReplicaState.OPENING}, {"state": ReplicaState.OFFLINE}):
         partition = Fake(idle_seconds=9)
         vars(partition).update(change)
         assert not is_idle(partition)

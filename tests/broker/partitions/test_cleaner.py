@@ -12,7 +12,7 @@ import trio.testing
 from waiting import spin_until
 
 from liftbridge.broker.partitions.cleaner import LogCleaner
-from liftbridge.broker.partitions.partition import State
+from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.log import BatchBuilder, Log, LogOptions, Throttle
 from liftbridge.proto import api_pb2
 
@@ -32,7 +32,7 @@ class Cleaned:
         self.stream = SimpleNamespace(stream_id=stream)
         self.data = self
         self.log = log
-        self.state = State.OFFLINE if log is None else State.LEADING
+        self.state = ReplicaState.OFFLINE if log is None else ReplicaState.LEADING
         self.leader_start = 0
         self.leading = None
         self.model = SimpleNamespace(purged=0)
@@ -52,7 +52,7 @@ class Cleaned:
 
     def fail(self, reason):
         self.failures.append(reason)
-        self.state = State.OFFLINE
+        self.state = ReplicaState.OFFLINE
 
 
 @pytest.fixture
@@ -159,12 +159,12 @@ async def test_job_removes_messages_beyond_the_limits(clock, cleaner, open_log):
 async def test_follower_removes_up_to_the_leaders_log_start(clock, cleaner, open_log):
     """Its own limits and clock have no influence."""
     partition = Cleaned(open_log())
-    partition.state = State.FOLLOWING
+    partition.state = ReplicaState.FOLLOWING
     cleaner.add(partition)
-    for turn, leader_start in enumerate([0, 1, 1, 3], start=1):
+    for read_cycle, leader_start in enumerate([0, 1, 1, 3], start=1):
         partition.leader_start = leader_start
         clock.jump(INTERVAL)
-        await spin_until(lambda turn=turn: partition.turns == turn)
+        await spin_until(lambda read_cycle=read_cycle: partition.turns == read_cycle)
         assert (partition.log.start_offset, partition.log.next_offset) == (leader_start, 3)
     fill(partition.log, 1)
     assert offsets(partition.log) == [3]
@@ -172,7 +172,7 @@ async def test_follower_removes_up_to_the_leaders_log_start(clock, cleaner, open
 
 async def test_follower_log_is_compacted(clock, cleaner, open_log):
     partition = Cleaned(open_log(compact=True))
-    partition.state = State.FOLLOWING
+    partition.state = ReplicaState.FOLLOWING
     cleaner.add(partition)
     clock.jump(INTERVAL)
     await spin_until(lambda: partition.changes)
@@ -184,9 +184,9 @@ async def test_partition_has_one_job_at_a_time(clock, cleaner, open_log):
     cleaner.add(busy)
     cleaner.add(other)
     with busy.log.writer.sync_lock:  # its disk is slow: the job has begun and waits
-        for turn in range(1, 4):
+        for read_cycle in range(1, 4):
             clock.jump(INTERVAL)
-            await spin_until(lambda turn=turn: other.turns == turn)
+            await spin_until(lambda read_cycle=read_cycle: other.turns == read_cycle)
         assert busy.turns == 0
     await spin_until(lambda: busy.turns)
     assert busy.turns == 1, "what it missed is not made up for"
@@ -260,7 +260,7 @@ async def test_failed_removal_is_retried(clock, cleaner, open_log, caplog):
     await spin_until(lambda: partition.turns)
     (line,) = [record for record in caplog.records if record.levelno == logging.ERROR]
     assert str(first) in line.getMessage()
-    assert partition.state is State.LEADING
+    assert partition.state is ReplicaState.LEADING
     first.rmdir()
     clock.jump(INTERVAL)
     await spin_until(lambda: partition.turns == 2)
@@ -353,9 +353,9 @@ async def test_run_without_removals_notifies_nobody(clock, cleaner, open_log):
     cleaner.add(partition)
     clock.jump(INTERVAL)
     await spin_until(lambda: partition.changes)
-    for turn in (2, 3):
+    for read_cycle in (2, 3):
         clock.jump(INTERVAL)
-        await spin_until(lambda turn=turn: partition.turns == turn and cleaner._heap)
+        await spin_until(lambda read_cycle=read_cycle: partition.turns == read_cycle and cleaner._heap)
     assert partition.changes == 1
 
 

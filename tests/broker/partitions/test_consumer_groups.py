@@ -12,7 +12,7 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.forwarding.errors import NotResponsibleError
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.metadata.journal import Journal, JournalError
-from liftbridge.broker.partitions.consumer_groups import ConsumerGroups, MemberHeartbeats
+from liftbridge.broker.partitions.consumer_groups import ConsumerGroupManager, MemberHeartbeats
 from liftbridge.core.metadata.operations import ChangeGroupCoordinator, CreateStream, JoinGroup, LeaveGroup
 from liftbridge.core.metadata.placement import Placement
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
@@ -40,7 +40,7 @@ async def controller(data, nursery):
 
 @pytest.fixture
 async def groups(controller, nursery):
-    groups = ConsumerGroups(controller, GroupsConfig(consumer_timeout=10 * SECOND))
+    groups = ConsumerGroupManager(controller, GroupsConfig(consumer_timeout=10 * SECOND))
     await nursery.start(groups.run)
     return groups
 
@@ -183,7 +183,7 @@ async def test_restored_member_gets_a_full_timeout(controller, mock_clock, nurse
     await controller.propose(JoinGroup("g", "c1", ("a",), "node1"))
     await controller.propose(JoinGroup("other", "c1", ("a",), "node2"))
     mock_clock.jump(1000)
-    groups = ConsumerGroups(controller, GroupsConfig(consumer_timeout=10 * SECOND))
+    groups = ConsumerGroupManager(controller, GroupsConfig(consumer_timeout=10 * SECOND))
     await nursery.start(groups.run)
     mock_clock.jump(9.9)
     await wait_idle(controller)
@@ -216,7 +216,7 @@ async def test_member_timeouts_start_when_a_server_becomes_coordinator(controlle
 
 
 async def test_reported_coordinator_is_replaced_once(controller, groups, monkeypatch):
-    monkeypatch.setattr(ConsumerGroups, "_brokers", ("node1", "node2", "node3"))
+    monkeypatch.setattr(ConsumerGroupManager, "_brokers", ("node1", "node2", "node3"))
     for name in ("c1", "c2", "c3"):
         await groups.join("g", name, ["a"])
     await controller.propose(JoinGroup("h", "c", ("a",), "node2"))

@@ -7,37 +7,41 @@ from liftbridge.broker.partitions.state import (
     TRANSITIONS,
     ImpossibleTransitionError,
     ReplicaEvent,
-    State,
+    ReplicaState,
     after,
 )
 
 
 def test_every_state_is_in_the_table_and_reached():
-    assert TRANSITIONS.keys() == set(State)
+    assert TRANSITIONS.keys() == set(ReplicaState)
     reached = {state for row in TRANSITIONS.values() for state in row.values()}
-    assert reached == set(State)
+    assert reached == set(ReplicaState)
 
 
-@pytest.mark.parametrize("state", [state for state in State if state in ENDED], ids=lambda state: state.value)
+@pytest.mark.parametrize(
+    "state", [state for state in ReplicaState if state in ENDED], ids=lambda state: state.value
+)
 def test_final_states_have_no_way_back(state):
     assert set(TRANSITIONS[state].values()) <= ENDED
 
 
 @pytest.mark.parametrize(
-    "state", [state for state in State if state not in ENDED], ids=lambda state: state.value
+    "state", [state for state in ReplicaState if state not in ENDED], ids=lambda state: state.value
 )
 def test_other_states_can_fail_and_end(state):
-    assert after(state, ReplicaEvent.FAILED) is State.OFFLINE
+    assert after(state, ReplicaEvent.FAILED) is ReplicaState.OFFLINE
     for event in (ReplicaEvent.PAUSED, ReplicaEvent.DELETED, ReplicaEvent.MOVED, ReplicaEvent.CLOSED):
         assert after(state, event) in ENDED
 
 
 def test_only_offline_partitions_are_reopened():
-    assert [state for state in State if ReplicaEvent.REOPENED in TRANSITIONS[state]] == [State.OFFLINE]
+    assert [state for state in ReplicaState if ReplicaEvent.REOPENED in TRANSITIONS[state]] == [
+        ReplicaState.OFFLINE
+    ]
 
 
 def test_impossible_event_raises_an_error():
     with pytest.raises(
         ImpossibleTransitionError, match="the state offline got an impossible event: it leads"
     ):
-        after(State.OFFLINE, ReplicaEvent.LEADS)
+        after(ReplicaState.OFFLINE, ReplicaEvent.LEADS)

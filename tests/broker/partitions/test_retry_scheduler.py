@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from liftbridge.broker.partition_health import Cause, Problem
+from liftbridge.broker.partition_health import Problem, ProblemCause
 from liftbridge.broker.partitions.retry_scheduler import (
     FIRST_DELAY,
     MAX_CONCURRENT_RETRIES,
@@ -27,7 +27,11 @@ class Failing:
 
     async def fail(self):
         """Fail, and retry as the task of a replica does. Returns the delay of the first retry."""
-        self.broken, began, first = Problem(Cause.DISK_FULL, "full"), trio.current_time(), len(self.retries)
+        self.broken, began, first = (
+            Problem(ProblemCause.DISK_FULL, "full"),
+            trio.current_time(),
+            len(self.retries),
+        )
         while self.broken is not None:
             with self.backoff.delay(self, self.broken.cause):
                 await trio.sleep_forever()

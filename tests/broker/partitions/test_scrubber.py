@@ -8,7 +8,7 @@ import trio
 from log_helpers import numbered, open_log
 from replicas_support import LIMITS, RECORDS, Cluster
 
-from liftbridge.broker.partitions.partition import State
+from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.broker.partitions.scrubber import LogScrubber
 from liftbridge.broker.replication.range_comparison import COMPARE_RANGE, RangeComparison
 from liftbridge.log import CleaningStoppedError, Throttle
@@ -31,7 +31,7 @@ class Compared(Cluster):
             for name in self.replicas
         }
         for name, replica in self.replicas.items():
-            replica.state = State.LEADING if name == "s0" else State.FOLLOWING
+            replica.state = ReplicaState.LEADING if name == "s0" else ReplicaState.FOLLOWING
             replica.report_damage = lambda offset, finder: self.damaged.append((offset, finder))
             replica.differences_changed = partial(setattr, replica, "differences")
 

@@ -6,7 +6,7 @@ import random
 
 import pytest
 
-from liftbridge.native._wire import Timeline
+from liftbridge.native._wire import OffsetTimeline
 
 UNKNOWN = 0
 MOST_ENTRIES = 1 << 16
@@ -14,7 +14,7 @@ SHARED_ENTRIES = 1 << 20
 
 
 def filled(moves):
-    line = Timeline()
+    line = OffsetTimeline()
     for end in range(1, moves + 1):
         line.note(end, end)
     return line
@@ -22,7 +22,7 @@ def filled(moves):
 
 @pytest.mark.parametrize("seed", range(5))
 def test_time_is_that_of_the_move_or_unknown(seed):
-    chance, line, times = random.Random(seed), Timeline(), []
+    chance, line, times = random.Random(seed), OffsetTimeline(), []
     for now in range(1, 300):
         if chance.random() < 0.1:
             end = max(0, len(times) + chance.randrange(-9, 9))

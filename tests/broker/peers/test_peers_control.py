@@ -8,10 +8,10 @@ import pytest
 import trio
 from peers_support import Node, append, greet, linked, net, own, stranger, timeout_now, wait_idle
 
-from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
-from liftbridge.broker.peers import LinkError, UnansweredError, link_limits
+from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
+from liftbridge.broker.peers import LinkError, RequestDeclinedError, link_limits
 from liftbridge.broker.peers.control import _REQUEST, _REQUEST_HEAD
-from liftbridge.broker.peers.model import Purpose
+from liftbridge.broker.peers.model import LinkPurpose
 from liftbridge.broker.peers.priority_queues import MessagePriority
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.raft import SnapshotChunk, SnapshotMeta, encode_message
@@ -126,7 +126,7 @@ async def test_failed_handler_is_reported_to_the_caller(caplog):
         one, other = await two(made)
 
         async def refuse(server_id, kind, payload):
-            raise UnansweredError("not of that kind")
+            raise RequestDeclinedError("not of that kind")
 
         async def fail(server_id, kind, payload):
             raise KeyError("a secret of the server")
@@ -135,7 +135,7 @@ async def test_failed_handler_is_reported_to_the_caller(caplog):
         with pytest.raises(UnreachableError, match="not of that kind"):
             await one.peers.ask(2, "kind", b"")
         other.answer = fail
-        with pytest.raises(LostError, match="KeyError") as caught:
+        with pytest.raises(ResponseLostError, match="KeyError") as caught:
             await one.peers.ask(2, "kind", b"")
         assert "a secret of the server" not in str(caught.value)
     assert "a question of server s1 of kind kind failed" in caplog.text
@@ -171,7 +171,7 @@ async def test_request_on_a_lost_link_has_an_unknown_outcome():
         async with trio.open_nursery() as nursery:
 
             async def ask():
-                with pytest.raises(LostError):
+                with pytest.raises(ResponseLostError):
                     await one.peers.ask(2, "kind", b"")
 
             nursery.start_soon(ask)
@@ -231,8 +231,8 @@ async def test_server_with_too_many_requests_gets_an_error(monkeypatch):
             await trio.sleep_forever()
 
         node.answer = never
-        async with stranger(node, Purpose.CONTROL) as (messages, pipe):
-            await greet(messages, Purpose.CONTROL, own(1), node)
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
+            await greet(messages, LinkPurpose.CONTROL, own(1), node)
             monkeypatch.setattr(link_limits, "MAX_UNANSWERED", 2)
             for number in (1, 2, 3):
                 question = b"\x02" + number.to_bytes(8, "little") + b"\x01k"
@@ -272,8 +272,8 @@ HEAD = (1).to_bytes(8, "little")
 async def test_invalid_message_ends_only_its_link(piece, words):
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, Purpose.CONTROL) as (messages, pipe):
-            await greet(messages, Purpose.CONTROL, own(1), node)
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
+            await greet(messages, LinkPurpose.CONTROL, own(1), node)
             await pipe.send(message_frame(piece))
             with pytest.raises(LinkError, match=words):
                 while True:
@@ -287,8 +287,8 @@ async def test_invalid_message_ends_only_its_link(piece, words):
 async def test_node_cannot_send_for_another_node(source, target):
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, Purpose.CONTROL) as (messages, pipe):
-            await greet(messages, Purpose.CONTROL, own(1), node)
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
+            await greet(messages, LinkPurpose.CONTROL, own(1), node)
             false = timeout_now(Node(own(source)), Node(own(target)))
             await pipe.send(message_frame(b"\x80\x01" + encode_message(false)))
             with pytest.raises(LinkError, match=f"node {source} to {target}"):
@@ -301,8 +301,8 @@ async def test_duplicate_request_number_ends_the_link():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
         node.answer = lambda *_: trio.sleep_forever()
-        async with stranger(node, Purpose.CONTROL) as (messages, pipe):
-            await greet(messages, Purpose.CONTROL, own(1), node)
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
+            await greet(messages, LinkPurpose.CONTROL, own(1), node)
             await pipe.send(2 * message_frame(b"\x81\x02" + HEAD + b"\x01k"))
             with pytest.raises(LinkError, match="asked twice"):
                 while True:
@@ -326,8 +326,8 @@ async def test_request_read_after_the_link_closed_is_ignored():
 async def test_unexpected_response_is_ignored():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, Purpose.CONTROL) as (messages, pipe):
-            await greet(messages, Purpose.CONTROL, own(1), node)
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
+            await greet(messages, LinkPurpose.CONTROL, own(1), node)
             await pipe.send(
                 message_frame(b"\x81\x03" + HEAD)
                 + message_frame(b"\x81\x05" + HEAD)
@@ -341,8 +341,8 @@ async def test_silent_server_loses_its_link(monkeypatch):
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
     async with net() as made:
         node = await made.add(Node(own(2), timeouts=Timeouts(session=0.6)), dials=False)
-        async with stranger(node, Purpose.CONTROL) as (messages, _):
-            await greet(messages, Purpose.CONTROL, own(1), node)
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
+            await greet(messages, LinkPurpose.CONTROL, own(1), node)
             with pytest.raises(LinkError, match=r"nothing has come for 0\.3 seconds"):
                 while True:
                     await messages.receive_one()
@@ -386,8 +386,8 @@ async def test_links_of_one_server_are_limited():
 
 
 async def _stay(node, who, number, task_status):
-    async with stranger(node, Purpose.CONTROL) as (messages, pipe):
-        await greet(messages, Purpose.CONTROL, who, node)
+    async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
+        await greet(messages, LinkPurpose.CONTROL, who, node)
         task_status.started()
         while True:
             try:
@@ -405,7 +405,7 @@ async def test_total_number_of_links_is_limited(monkeypatch):
             for number in (1, 2):
                 await nursery.start(_stay, node, own(number), number)
             await wait_idle()
-            async with stranger(node, Purpose.CONTROL) as (messages, _):
+            async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
                 with pytest.raises(LinkError, match="of at most 2"):
-                    await greet(messages, Purpose.CONTROL, own(3), node)
+                    await greet(messages, LinkPurpose.CONTROL, own(3), node)
             nursery.cancel_scope.cancel()

@@ -24,11 +24,11 @@ from peers_support import (
 )
 
 from liftbridge.broker.peers import LinkError, link_limits
-from liftbridge.broker.peers.data import FollowLink
-from liftbridge.broker.peers.model import Purpose
+from liftbridge.broker.peers.data import LinkToLeader
+from liftbridge.broker.peers.model import LinkPurpose
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.replication.codec import FollowerCodec
-from liftbridge.core.replication.messages import NEVER, Accepted, Fence, Fenced
+from liftbridge.core.replication.messages import NEVER, FenceReason, FetchAccepted, FetchFenced
 from liftbridge.protocol.grpc_messages import message_frame
 
 
@@ -67,7 +67,7 @@ async def test_small_messages_are_handled_without_waking_the_task(nursery):
         in_turn, received, stated = [], [], []
 
         def on_received(items):
-            assert follow.turn.is_open
+            assert follow.read_cycle.is_open
             in_turn.extend(payload for _, _, payload in items)
             follow.dealt_with(sum(len(payload) for _, _, payload in items))
             follow.send(KEY, fetch("s1", next_offset=len(in_turn)))
@@ -79,7 +79,7 @@ async def test_small_messages_are_handled_without_waking_the_task(nursery):
                     follow.dealt_with(len(payload))
 
         def on_stated(fetches):
-            assert lead.turn.is_open
+            assert lead.read_cycle.is_open
             stated.extend(each.next_offset for _, each in fetches)
 
         follow.on_received, lead.on_received = on_received, on_stated
@@ -104,8 +104,8 @@ async def test_exception_while_reading_ends_only_its_link(caplog):
         def fail():
             raise ZeroDivisionError
 
-        with lead.turn:
-            lead.turn.before_end(lead.guarded(fail))
+        with lead.read_cycle:
+            lead.read_cycle.before_end(lead.guarded(fail))
         assert lead.lost == "this server has failed to send"
         assert "the link with server s1 has failed" in caplog.text
         again, _ = await ends.next()
@@ -145,7 +145,7 @@ async def test_thousands_of_partitions_get_answers():
         while len(stated) < len(keys):
             stated.update(await lead.receive())
         for key in keys:
-            lead.send(key, Accepted(4, 1, 7))
+            lead.send(key, FetchAccepted(4, 1, 7))
         come = []
         while len(come) < len(keys):
             come += await follow.receive()
@@ -155,13 +155,13 @@ async def test_thousands_of_partitions_get_answers():
 async def test_newest_answer_is_sent_before_data():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
-        lead.send(KEY, Fenced(4, 1, Fence.NOT_LEADING))
-        lead.send(KEY, Accepted(4, 2, 5))
+        lead.send(KEY, FetchFenced(4, 1, FenceReason.NOT_LEADING))
+        lead.send(KEY, FetchAccepted(4, 2, 5))
         await lead.send_data(KEY, data(2, 0, 10), bytes(10))
         come = []
         while len(come) < 2:
             come += await follow.receive()
-        assert come == [(KEY, Accepted(4, 2, 5), b""), (KEY, data(2, 0, 10), bytes(10))]
+        assert come == [(KEY, FetchAccepted(4, 2, 5), b""), (KEY, data(2, 0, 10), bytes(10))]
 
 
 async def test_newer_high_watermark_replaces_a_queued_one():
@@ -194,10 +194,10 @@ async def test_handled_bytes_become_credit():
 
 async def _keep_sending(lead, size, count):
     for number in range(count):
-        while (turn := lead.turns.next()) is None:
+        while (read_cycle := lead.turns.next()) is None:
             await lead.receive()
             lead.turns.offer(KEY)
-        await lead.send_data(turn[0], data(1, number, size), bytes(size))
+        await lead.send_data(read_cycle[0], data(1, number, size), bytes(size))
         lead.turns.sent(KEY, size, more=True)
 
 
@@ -292,7 +292,7 @@ async def test_data_of_a_forgotten_partition_is_dropped_and_credited():
         assert follow._inbox == []
         assert lead.turns.credit == window
         assert lead.turns.next() is None
-        lead.send(KEY, Accepted(4, 1, 0))
+        lead.send(KEY, FetchAccepted(4, 1, 0))
         await lead.send_data(KEY, data(1, 2, 300), bytes(300))
         assert lead.turns.credit == window + 300  # what the caller then takes off again
 
@@ -318,7 +318,7 @@ async def test_forgetting_many_partitions_takes_linear_time(monkeypatch):
         heard = 0
         while heard < len(keys):
             for key, _ in await lead.receive():
-                lead.send(key, Accepted(4, 1, 0))
+                lead.send(key, FetchAccepted(4, 1, 0))
                 heard += 1
         while len(follow._inbox) < len(keys):
             await trio.sleep(0.01)
@@ -334,7 +334,7 @@ async def test_forgotten_partition_is_removed_from_the_send_queue():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
         lead.turns.offer(KEY)
-        lead.send(KEY, Accepted(4, 1, 9))
+        lead.send(KEY, FetchAccepted(4, 1, 9))
         lead.forget(KEY)
         assert lead.turns.next() is None
         await wait_idle()
@@ -417,7 +417,7 @@ async def test_returning_session_gets_a_new_link():
         ends = Ends(follower, leader)
         links = []
 
-        async def session(link: FollowLink) -> None:
+        async def session(link: LinkToLeader) -> None:
             links.append(link)
             if len(links) == 3:
                 made.nursery.cancel_scope.cancel()
@@ -436,7 +436,7 @@ async def test_exception_of_a_session_reaches_the_caller():
         )
         assert Ends(follower, leader)
 
-        async def session(link: FollowLink) -> None:
+        async def session(link: LinkToLeader) -> None:
             raise KeyError("a defect")
 
         with pytest.RaisesGroup(KeyError, flatten_subgroups=True):
@@ -513,9 +513,9 @@ async def test_oversized_window_is_refused(window):
     async with net() as made:
         leader = await made.add(Node(own(2)), dials=False)
         assert Ends(leader, leader)
-        async with stranger(leader, Purpose.DATA) as (messages, _):
+        async with stranger(leader, LinkPurpose.DATA) as (messages, _):
             with pytest.raises(LinkError, match="a window of"):
-                await greet(messages, Purpose.DATA, own(1), leader, window=window)
+                await greet(messages, LinkPurpose.DATA, own(1), leader, window=window)
 
 
 async def test_invalid_fetch_positions_end_only_the_link():
@@ -525,8 +525,8 @@ async def test_invalid_fetch_positions_end_only_the_link():
             await made.add(Node(own(2)), dials=False),
         )
         ends = Ends(follower, leader)
-        async with stranger(leader, Purpose.DATA) as (messages, pipe):
-            await greet(messages, Purpose.DATA, own(3), leader)
+        async with stranger(leader, LinkPurpose.DATA) as (messages, pipe):
+            await greet(messages, LinkPurpose.DATA, own(3), leader)
             await pipe.send(message_frame(FollowerCodec("s3").fetch(KEY, fetch("s3")) + b"\xff"))
             with pytest.raises(LinkError, match="kind 255"):
                 while True:

@@ -9,13 +9,13 @@ import pytest
 import trio
 from peers_support import CLUSTER, HOST, SECRET, Ends, Node, greet, linked, net, own, refused, stranger
 
-from liftbridge.broker.peers import HandshakeError, LinkError, Reason, link_limits
-from liftbridge.broker.peers.handshake import Handshake, check_certificate
-from liftbridge.broker.peers.model import Purpose
+from liftbridge.broker.peers import HandshakeError, LinkError, LinkRefusalReason, link_limits
+from liftbridge.broker.peers.handshake import LinkHandshake, check_certificate
+from liftbridge.broker.peers.model import LinkPurpose
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
-LINKS = [Purpose.CONTROL, Purpose.DATA]
+LINKS = [LinkPurpose.CONTROL, LinkPurpose.DATA]
 
 
 @pytest.mark.parametrize("secret", [SECRET, b""])
@@ -30,11 +30,11 @@ async def test_servers_with_the_same_secret_are_linked(secret):
 @pytest.mark.parametrize("purpose", LINKS)
 async def test_servers_with_different_secrets_are_not_linked(secrets, purpose, caplog):
     async with net() as made:
-        one = await made.add(Node(own(1), secret=secrets[0]), dials=purpose is Purpose.CONTROL)
+        one = await made.add(Node(own(1), secret=secrets[0]), dials=purpose is LinkPurpose.CONTROL)
         other = await made.add(Node(own(2), secret=secrets[1]), dials=False)
-        if purpose is Purpose.DATA:
+        if purpose is LinkPurpose.DATA:
             made.nursery.start_soon(Ends(one, other).run)
-        await refused(other, Reason.SECRET)
+        await refused(other, LinkRefusalReason.SECRET)
         assert other.peers.linked == one.peers.linked == ()
     assert "clustering.secret" in caplog.text
     assert "another secret" not in caplog.text.replace("has another secret", "")
@@ -46,7 +46,7 @@ async def test_refused_server_is_logged_once(caplog):
         node = await made.add(Node(own(1)), dials=False)
         for number in (2, 3):
             await made.add(Node(own(number), secret=b"another secret"))
-        while node.peers.refusals[Reason.SECRET] < 6:
+        while node.peers.refusals[LinkRefusalReason.SECRET] < 6:
             await trio.sleep(0.01)
     told = [record.getMessage() for record in caplog.records if "no link with ipv4:" in record.getMessage()]
     assert sorted(text.partition(": ")[2].split()[0] for text in told) == ["s2", "s3"]
@@ -59,7 +59,7 @@ async def test_accepting_server_must_prove_the_secret():
         false = Node(own(2), secret=b"guessed")
         false.peers._secret = _Forgiving(b"guessed")
         await made.add(false, dials=False)
-        await refused(victim, Reason.SECRET)
+        await refused(victim, LinkRefusalReason.SECRET)
         assert victim.peers.linked == ()
 
 
@@ -70,7 +70,7 @@ class _Forgiving(bytes):
 @pytest.fixture(autouse=True)
 def _forgive(monkeypatch):
     """Have servers with a `_Forgiving` secret take any proof: they are the attackers of these tests."""
-    check = Handshake._check
+    check = LinkHandshake._check
 
     async def believing(self, side, server_id):
         if isinstance(self._secret, _Forgiving):
@@ -78,22 +78,22 @@ def _forgive(monkeypatch):
         else:
             await check(self, side, server_id)
 
-    monkeypatch.setattr(Handshake, "_check", believing)
+    monkeypatch.setattr(LinkHandshake, "_check", believing)
 
 
 async def test_replayed_proof_is_refused():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, Purpose.CONTROL) as (messages, _):
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
             recorded = _Recorder(messages)
-            await greet(recorded, Purpose.CONTROL, own(1), node)
-        async with stranger(node, Purpose.CONTROL) as (messages, _pipe):
+            await greet(recorded, LinkPurpose.CONTROL, own(1), node)
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, _pipe):
             for message in recorded.sent:
                 await messages.send_one(message)
             with pytest.raises(LinkError, match="secret"):
                 while True:
                     await messages.receive_one()
-        assert node.peers.refusals[Reason.SECRET] == 1
+        assert node.peers.refusals[LinkRefusalReason.SECRET] == 1
 
 
 class _Recorder:
@@ -113,9 +113,9 @@ async def test_proof_for_another_kind_of_link_is_refused():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
         node.peers.lead(_nothing)
-        async with stranger(node, Purpose.DATA) as (messages, _):
+        async with stranger(node, LinkPurpose.DATA) as (messages, _):
             with pytest.raises(LinkError, match="secret"):
-                await greet(messages, Purpose.CONTROL, own(1), node)
+                await greet(messages, LinkPurpose.CONTROL, own(1), node)
 
 
 async def _nothing(link):
@@ -125,10 +125,10 @@ async def _nothing(link):
 async def test_server_with_wrong_secret_receives_no_proof():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, Purpose.CONTROL) as (messages, _):
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
             recorded = _Received(messages)
             with pytest.raises(LinkError):
-                await greet(recorded, Purpose.CONTROL, own(1), node, b"guessed")
+                await greet(recorded, LinkPurpose.CONTROL, own(1), node, b"guessed")
         (challenge,) = recorded.received
         assert internal_pb2.PeerChallenge.FromString(challenge).nonce
 
@@ -148,12 +148,12 @@ class _Received:
 @pytest.mark.parametrize("purpose", LINKS)
 async def test_server_of_another_cluster_is_not_linked(purpose, caplog):
     async with net() as made:
-        one = await made.add(Node(own(1)), dials=purpose is Purpose.CONTROL)
+        one = await made.add(Node(own(1)), dials=purpose is LinkPurpose.CONTROL)
         other = await made.add(Node(own(2, cluster_id=uuid.UUID(int=8))), dials=False)
         ends = Ends(one, other)
-        if purpose is Purpose.DATA:
+        if purpose is LinkPurpose.DATA:
             made.nursery.start_soon(ends.run)
-        await refused(one, Reason.CLUSTER)
+        await refused(one, LinkRefusalReason.CLUSTER)
         async with stranger(other, purpose) as (messages, _):
             with pytest.raises(LinkError, match="belongs to cluster"):
                 await greet(messages, purpose, own(1), other)
@@ -164,9 +164,9 @@ async def test_server_of_another_cluster_is_not_linked(purpose, caplog):
 @pytest.mark.parametrize(
     ("who", "reason"),
     [
-        ({"server_id": "s2"}, Reason.DUPLICATE),
-        ({"node_id": 2}, Reason.DUPLICATE),
-        ({"itself": True}, Reason.ITSELF),
+        ({"server_id": "s2"}, LinkRefusalReason.DUPLICATE),
+        ({"node_id": 2}, LinkRefusalReason.DUPLICATE),
+        ({"itself": True}, LinkRefusalReason.ITSELF),
     ],
 )
 @pytest.mark.parametrize("purpose", LINKS)
@@ -186,7 +186,7 @@ async def test_server_does_not_link_to_itself():
     async with net() as made:
         node = await made.add(Node(own(1)))
         node.map.servers["s2"] = (2, [node.address])
-        await refused(node, Reason.ITSELF)
+        await refused(node, LinkRefusalReason.ITSELF)
         assert node.peers.linked == ()
 
 
@@ -219,16 +219,16 @@ async def test_duplicate_server_id_is_refused_while_the_first_is_linked(twin):
         node = await made.add(Node(own(2)), dials=False)
         first = await made.add(Node(own(1)), dials=True)
         await linked(first, node)
-        async with stranger(node, Purpose.CONTROL) as (messages, _):
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
             assert await first.peers.ask(2, "ping", b"") == b""
             with pytest.raises(LinkError, match="two running processes"):
-                await greet(messages, Purpose.CONTROL, twin, node)
-        assert node.peers.refusals[Reason.DUPLICATE] == 1
+                await greet(messages, LinkPurpose.CONTROL, twin, node)
+        assert node.peers.refusals[LinkRefusalReason.DUPLICATE] == 1
         made.stop(first)
         while node.peers.linked:
             await trio.sleep(0.01)
-        async with stranger(node, Purpose.CONTROL) as (messages, _):
-            await greet(messages, Purpose.CONTROL, twin, node)
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
+            await greet(messages, LinkPurpose.CONTROL, twin, node)
             while not node.peers.linked:
                 await trio.sleep(0.01)
 
@@ -248,8 +248,8 @@ async def test_server_at_the_address_of_another_is_not_linked():
         node = await made.add(Node(own(1)))
         other = await made.add(Node(own(3)), dials=False, known=False)
         node.map.servers["s2"] = (2, [other.address])
-        await refused(node, Reason.SERVER)
-        async with stranger(other, Purpose.CONTROL) as (messages, _):
+        await refused(node, LinkRefusalReason.SERVER)
+        async with stranger(other, LinkPurpose.CONTROL) as (messages, _):
             await _hello(messages, wanted="s2")
             with pytest.raises(LinkError, match="this is server s3"):
                 await _prove(messages)
@@ -273,7 +273,7 @@ async def _hello(messages, **changes):
 
 
 async def _prove(messages):
-    greeting = Handshake(messages, Purpose.CONTROL, own(1), SECRET)
+    greeting = LinkHandshake(messages, LinkPurpose.CONTROL, own(1), SECRET)
     greeting._bind(messages.hello, await messages.receive_one())
     await greeting._prove(b"connects")
     await messages.receive_one()
@@ -282,20 +282,20 @@ async def _prove(messages):
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"version": 2}, Reason.VERSION),
-        ({"nonce": b"short"}, Reason.MALFORMED),
-        ({"server_id": "a server"}, Reason.MALFORMED),
-        ({"server_id": ""}, Reason.MALFORMED),
-        ({"node_id": 0}, Reason.MALFORMED),
-        ({"nobody": True}, Reason.MALFORMED),
-        ({"tail": b"\xff\xff"}, Reason.MALFORMED),
-        ({"wanted": "s" * link_limits.MAX_HANDSHAKE_BYTES}, Reason.MALFORMED),
+        ({"version": 2}, LinkRefusalReason.VERSION),
+        ({"nonce": b"short"}, LinkRefusalReason.MALFORMED),
+        ({"server_id": "a server"}, LinkRefusalReason.MALFORMED),
+        ({"server_id": ""}, LinkRefusalReason.MALFORMED),
+        ({"node_id": 0}, LinkRefusalReason.MALFORMED),
+        ({"nobody": True}, LinkRefusalReason.MALFORMED),
+        ({"tail": b"\xff\xff"}, LinkRefusalReason.MALFORMED),
+        ({"wanted": "s" * link_limits.MAX_HANDSHAKE_BYTES}, LinkRefusalReason.MALFORMED),
     ],
 )
 async def test_invalid_handshake_is_refused(changes, reason):
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, Purpose.CONTROL) as (messages, _):
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
             await _hello(messages, **changes)
             with pytest.raises(LinkError):
                 await messages.receive_one()
@@ -312,7 +312,7 @@ async def test_garbage_ends_only_its_call():
             b"\xff" * 100,
             message_frame(bytes(link_limits.MAX_PIECE + 2)),
         ):
-            async with stranger(node, Purpose.CONTROL) as (_, pipe):
+            async with stranger(node, LinkPurpose.CONTROL) as (_, pipe):
                 await pipe.send(garbage)
                 with pytest.raises(LinkError):
                     await pipe.receive()
@@ -324,10 +324,10 @@ async def test_wait_for_a_silent_client_ends(monkeypatch):
     monkeypatch.setattr(link_limits, "HANDSHAKE_SECONDS", 0.1)
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, Purpose.CONTROL) as (messages, _):
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
             with pytest.raises(LinkError, match="no handshake within"):
                 await messages.receive_one()
-        async with stranger(node, Purpose.CONTROL) as (messages, _pipe):
+        async with stranger(node, LinkPurpose.CONTROL) as (messages, _pipe):
             await _hello(messages)
             await messages.receive_one()
             with pytest.raises(LinkError, match="no handshake within"):
@@ -340,16 +340,16 @@ async def test_number_of_concurrent_handshakes_is_limited(monkeypatch, bound):
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
         async with (
-            stranger(node, Purpose.CONTROL) as (first, _),
-            stranger(node, Purpose.CONTROL) as (second, _),
+            stranger(node, LinkPurpose.CONTROL) as (first, _),
+            stranger(node, LinkPurpose.CONTROL) as (second, _),
         ):
             for messages in (first, second):
                 await _hello(messages)
                 await messages.receive_one()
-            async with stranger(node, Purpose.CONTROL) as (third, _):
+            async with stranger(node, LinkPurpose.CONTROL) as (third, _):
                 with pytest.raises(LinkError, match="2 handshakes are in progress"):
                     await third.receive_one()
-        assert node.peers.refusals[Reason.TOO_MANY] == 1
+        assert node.peers.refusals[LinkRefusalReason.TOO_MANY] == 1
 
 
 # A server without a cluster.
@@ -370,7 +370,7 @@ async def test_server_without_cluster_returns_no_cluster_id():
         member = await made.add(Node(own(1)), dials=True)
         member.map.servers["s2"] = (2, [newcomer.address])
         assert await member.peers.cluster_of("s2") is None
-        await refused(newcomer, Reason.NO_CLUSTER)
+        await refused(newcomer, LinkRefusalReason.NO_CLUSTER)
         assert member.peers.linked == ()
 
 
@@ -379,7 +379,11 @@ async def test_cluster_id_requires_the_secret():
         await made.add(Node(own(1)), dials=False)
         newcomer = await made.add(Node(None, secret=b"another"), dials=False)
         assert await newcomer.peers.cluster_of("s1") is None
-        assert newcomer.peers.refusals[Reason.SECRET] + made.nodes[0].peers.refusals[Reason.SECRET] > 0
+        assert (
+            newcomer.peers.refusals[LinkRefusalReason.SECRET]
+            + made.nodes[0].peers.refusals[LinkRefusalReason.SECRET]
+            > 0
+        )
 
 
 async def test_a_server_that_has_joined_is_linked():
@@ -411,7 +415,7 @@ def test_the_certificate_of_a_server_names_its_host(host):
 def test_certificate_for_another_host_is_refused(host):
     with pytest.raises(HandshakeError, match=r"certificate for One\.example") as caught:
         check_certificate(CERTIFICATE, [(host, 1)], "s1")
-    assert caught.value.reason is Reason.CERTIFICATE
+    assert caught.value.reason is LinkRefusalReason.CERTIFICATE
 
 
 @pytest.mark.parametrize("certificate", [None, {}, {"subjectAltName": (("URI", "one.example"),)}])

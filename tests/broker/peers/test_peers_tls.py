@@ -26,8 +26,8 @@ from peers_support import (
     wait_idle,
 )
 
-from liftbridge.broker.peers import LinkError, Reason
-from liftbridge.broker.peers.model import Purpose
+from liftbridge.broker.peers import LinkError, LinkRefusalReason
+from liftbridge.broker.peers.model import LinkPurpose
 from liftbridge.net import poller
 
 KEY = (uuid.UUID(int=11), 0)
@@ -114,7 +114,7 @@ async def test_tls_without_client_certificates_and_secret_is_refused(authority):
     async with net() as made:
         node = await made.add(authority.node(2, mutual=False), dials=False)
         await made.add(authority.node(1, mutual=False))
-        await refused(node, Reason.CERTIFICATE)
+        await refused(node, LinkRefusalReason.CERTIFICATE)
         assert node.peers.linked == ()
 
 
@@ -122,11 +122,11 @@ async def test_tls_without_client_certificates_uses_the_secret(authority):
     async with net() as made:
         node = await made.add(authority.node(2, SECRET, mutual=False), dials=False)
         await made.add(authority.node(1, b"another secret", mutual=False))
-        await refused(node, Reason.SECRET)
+        await refused(node, LinkRefusalReason.SECRET)
         assert node.peers.linked == ()
 
 
-@pytest.mark.parametrize("purpose", [Purpose.CONTROL, Purpose.DATA])
+@pytest.mark.parametrize("purpose", [LinkPurpose.CONTROL, LinkPurpose.DATA])
 async def test_client_certificate_opens_no_link(authority, purpose):
     """It has the same CA, but does not name the host of a server."""
     async with net() as made:
@@ -136,7 +136,7 @@ async def test_client_certificate_opens_no_link(authority, purpose):
         async with stranger(node, purpose, authority.client("client.example")) as (messages, _):
             with pytest.raises(LinkError, match=r"certificate for client\.example"):
                 await greet(messages, purpose, own(1), node, b"")
-        assert node.peers.refusals[Reason.CERTIFICATE] == 1
+        assert node.peers.refusals[LinkRefusalReason.CERTIFICATE] == 1
 
 
 async def test_unknown_server_is_refused_until_it_is_registered(authority):
@@ -144,7 +144,7 @@ async def test_unknown_server_is_refused_until_it_is_registered(authority):
         node = await made.add(authority.node(2), dials=False)
         other = await made.add(authority.node(1), known=False)
         other.map.servers["s2"] = (2, [node.address])
-        await refused(node, Reason.CERTIFICATE)
+        await refused(node, LinkRefusalReason.CERTIFICATE)
         made.tell(other)
         await linked(other, node)
 

@@ -16,7 +16,7 @@ from liftbridge._log import BatchBuilder
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.replication import held_messages as succession
-from liftbridge.broker.replication.held_messages import JOIN, TAKE, HeldMessages
+from liftbridge.broker.replication.held_messages import JOIN, TAKE, HandoverBuffer
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.metadata.operation_format import OperationError
 from liftbridge.native._wire import PartitionSink
@@ -32,7 +32,7 @@ class Broker:
 
     def __init__(self, controller, connection):
         self.connection = connection
-        self.succession = HeldMessages(
+        self.succession = HandoverBuffer(
             controller, connection, connection, self._ask, lambda _: True, Timeouts(60)
         )
         self.other = None

@@ -12,13 +12,13 @@ import trio
 from peers_support import KEY, STREAM, Net, Node, fetch, net, own, wait_idle
 
 from liftbridge._log import BatchBuilder
-from liftbridge.broker.peers import FollowLink, link_limits
+from liftbridge.broker.peers import LinkToLeader, link_limits
 from liftbridge.broker.replication import followers
 from liftbridge.broker.replication.replicator import Replicator
 from liftbridge.core.metadata.model import Guarantees, Partition
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.replication.lease import Lease
-from liftbridge.core.replication.messages import Accepted, Data, Fence, Fenced
+from liftbridge.core.replication.messages import Data, FenceReason, FetchAccepted, FetchFenced
 from liftbridge.log import Log, LogOptions
 
 EPOCH = 4
@@ -46,11 +46,11 @@ def one_record(value: bytes = b"1") -> BatchBuilder:
     return builder
 
 
-async def follow(made: Net, follower: Node, leader: Node) -> FollowLink:
+async def follow(made: Net, follower: Node, leader: Node) -> LinkToLeader:
     """The follower's end of a link, which stays open."""
-    send, receive = trio.open_memory_channel[FollowLink](1)
+    send, receive = trio.open_memory_channel[LinkToLeader](1)
 
-    async def keep(link: FollowLink) -> None:
+    async def keep(link: LinkToLeader) -> None:
         await send.send(link)
         await trio.sleep_forever()
 
@@ -59,7 +59,7 @@ async def follow(made: Net, follower: Node, leader: Node) -> FollowLink:
 
 
 @asynccontextmanager
-async def replicating() -> AsyncIterator[tuple[Replicator, FollowLink]]:
+async def replicating() -> AsyncIterator[tuple[Replicator, LinkToLeader]]:
     """The leader's replicator, and the follower's link to it."""
     async with net() as made:
         follower = await made.add(Node(own(1)), dials=False)
@@ -82,7 +82,7 @@ async def test_early_follower_is_answered_when_the_leader_takes_over(tmp_path):
         assert KEY not in answers, "it does not lead there yet"
 
         replicator.lead(Led(tmp_path, 0, "s1"))
-        assert isinstance((await answered(link, KEY))[KEY], Accepted)
+        assert isinstance((await answered(link, KEY))[KEY], FetchAccepted)
 
 
 async def test_follower_begins_again_when_the_log_is_opened_again_in_the_same_epoch(tmp_path):
@@ -91,13 +91,13 @@ async def test_follower_begins_again_when_the_log_is_opened_again_in_the_same_ep
         led = Led(tmp_path, 0, "s1")
         paused = replicator.lead(led)
         link.send(KEY, fetch("s1", leader_epoch=EPOCH))
-        assert isinstance((await answered(link, KEY))[KEY], Accepted)
+        assert isinstance((await answered(link, KEY))[KEY], FetchAccepted)
 
         paused.end()
         replicator.lead(led)
         answer = (await answered(link, KEY))[KEY]
-        assert isinstance(answer, Fenced)
-        assert answer.reason is Fence.OLD_SESSION
+        assert isinstance(answer, FetchFenced)
+        assert answer.reason is FenceReason.OLD_SESSION
 
 
 class Scheduled(trio.abc.Instrument):
@@ -132,7 +132,7 @@ async def test_message_is_replicated_without_waking_link_tasks(tmp_path, nursery
         scheduled = Scheduled()
         trio.lowlevel.add_instrument(scheduled)
         for offset in range(3):
-            with replicator._peers.turn:
+            with replicator._peers.read_cycle:
                 led.log.writer.append(one_record(), EPOCH)
                 leading.appended(100)
             while leading.high_watermark < offset:
@@ -171,7 +171,7 @@ async def test_high_watermark_goes_with_the_next_batch_and_the_last_one_alone(tm
         come: list[Data] = []
 
         async def replicate(offset: int) -> None:
-            with replicator._peers.turn:
+            with replicator._peers.read_cycle:
                 led.log.writer.append(one_record(), EPOCH)
                 leading.appended(100)
             while not (come and come[-1].batches and come[-1].batches[0].first == offset):
@@ -216,7 +216,7 @@ async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path, nursery
         active = led.log.segments.active
         start = active.end
         for number in range(800):
-            with nullcontext() if number % 50 == 7 else replicator._peers.turn:
+            with nullcontext() if number % 50 == 7 else replicator._peers.read_cycle:
                 for _ in range(1 + (number % 50 == 9)):
                     builder = one_record(bytes(40_000 if number % 50 == 11 else 14_000))
                     led.log.writer.append(builder, EPOCH)
@@ -229,7 +229,7 @@ async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path, nursery
         nursery.cancel_scope.cancel()
 
 
-async def answered(link: FollowLink, key: tuple[uuid.UUID, int]) -> dict[tuple[uuid.UUID, int], object]:
+async def answered(link: LinkToLeader, key: tuple[uuid.UUID, int]) -> dict[tuple[uuid.UUID, int], object]:
     """The first answers until there is one for that partition."""
     answers: dict[tuple[uuid.UUID, int], object] = {}
     while key not in answers:

@@ -1,4 +1,4 @@
-"""A cluster state with a `Control` that decides on it; heartbeats come when a test says so."""
+"""A cluster state with a `ControllerDecisions` that decides on it; heartbeats come when a test says so."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from metadata_cases import create
 
-from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker, UnfenceBroker
+from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind, UnfenceBroker
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.comparison import Position
-from liftbridge.core.metadata.controller_decisions import Control, HeartbeatResult
+from liftbridge.core.metadata.comparison import LogEndPosition
+from liftbridge.core.metadata.controller_decisions import ControllerDecisions, HeartbeatResult
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import Guarantees, Partition
 from liftbridge.core.metadata.operations import Operation
@@ -51,7 +51,7 @@ class Controlled:
 
     def begin(self) -> None:
         """A controller begins to decide."""
-        self.control = Control(self.state, self.now)
+        self.control = ControllerDecisions(self.state, self.now)
 
     @property
     def partition(self) -> Partition:
@@ -66,7 +66,7 @@ class Controlled:
     def apply(self, operation: Operation):
         return self.state.apply(self.state.applied_index + 1, operation)
 
-    def register(self, name: str, ended: Ended = Ended.CLEAN) -> None:
+    def register(self, name: str, ended: ShutdownKind = ShutdownKind.CLEAN) -> None:
         run = uuid.UUID(int=next(self._incarnations))
         self.apply(RegisterBroker(name, run, feature_level=FEATURE_LEVEL, ended=ended))
 
@@ -92,7 +92,7 @@ class Controlled:
         for name, questions in self.control.wanted().items():
             if not names or name in names:
                 epoch, end = ends.get(name, (1, 0))
-                position = Position(epoch, end, end, name in lost, damaged=int(name in damaged))
+                position = LogEndPosition(epoch, end, end, name in lost, damaged=int(name in damaged))
                 self.control.stated(name, self.epoch(name), dict.fromkeys(questions, position))
 
     def due(self) -> list[Operation]:

@@ -9,8 +9,8 @@ from itertools import islice
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from liftbridge.core.metadata.balance import Layout, plan
-from liftbridge.core.metadata.broker_operations import Ended
+from liftbridge.core.metadata.balance import ReplicaPlanner, plan
+from liftbridge.core.metadata.broker_operations import ShutdownKind
 from liftbridge.core.metadata.brokers import Broker, BrokerState
 from liftbridge.core.metadata.model import Partition, Stream, StreamSettings
 
@@ -19,7 +19,9 @@ NAMES = "abcdef"
 
 def broker(name: str, rack: str = "", state: BrokerState = BrokerState.ACTIVE, **marks: bool) -> Broker:
     number = ord(name)
-    return Broker(name, uuid.UUID(int=number), number, (), rack, 1, Ended.CLEAN, number, state, **marks)
+    return Broker(
+        name, uuid.UUID(int=number), number, (), rack, 1, ShutdownKind.CLEAN, number, state, **marks
+    )
 
 
 def stream(number: int, *replicas: str, **changes) -> Stream:
@@ -138,7 +140,7 @@ def test_plan_executed_in_steps_converges_to_an_equal_result(layout, racks, lot,
     whole = carried_out(streams, plan(streams, brokers))
     now, costs = streams, 0
     for _ in range(200):
-        steps = Layout(now, brokers)
+        steps = ReplicaPlanner(now, brokers)
         before = steps.replicas
         if not list(islice(steps.steps(), lot)):
             break

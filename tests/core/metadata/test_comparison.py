@@ -8,12 +8,17 @@ import pytest
 from controller_cases import STREAM, TICK, Controlled
 from metadata_cases import copy_of
 
-from liftbridge.core.metadata.broker_operations import AdmitBroker, Ended, RegisterBroker, UnfenceBroker
+from liftbridge.core.metadata.broker_operations import (
+    AdmitBroker,
+    RegisterBroker,
+    ShutdownKind,
+    UnfenceBroker,
+)
 from liftbridge.core.metadata.operations import PauseStream, ResumeStream
 from liftbridge.core.metadata.replica_operations import (
     ChangeLeaders,
+    ElectionMode,
     LeaderChange,
-    Mode,
     Reassignment,
     ReassignPartitions,
 )
@@ -35,7 +40,7 @@ def restarted(*, in_sync: str = "abc", **guarantees: int) -> Controlled:
     return cluster
 
 
-def modes(done: list[object]) -> list[Mode]:
+def modes(done: list[object]) -> list[ElectionMode]:
     return [change.mode for each in done if isinstance(each, ChangeLeaders) for change in each.changes]
 
 
@@ -75,7 +80,7 @@ def test_last_in_sync_replica_does_not_lead_before_a_longer_log():
     cluster.up = set("abc")
     cluster.run(TICK)
     cluster.state_positions(a=(1, 3), b=(1, 9), c=(1, 8))
-    assert modes(cluster.run(TICK)) == [Mode.COMPARED]
+    assert modes(cluster.run(TICK)) == [ElectionMode.COMPARED]
     partition = cluster.partition
     assert (partition.leader, partition.isr, partition.elr) == ("b", ("b",), ())
     assert partition.unclean_epoch == 0
@@ -86,7 +91,7 @@ def test_last_in_sync_replica_leads_if_no_log_is_longer():
     cluster.up = set("abc")
     cluster.run(TICK)
     cluster.state_positions(a=(1, 9), b=(1, 8), c=(1, 9))
-    assert modes(cluster.run(TICK)) == [Mode.CLEAN]
+    assert modes(cluster.run(TICK)) == [ElectionMode.CLEAN]
     assert cluster.partition.leader == "c"
 
 
@@ -138,7 +143,7 @@ def test_eligible_replica_leads_only_after_reporting_its_position():
 @pytest.mark.parametrize(("level", "expected"), [(1, UnfenceBroker), (2, AdmitBroker)])
 def test_new_operations_are_not_proposed_to_old_brokers(level, expected):
     cluster = Controlled(min_isr=1)
-    cluster.apply(RegisterBroker("old", uuid.UUID(int=7), feature_level=level, ended=Ended.CLEAN))
+    cluster.apply(RegisterBroker("old", uuid.UUID(int=7), feature_level=level, ended=ShutdownKind.CLEAN))
     cluster.register("a")
     cluster.beat("a")
     assert [type(each) for each in cluster.due()] == [expected]
@@ -156,7 +161,7 @@ def test_only_replica_leads_at_once():
 def test_replica_outside_isr_does_not_replace_the_last_in_sync_one():
     cluster = Controlled(min_isr=1)
     cluster.isr("a")
-    change = LeaderChange(STREAM, 0, cluster.partition.epoch, "b", Mode.COMPARED)
+    change = LeaderChange(STREAM, 0, cluster.partition.epoch, "b", ElectionMode.COMPARED)
     assert cluster.apply(ChangeLeaders((change,))).results[0].refusal is not None
     assert cluster.partition.leader == "a"
 

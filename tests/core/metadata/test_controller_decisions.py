@@ -8,21 +8,21 @@ from controller_cases import STREAM, TICK, WHERE, Controlled
 from liftbridge.core.metadata.broker_operations import (
     AdmitBroker,
     DrainBroker,
-    Ended,
     FenceBroker,
+    ShutdownKind,
     UnregisterBroker,
     WithdrawReplicas,
 )
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.comparison import Position
+from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import (
     BROKERS_AT_ONCE,
     CHANGES_AT_ONCE,
     MOVES_AT_ONCE,
-    Control,
+    ControllerDecisions,
     HeartbeatResult,
 )
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange, Mode
+from liftbridge.core.metadata.replica_operations import ChangeLeaders, ElectionMode, LeaderChange
 
 # -- sessions
 
@@ -211,7 +211,7 @@ def lose_power(cluster: Controlled, *names: str) -> None:
     """All brokers stop without a proof of their end; those come back."""
     cluster.up = set(names)
     for name in "abc":
-        cluster.register(name, Ended.UNCLEAN)
+        cluster.register(name, ShutdownKind.UNCLEAN)
 
 
 def test_most_complete_last_known_replica_leads_after_all_answers():
@@ -258,7 +258,7 @@ def test_equal_replica_with_most_on_disk_is_elected():
     lose_power(cluster, "a", "b", "c")
     cluster.run(TICK)
     for name, synced in (("b", 3), ("c", 5)):
-        position = Position(1, 9, synced, False)
+        position = LogEndPosition(1, 9, synced, False)
         cluster.control.stated(name, cluster.epoch(name), {WHERE: position})
     cluster.run(TICK)
     assert cluster.partition.leader == "c"
@@ -270,12 +270,12 @@ def test_position_of_an_earlier_run_is_ignored():
     cluster.run(TICK)
     old = cluster.epoch("c")
     cluster.state_positions("c", c=(9, 9))
-    cluster.register("c", Ended.UNCLEAN)
+    cluster.register("c", ShutdownKind.UNCLEAN)
     cluster.run(TICK)
     cluster.state_positions("b", b=(1, 1))
     cluster.run(TICK)
     assert cluster.partition.leader == ""
-    cluster.control.stated("c", old, {WHERE: Position(9, 9, 9, False)})
+    cluster.control.stated("c", old, {WHERE: LogEndPosition(9, 9, 9, False)})
     assert dict(cluster.control.wanted()) == {"c": [WHERE]}
     cluster.state_positions("c", c=(0, 0))
     cluster.run(TICK)
@@ -284,8 +284,8 @@ def test_position_of_an_earlier_run_is_ignored():
 
 def test_unrequested_position_is_ignored():
     cluster = Controlled(min_isr=2)
-    cluster.control.stated("a", cluster.epoch("a"), {WHERE: Position(9, 9, 9, False)})
-    cluster.control.stated("z", 1, {WHERE: Position(9, 9, 9, False)})
+    cluster.control.stated("a", cluster.epoch("a"), {WHERE: LogEndPosition(9, 9, 9, False)})
+    cluster.control.stated("z", 1, {WHERE: LogEndPosition(9, 9, 9, False)})
     lose_power(cluster, "a", "b", "c")
     cluster.run(TICK)
     assert set(cluster.control.wanted()) == {"b", "c"}
@@ -317,7 +317,7 @@ def test_unclean_election_chooses_the_most_complete_replica():
     cluster = unclean_cluster()
     cluster.state_positions(b=(1, 4), c=(1, 6))
     done = cluster.run(3.0)
-    assert [change.mode for operation in done for change in operation.changes] == [Mode.UNCLEAN]
+    assert [change.mode for operation in done for change in operation.changes] == [ElectionMode.UNCLEAN]
     assert cluster.partition.leader == "c"
 
 
@@ -434,7 +434,7 @@ def test_preferred_leader_leads_again_after_a_stable_time():
 
 def test_preferred_leader_does_not_lead_again_without_rebalancing():
     cluster = Controlled()
-    cluster.control = Control(cluster.state, cluster.now, rebalance_leaders=False)
+    cluster.control = ControllerDecisions(cluster.state, cluster.now, rebalance_leaders=False)
     cluster.apply(ChangeLeaders((LeaderChange(STREAM, 0, cluster.partition.epoch, "b"),)))
     assert cluster.run(30) == []
 
@@ -480,6 +480,6 @@ def test_leaderships_do_not_move_to_inactive_brokers(how):
 
 def test_controller_without_brokers_proposes_nothing():
     cluster = Controlled()
-    empty = Control(type(cluster.state)(), 5.0)
+    empty = ControllerDecisions(type(cluster.state)(), 5.0)
     assert empty.due(5.0) == []
     assert 5.0 < empty.next_due() <= 5.0 + 3.0

@@ -20,8 +20,8 @@ from rounds import soak
 from liftbridge.core.metadata.broker_operations import (
     AdmitBroker,
     DrainBroker,
-    Ended,
     FenceBroker,
+    ShutdownKind,
     UnfenceBroker,
     WithdrawReplicas,
 )
@@ -134,7 +134,7 @@ class Story(Controlled):
     def do_noise(self, name: str) -> None:
         self.up.add(name)
 
-    def do_restart(self, name: str, ended: Ended) -> None:
+    def do_restart(self, name: str, ended: ShutdownKind) -> None:
         self.register(name, ended)
         self.leaving.discard(name)
         self.left.discard(name)
@@ -182,7 +182,7 @@ steps = st.one_of(
     st.tuples(st.just("rounds"), st.integers(1, 20)),
     st.tuples(st.just("silence"), names),
     st.tuples(st.just("noise"), names),
-    st.tuples(st.just("restart"), names, st.sampled_from(Ended)),
+    st.tuples(st.just("restart"), names, st.sampled_from(ShutdownKind)),
     st.tuples(st.just("leave"), names),
     st.tuples(st.just("shrink"), numbers, names),
     st.tuples(st.just("grow"), numbers),
@@ -210,7 +210,7 @@ def test_eligible_broker_leads_when_faults_end(history, survivors, min_isr, uncl
         if name not in survivors:
             story.up.discard(name)
         elif name not in story.up or name in story.left or not story.is_(name, BrokerState.ACTIVE):
-            story.do_restart(name, Ended.CLEAN)
+            story.do_restart(name, ShutdownKind.CLEAN)
     # A session until the dead are fenced, one for what is on its way, two until an unclean election, and one
     # more, as what was proposed meanwhile may be refused.
     story.do_rounds(int(5 * SESSION / TICK) + 8)

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from controller_cases import TICK, WHERE, Controlled
 
-from liftbridge.core.metadata.broker_operations import Mark, MarkBroker
+from liftbridge.core.metadata.broker_operations import MarkBroker, OperatorMark
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.operations import ChangeGroupCoordinator, JoinGroup
-from liftbridge.core.metadata.replica_operations import Mode
+from liftbridge.core.metadata.replica_operations import ElectionMode
 
-DRAIN = MarkBroker("a", Mark.DRAINED)
+DRAIN = MarkBroker("a", OperatorMark.DRAINED)
 
 
 def leaders(cluster: Controlled) -> list[str]:
@@ -40,7 +40,7 @@ def test_drain_lasts_over_restarts_and_controller_changes():
         cluster.isr("a", "b", "c", partition=number)
     assert "a" not in leaders(cluster)
     assert cluster.run(60) == []  # it is not given anything, to be relieved of it at once
-    cluster.apply(MarkBroker("a", Mark.DRAINED, end=True))
+    cluster.apply(MarkBroker("a", OperatorMark.DRAINED, end=True))
     cluster.run(60)
     assert cluster.partition.leader == "a"
 
@@ -71,7 +71,7 @@ def test_drained_broker_replaces_a_stopping_leader_as_last_resort():
 
 def test_drained_broker_is_the_last_choice_after_a_leader_failure():
     cluster = Controlled()
-    cluster.apply(MarkBroker("b", Mark.DRAINED))
+    cluster.apply(MarkBroker("b", OperatorMark.DRAINED))
     cluster.up = {"b", "c"}
     cluster.run(4)
     assert cluster.partition.leader == "c"
@@ -111,7 +111,7 @@ def test_forced_election_chooses_the_most_complete_replica():
     assert cluster.run(TICK) == []
     cluster.state_positions("c", c=(1, 6))
     (operation,) = cluster.run(TICK)
-    assert [change.mode for change in operation.changes] == [Mode.FORCED]
+    assert [change.mode for change in operation.changes] == [ElectionMode.FORCED]
     assert cluster.partition.leader == "c"
     assert cluster.partition.unclean_epoch == cluster.partition.leader_epoch
     assert not cluster.control.forced(cluster.now)

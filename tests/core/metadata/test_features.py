@@ -8,8 +8,8 @@ import pytest
 from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata.broker_operations import (
-    Mark,
     MarkBroker,
+    OperatorMark,
     RegisterBroker,
     UnfenceBroker,
     UnregisterBroker,
@@ -22,7 +22,7 @@ from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
-DRAIN = MarkBroker("a", Mark.DRAINED)
+DRAIN = MarkBroker("a", OperatorMark.DRAINED)
 
 
 def apply(state: ClusterState, operation) -> object:
@@ -84,11 +84,11 @@ def test_place_of_a_member_is_taken_only_when_every_broker_supports_it(instance)
 
 def test_outdated_broker_can_be_removed_only_when_dead():
     state = cluster(a=1, b=0, c=1)
-    refuses(state, MarkBroker("b", Mark.REMOVED), "broker 'b' runs a version")
+    refuses(state, MarkBroker("b", OperatorMark.REMOVED), "broker 'b' runs a version")
     apply(state, RegisterBroker("b", uuid.UUID(int=10), feature_level=0))  # fenced until it is heard of
-    refuses(state, MarkBroker("a", Mark.REMOVED), "broker 'b' runs a version")
-    refuses(state, MarkBroker("b", Mark.DRAINED), "broker 'b' runs a version")
-    apply(state, MarkBroker("b", Mark.REMOVED))
+    refuses(state, MarkBroker("a", OperatorMark.REMOVED), "broker 'b' runs a version")
+    refuses(state, MarkBroker("b", OperatorMark.DRAINED), "broker 'b' runs a version")
+    apply(state, MarkBroker("b", OperatorMark.REMOVED))
 
 
 def test_outdated_broker_cannot_register_after_use_of_a_new_feature():

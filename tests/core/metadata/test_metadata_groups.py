@@ -11,7 +11,7 @@ from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invaria
 from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata import groups as limits
-from liftbridge.core.metadata.assignment import Budget, assign
+from liftbridge.core.metadata.assignment import RebalanceBudget, assign
 from liftbridge.core.metadata.coordinator_reports import CoordinatorReports
 from liftbridge.core.metadata.groups import Group, Member, choose_coordinator
 from liftbridge.core.metadata.operations import (
@@ -142,20 +142,20 @@ sizes = st.dictionaries(st.sampled_from(STREAMS), st.integers(1, 9))
 def test_any_change_gives_a_balanced_assignment(wanted, before, after):
     """The previous assignment is empty, or has other numbers of partitions."""
     empty = {consumer: dict.fromkeys(sorted(names), ()) for consumer, names in wanted.items()}
-    first = assign(empty, before, Budget(10**9))
+    first = assign(empty, before, RebalanceBudget(10**9))
     check_assignment(first, before)
-    second = assign(first, after, Budget(10**9))
+    second = assign(first, after, RebalanceBudget(10**9))
     check_assignment(second, after)
-    assert assign(second, after, Budget(10**9)) == second, "what is balanced stays"
-    assert all(share is second[name] for name, share in assign(second, after, Budget(10**9)).items())
+    assert assign(second, after, RebalanceBudget(10**9)) == second, "what is balanced stays"
+    assert all(share is second[name] for name, share in assign(second, after, RebalanceBudget(10**9)).items())
     order = dict(reversed(first.items()))
-    assert assign(order, after, Budget(10**9)) == second, "the order of the members means nothing"
+    assert assign(order, after, RebalanceBudget(10**9)) == second, "the order of the members means nothing"
 
 
 @given(subscriptions, sizes, st.integers(0, 30))
 def test_assignment_without_budget_still_covers_every_partition(wanted, partitions, budget):
     empty = {consumer: dict.fromkeys(sorted(names), ()) for consumer, names in wanted.items()}
-    members = assign(empty, partitions, Budget(budget))
+    members = assign(empty, partitions, RebalanceBudget(budget))
     for name in {name for share in members.values() for name in share}:
         owned = [partition for share in members.values() for partition in share.get(name, ())]
         assert sorted(owned) == list(range(partitions.get(name, 0)))

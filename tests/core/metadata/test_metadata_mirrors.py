@@ -10,7 +10,7 @@ from metadata_cases import copy_of, create
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import RegisterBroker
 from liftbridge.core.metadata.mirror_operations import CheckMirror, FollowSource, PromoteMirror, StopMirror
-from liftbridge.core.metadata.model import NO_MORE, Followed, Mirror, SourceCheck, StreamSettings
+from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, Followed, Mirror, SourceCheck, StreamSettings
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_operations import EditStream
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -63,7 +63,7 @@ def test_edit_of_a_mirror_wins_over_a_change_of_its_source_that_was_read_before(
 
     def follow(settings, *subjects):
         followed = Followed((first, *subjects), state_ns=5, erasures=(0, 3))
-        return apply(state, FollowSource("orders", STREAM, settings, NO_MORE, followed))
+        return apply(state, FollowSource("orders", STREAM, settings, DEFAULT_GUARANTEES, followed))
 
     follow(StreamSettings(compression="lz4", retention_max_bytes=1), "a", "b")
     apply(state, EditStream("orders", STREAM, StreamSettings(compression="lz4"), remove_subjects=("a",)))

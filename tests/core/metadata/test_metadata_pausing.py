@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from metadata_cases import copy_of, create, histories, run
 
-from liftbridge.core.metadata.model import NEVER, Partition, Times
+from liftbridge.core.metadata.model import NEVER, ChangeTimes, Partition
 from liftbridge.core.metadata.operations import (
     DeleteStream,
     PauseStream,
@@ -91,13 +91,13 @@ def test_pause_sets_resume_all_and_resume_clears_it():
 def test_first_and_latest_time_of_changes_are_kept():
     state = after(pause(0, at=10), pause(0, at=20), readonly(0, at=25))
     first, second, _ = state.stream("orders").partitions
-    assert (first.pause_times, first.readonly_times) == (Times(10, 10), Times(25, 25))
+    assert (first.pause_times, first.readonly_times) == (ChangeTimes(10, 10), ChangeTimes(25, 25))
     assert (second.pause_times, second.readonly_times) == (NEVER, NEVER)
     for operation in (resume(at=30), readonly(0, value=False, at=40), readonly(value=False, at=50)):
         state.apply(state.applied_index + 1, operation)
     for restored in (state, copy_of(state)):
         first, second, _ = restored.stream("orders").partitions
-        assert (first.pause_times, first.readonly_times) == (Times(10, 30), Times(25, 40))
+        assert (first.pause_times, first.readonly_times) == (ChangeTimes(10, 30), ChangeTimes(25, 40))
         assert (second.pause_times, second.readonly_times) == (NEVER, NEVER)
 
 
@@ -156,7 +156,7 @@ def test_other_operations_do_not_pause_partitions(history):
                     assert isinstance(operation, SetStreamReadonly)
 
 
-def what_was_set(partition: Partition) -> tuple[bool, bool, Times, Times]:
+def what_was_set(partition: Partition) -> tuple[bool, bool, ChangeTimes, ChangeTimes]:
     return partition.paused, partition.readonly, partition.pause_times, partition.readonly_times
 
 

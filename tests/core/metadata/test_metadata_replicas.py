@@ -12,11 +12,11 @@ from metadata_cases import create
 
 from liftbridge.core.metadata.broker_operations import (
     DrainBroker,
-    Ended,
     FenceBroker,
-    Mark,
     MarkBroker,
+    OperatorMark,
     RegisterBroker,
+    ShutdownKind,
     UnfenceBroker,
     UnregisterBroker,
     WithdrawReplicas,
@@ -30,13 +30,13 @@ from liftbridge.core.metadata.placement import Placement
 from liftbridge.core.metadata.replica_operations import (
     AlterIsr,
     ChangeLeaders,
+    ElectionMode,
     IsrChange,
     LeaderChange,
-    Mode,
     Reassignment,
     ReassignPartitions,
 )
-from liftbridge.core.metadata.replicas import Refusal, preferred_leaders
+from liftbridge.core.metadata.replicas import PartitionChangeRefusal, preferred_leaders
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 
@@ -68,7 +68,7 @@ class Cluster:
     def epoch(self, name):
         return self.state.brokers[name].epoch
 
-    def register(self, name, ended=Ended.CLEAN, feature_level=FEATURE_LEVEL, **changes):
+    def register(self, name, ended=ShutdownKind.CLEAN, feature_level=FEATURE_LEVEL, **changes):
         run = uuid.UUID(int=1000 + self.index)
         return self.apply(RegisterBroker(name, run, feature_level=feature_level, ended=ended, **changes))
 
@@ -91,7 +91,7 @@ class Cluster:
         }
         return self.apply(AlterIsr((IsrChange(**{**values, **changes}),))).results[0]
 
-    def lead(self, name, mode=Mode.CLEAN, **changes):
+    def lead(self, name, mode=ElectionMode.CLEAN, **changes):
         change = LeaderChange(STREAM, 0, self.partition.epoch, name, mode)
         return self.apply(ChangeLeaders((dataclasses.replace(change, **changes),))).results[0]
 
@@ -117,15 +117,15 @@ def test_leader_changes_the_isr():
 @pytest.mark.parametrize(
     ("changes", "refusal"),
     [
-        ({"stream_id": uuid.UUID(int=2)}, Refusal.NO_PARTITION),
-        ({"partition": 1}, Refusal.NO_PARTITION),
-        ({"epoch": 1}, Refusal.PARTITION_EPOCH),
-        ({"leader": "b"}, Refusal.LEADER),
-        ({"leader_epoch": 1}, Refusal.LEADER_EPOCH),
-        ({"isr": (("a", 1), ("b", 2))}, Refusal.BROKER_EPOCH),
-        ({"isr": (("a", 1), ("z", 2))}, Refusal.NOT_A_REPLICA),
-        ({"isr": (("b", 3),)}, Refusal.LEADER_NOT_IN_SYNC),
-        ({"isr": ()}, Refusal.LEADER_NOT_IN_SYNC),
+        ({"stream_id": uuid.UUID(int=2)}, PartitionChangeRefusal.NO_PARTITION),
+        ({"partition": 1}, PartitionChangeRefusal.NO_PARTITION),
+        ({"epoch": 1}, PartitionChangeRefusal.PARTITION_EPOCH),
+        ({"leader": "b"}, PartitionChangeRefusal.LEADER),
+        ({"leader_epoch": 1}, PartitionChangeRefusal.LEADER_EPOCH),
+        ({"isr": (("a", 1), ("b", 2))}, PartitionChangeRefusal.BROKER_EPOCH),
+        ({"isr": (("a", 1), ("z", 2))}, PartitionChangeRefusal.NOT_A_REPLICA),
+        ({"isr": (("b", 3),)}, PartitionChangeRefusal.LEADER_NOT_IN_SYNC),
+        ({"isr": ()}, PartitionChangeRefusal.LEADER_NOT_IN_SYNC),
     ],
 )
 def test_isr_change_for_an_outdated_state_is_refused(changes, refusal):
@@ -141,14 +141,14 @@ def test_refused_change_does_not_affect_the_rest_of_a_batch():
     good = IsrChange(STREAM, 1, cluster.partition.epoch, "a", cluster.partition.epoch, (("a", 1),))
     bad = dataclasses.replace(good, partition=0, epoch=1)
     results = cluster.apply(AlterIsr((bad, good))).results
-    assert [result.refusal for result in results] == [Refusal.PARTITION_EPOCH, None]
+    assert [result.refusal for result in results] == [PartitionChangeRefusal.PARTITION_EPOCH, None]
     assert cluster.state.partition("orders", 1).isr == ("a",)
 
 
 def test_fenced_broker_does_not_join_the_isr():
     cluster = Cluster()
     cluster.fence("c")
-    assert cluster.isr("a", "b", "c").refusal is Refusal.NOT_ALIVE
+    assert cluster.isr("a", "b", "c").refusal is PartitionChangeRefusal.NOT_ALIVE
 
 
 # -- eligible leader replicas
@@ -210,7 +210,7 @@ def test_fencing_a_follower_keeps_the_leader_epoch():
 def test_fenced_broker_leads_nothing():
     cluster = Cluster()
     cluster.fence("b")
-    assert cluster.lead("b").refusal is Refusal.NOT_ALIVE
+    assert cluster.lead("b").refusal is PartitionChangeRefusal.NOT_ALIVE
     cluster.fence("a")
     assert cluster.partition.leader == "c"
 
@@ -289,10 +289,10 @@ def test_registering_twice_in_one_run_does_nothing():
 @pytest.mark.parametrize(
     ("ended", "synced", "has_everything"),
     [
-        (Ended.CLEAN, False, True),
-        (Ended.UNCLEAN, False, False),
-        (Ended.UNCLEAN, True, True),
-        (Ended.LOST, True, False),
+        (ShutdownKind.CLEAN, False, True),
+        (ShutdownKind.UNCLEAN, False, False),
+        (ShutdownKind.UNCLEAN, True, True),
+        (ShutdownKind.LOST, True, False),
     ],
 )
 def test_replica_with_possible_losses_leaves_the_isr_at_registration(ended, synced, has_everything):
@@ -335,7 +335,7 @@ def test_eligible_replica_with_possible_losses_is_no_longer_eligible():
     cluster = Cluster(min_isr=2)
     cluster.fence("c", "b")
     assert cluster.partition.elr == ("b",)
-    cluster.register("b", Ended.UNCLEAN)
+    cluster.register("b", ShutdownKind.UNCLEAN)
     assert cluster.partition.elr == ()
     cluster.fence("a")
     cluster.unfence("b")
@@ -345,7 +345,7 @@ def test_eligible_replica_with_possible_losses_is_no_longer_eligible():
 def test_only_replica_leads_again_after_losses_as_unclean_election():
     cluster = Cluster()
     cluster.isr("a")
-    cluster.register("a", Ended.UNCLEAN)
+    cluster.register("a", ShutdownKind.UNCLEAN)
     assert (cluster.partition.leader, cluster.partition.isr) == ("", ())
     assert cluster.partition.last_known == ("a",)
     cluster.unfence("b")
@@ -359,7 +359,7 @@ def test_only_replica_leads_again_after_losses_as_unclean_election():
 def test_replica_with_an_empty_disk_does_not_lead():
     cluster = Cluster()
     cluster.isr("a")
-    cluster.register("a", Ended.LOST)
+    cluster.register("a", ShutdownKind.LOST)
     cluster.unfence("a")
     assert cluster.partition.leader == ""
     assert cluster.partition.last_known == ()
@@ -369,13 +369,13 @@ def test_most_complete_replica_leads_when_all_positions_are_known():
     cluster = Cluster(min_isr=2)
     cluster.fence("c")
     for name in ("a", "b"):
-        cluster.register(name, Ended.UNCLEAN)
+        cluster.register(name, ShutdownKind.UNCLEAN)
     assert cluster.partition.last_known == ("a", "b")
     cluster.unfence("a")
-    assert cluster.lead("a", Mode.RECOVERED).refusal is Refusal.NOT_ALLOWED
+    assert cluster.lead("a", ElectionMode.RECOVERED).refusal is PartitionChangeRefusal.NOT_ALLOWED
     cluster.unfence("b")
-    assert cluster.lead("c", Mode.RECOVERED).refusal is Refusal.NOT_ALIVE
-    assert cluster.lead("b", Mode.RECOVERED).refusal is None
+    assert cluster.lead("c", ElectionMode.RECOVERED).refusal is PartitionChangeRefusal.NOT_ALIVE
+    assert cluster.lead("b", ElectionMode.RECOVERED).refusal is None
     assert cluster.partition.unclean_epoch == cluster.index
 
 
@@ -390,10 +390,13 @@ def test_completeness_is_ordered_by_epoch_and_offset():
 @pytest.mark.parametrize(
     ("changes", "refusal"),
     [
-        ({"epoch": 1}, Refusal.PARTITION_EPOCH),
-        ({"leader": "d"}, Refusal.NOT_A_REPLICA),
-        ({"leader": "c"}, Refusal.NOT_ELIGIBLE),
-        ({"leader": "c", "mode": Mode.FORCED}, Refusal.NOT_ALLOWED),  # there are others
+        ({"epoch": 1}, PartitionChangeRefusal.PARTITION_EPOCH),
+        ({"leader": "d"}, PartitionChangeRefusal.NOT_A_REPLICA),
+        ({"leader": "c"}, PartitionChangeRefusal.NOT_ELIGIBLE),
+        (
+            {"leader": "c", "mode": ElectionMode.FORCED},
+            PartitionChangeRefusal.NOT_ALLOWED,
+        ),  # there are others
         ({"leader": "b"}, None),
     ],
 )
@@ -408,12 +411,12 @@ def test_unclean_election_requires_permission():
         cluster = Cluster(unclean_election=unclean)
         cluster.isr("a", "b")
         cluster.fence("a", "b")
-        assert cluster.lead("c").refusal is Refusal.NOT_ELIGIBLE
-        assert (cluster.lead("c", Mode.UNCLEAN).refusal is None) == unclean
+        assert cluster.lead("c").refusal is PartitionChangeRefusal.NOT_ELIGIBLE
+        assert (cluster.lead("c", ElectionMode.UNCLEAN).refusal is None) == unclean
     cluster = Cluster()
     cluster.isr("a", "b")
     cluster.fence("a", "b")
-    assert cluster.lead("c", Mode.FORCED).refusal is None
+    assert cluster.lead("c", ElectionMode.FORCED).refusal is None
     partition = cluster.partition
     assert (partition.leader, partition.isr, partition.elr) == ("c", ("c",), ())
     assert partition.unclean_epoch == cluster.index
@@ -468,7 +471,7 @@ def test_removed_broker_has_no_replicas_and_cannot_return():
 
 def test_removed_broker_that_begins_anew_returns_without_its_marks():
     cluster = Cluster("abcd")
-    cluster.apply(MarkBroker("d", Mark.REMOVED))
+    cluster.apply(MarkBroker("d", OperatorMark.REMOVED))
     cluster.apply(UnregisterBroker("d", cluster.epoch("d")))
     cluster.apply(RegisterBroker("d", uuid.uuid4(), feature_level=FEATURE_LEVEL, node_id=7, returns=True))
     record = cluster.state.brokers["d"]
@@ -544,8 +547,8 @@ def test_reassignment_to_the_old_replicas_cancels_a_move():
 @pytest.mark.parametrize("replicas", [(), ("a", "a"), ("a", "z")])
 def test_reassignment_to_unknown_brokers_is_refused(replicas):
     cluster = Cluster()
-    assert cluster.move(*replicas).refusal is Refusal.INVALID
-    assert cluster.move("a", epoch=1).refusal is Refusal.PARTITION_EPOCH
+    assert cluster.move(*replicas).refusal is PartitionChangeRefusal.INVALID
+    assert cluster.move("a", epoch=1).refusal is PartitionChangeRefusal.PARTITION_EPOCH
 
 
 # -- streams

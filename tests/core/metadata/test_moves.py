@@ -10,8 +10,8 @@ import pytest
 from controller_cases import STREAM, TICK, WHERE, Controlled
 from metadata_cases import copy_of, create
 
-from liftbridge.core.metadata.broker_operations import Mark, MarkBroker, UnregisterBroker
-from liftbridge.core.metadata.brokers import Brokers, BrokerState
+from liftbridge.core.metadata.broker_operations import MarkBroker, OperatorMark, UnregisterBroker
+from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
 from liftbridge.core.metadata.model import Guarantees, StreamSettings
 from liftbridge.core.metadata.moves import (
     MOVES_PER_BROKER,
@@ -153,7 +153,7 @@ def test_reassignment_to_current_replicas_does_nothing():
 )
 def test_impossible_reassignment_is_refused(stream, partition, replicas, code, text):
     cluster = Controlled("abcde", min_isr=2)
-    cluster.apply(MarkBroker("d", Mark.DRAINED))
+    cluster.apply(MarkBroker("d", OperatorMark.DRAINED))
     require_two(cluster)
     with refused(code, text):
         placed_by_hand(cluster.state, [Move(stream, partition, tuple(replicas))])
@@ -185,16 +185,16 @@ def test_additional_replicas_go_to_the_least_loaded_brokers():
 def test_lower_replication_factor_removes_the_least_needed_replicas():
     cluster = Controlled("abcd", partitions=3)
     cluster.isr("a", "c")  # b lags
-    cluster.apply(MarkBroker("c", Mark.DRAINED))
+    cluster.apply(MarkBroker("c", OperatorMark.DRAINED))
     assert replicas_of(resized(cluster.state, "orders", 2)) == ["ab", "ab", "ab"]
-    cluster.apply(MarkBroker("c", Mark.DRAINED, end=True))
+    cluster.apply(MarkBroker("c", OperatorMark.DRAINED, end=True))
     assert replicas_of(resized(cluster.state, "orders", 2))[0] == "ac"
 
 
 def test_lower_replication_factor_keeps_the_leader_and_a_complete_replica():
     cluster = Controlled()
     cluster.isr("a", "c")
-    cluster.apply(MarkBroker("a", Mark.DRAINED))
+    cluster.apply(MarkBroker("a", OperatorMark.DRAINED))
     cluster.run(TICK)
     assert cluster.partition.leader == "c"
     assert replicas_of(resized(cluster.state, "orders", 1)) == ["c"]
@@ -304,7 +304,7 @@ def go_on(cluster: Controlled) -> list[object]:
     raise AssertionError(f"there is no end to it: {done}")
 
 
-REMOVE = MarkBroker("a", Mark.REMOVED)
+REMOVE = MarkBroker("a", OperatorMark.REMOVED)
 
 
 def test_no_replica_moves_without_a_request():
@@ -326,7 +326,7 @@ def test_removed_broker_gives_up_its_replicas_a_few_at_a_time():
 
 def test_removal_continues_after_a_change_of_controller():
     cluster = Controlled("abcde")
-    cluster.apply(MarkBroker("e", Mark.REMOVED))
+    cluster.apply(MarkBroker("e", OperatorMark.REMOVED))
     assert next_one(cluster) == UnregisterBroker("e", cluster.epoch("e"))
     cluster.apply(REMOVE)
     cluster.begin()
@@ -338,7 +338,7 @@ def test_cancelled_removal_keeps_the_remaining_replicas():
     cluster = Controlled("abcde", partitions=9)
     cluster.apply(REMOVE)
     cluster.apply(next_one(cluster))
-    cluster.apply(MarkBroker("a", Mark.REMOVED, end=True))
+    cluster.apply(MarkBroker("a", OperatorMark.REMOVED, end=True))
     assert next_one(cluster) is None
     arrive(cluster)
     assert 0 < cluster.state.load("a").partitions < 9
@@ -390,16 +390,16 @@ def test_cancelled_rebalance_begins_no_more_moves():
 
 def test_broker_needed_for_replicas_is_not_removed():
     cluster = Controlled("abcd")
-    cluster.apply(MarkBroker("d", Mark.DRAINED))
+    cluster.apply(MarkBroker("d", OperatorMark.DRAINED))
     with refused(MetadataCode.FAILED_PRECONDITION, "'a' cannot be removed: partition 0 .* has 3 replicas"):
         cluster.apply(REMOVE)
-    cluster.apply(MarkBroker("d", Mark.DRAINED, end=True))
+    cluster.apply(MarkBroker("d", OperatorMark.DRAINED, end=True))
     cluster.apply(REMOVE)
     with refused(
         MetadataCode.FAILED_PRECONDITION, "'b' cannot be removed"
     ):  # one place is not enough for two
-        cluster.apply(MarkBroker("b", Mark.REMOVED))
-    cluster.apply(MarkBroker("d", Mark.REMOVED, end=True))
+        cluster.apply(MarkBroker("b", OperatorMark.REMOVED))
+    cluster.apply(MarkBroker("d", OperatorMark.REMOVED, end=True))
 
 
 def test_dead_broker_with_the_only_complete_replica_is_not_removed():
@@ -422,7 +422,7 @@ def test_removed_broker_is_unknown():
     cluster = Controlled("abcd")
     cluster.apply(UnregisterBroker("d", cluster.epoch("d")))
     with refused(MetadataCode.NOT_FOUND, "'d' was removed"):
-        cluster.apply(MarkBroker("d", Mark.REMOVED))
+        cluster.apply(MarkBroker("d", OperatorMark.REMOVED))
 
 
 # -- the servers' own streams
@@ -432,7 +432,7 @@ def grown(*brokers: str, min_isr: int = 1) -> Controlled:
     """The first of them has made the stream of cursors, alone."""
     cluster = Controlled("abcde")
     for name in set("abcde") - {*brokers}:
-        cluster.apply(MarkBroker(name, Mark.DRAINED))
+        cluster.apply(MarkBroker(name, OperatorMark.DRAINED))
     placed = (Placement(("a",), "a"),) * 2
     cluster.apply(create("__cursors", 7, partitions=placed, guarantees=Guarantees(min_isr)))
     return cluster
@@ -452,7 +452,7 @@ def test_internal_streams_get_replicas_on_new_brokers():
     cluster = grown("a")
     assert follow(cluster, 3) == [("a",)] * 2
     for name, count in ("b", 2), ("c", 3), ("d", 3):
-        cluster.apply(MarkBroker(name, Mark.DRAINED, end=True))
+        cluster.apply(MarkBroker(name, OperatorMark.DRAINED, end=True))
         assert [len(each) for each in follow(cluster, 3)] == [count] * 2
     assert next_one(cluster) is None, "streams that are not named are left alone"
     assert [len(each) for each in follow(cluster, 2)] == [3] * 2, "nor do they get fewer"
@@ -464,16 +464,18 @@ def test_internal_streams_leave_a_removed_broker():
     cluster = grown("a", "b", "c", min_isr=2)
     cluster.apply(DeleteStream("orders", STREAM))
     follow(cluster, 3)
-    cluster.apply(MarkBroker("a", Mark.REMOVED))
+    cluster.apply(MarkBroker("a", OperatorMark.REMOVED))
     assert {frozenset(each) for each in follow(cluster, 3)} == {frozenset("bc")}
     assert cluster.is_("a", BrokerState.REMOVED)
     with refused(MetadataCode.FAILED_PRECONDITION, "stream '__cursors' has 2 replicas.*upgrade all"):
-        check_removal(MarkBroker("b", Mark.REMOVED), cluster.state.streams.values(), at_level(cluster, 4))
-    check_removal(MarkBroker("b", Mark.REMOVED), cluster.state.streams.values(), at_level(cluster, 5))
+        check_removal(
+            MarkBroker("b", OperatorMark.REMOVED), cluster.state.streams.values(), at_level(cluster, 4)
+        )
+    check_removal(MarkBroker("b", OperatorMark.REMOVED), cluster.state.streams.values(), at_level(cluster, 5))
 
 
-def at_level(cluster: Controlled, level: int) -> Brokers:
-    return Brokers(replace(each, feature_level=level) for each in cluster.state.brokers.values())
+def at_level(cluster: Controlled, level: int) -> BrokerRegistry:
+    return BrokerRegistry(replace(each, feature_level=level) for each in cluster.state.brokers.values())
 
 
 def test_internal_stream_keeps_the_replicas_that_it_would_get_again():
@@ -517,7 +519,7 @@ def test_rebalance_leaves_partitions_with_a_dead_replica():
 
 def test_dead_replica_is_dropped_before_a_drained_one():
     cluster = Controlled()
-    cluster.apply(MarkBroker("b", Mark.DRAINED))
+    cluster.apply(MarkBroker("b", OperatorMark.DRAINED))
     kill(cluster, "c")
     assert replicas_of(resized(cluster.state, "orders", 2)) == ["ab"]
 
@@ -539,7 +541,7 @@ def test_removal_ends_a_move_that_waits_for_the_dead_broker():
     arrive(cluster)
     assert cluster.partition.moving
     assert "while c is down; start c" in hindered(cluster, "a")
-    cluster.apply(MarkBroker("c", Mark.REMOVED))
+    cluster.apply(MarkBroker("c", OperatorMark.REMOVED))
     go_on(cluster)
     assert cluster.is_("c", BrokerState.REMOVED)
     assert not cluster.partition.moving
@@ -559,6 +561,6 @@ def test_move_of_an_internal_stream_to_a_dead_broker_is_cancelled():
     cluster.apply(next_one(cluster, __cursors=3))
     cluster.up.discard("b")
     cluster.run(4)
-    cluster.apply(MarkBroker("b", Mark.REMOVED))
+    cluster.apply(MarkBroker("b", OperatorMark.REMOVED))
     assert follow(cluster, 3) == [("a",)] * 2
     assert cluster.is_("b", BrokerState.REMOVED)

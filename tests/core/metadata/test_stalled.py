@@ -5,7 +5,7 @@ from __future__ import annotations
 from controller_cases import STREAM, WHERE, Controlled
 
 from liftbridge.core.metadata.broker_operations import FenceBroker, UnfenceBroker, WithdrawReplicas
-from liftbridge.core.metadata.stalled import StalledLeaders
+from liftbridge.core.metadata.stalled import StalledLeaderReports
 
 SESSION = 3.0
 
@@ -15,7 +15,7 @@ class Reported(Controlled):
 
     def __init__(self, brokers: str = "abc") -> None:
         super().__init__(brokers, replicas=len(brokers))
-        self.stalled = StalledLeaders(self.state, session=SESSION)
+        self.stalled = StalledLeaderReports(self.state, session=SESSION)
 
     def says(self, *names: str, epoch: int | None = None) -> None:
         """These get nothing from the leader, all others of whom this is asked do."""

@@ -8,9 +8,14 @@ import pytest
 from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.broker_operations import Ended, FenceBroker, RegisterBroker, UnfenceBroker
+from liftbridge.core.metadata.broker_operations import (
+    FenceBroker,
+    RegisterBroker,
+    ShutdownKind,
+    UnfenceBroker,
+)
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import NO_MORE, Guarantees, StreamSettings
+from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, Guarantees, StreamSettings
 from liftbridge.core.metadata.placement import Placement
 from liftbridge.core.metadata.replica_operations import AlterIsr, IsrChange
 from liftbridge.core.metadata.state import ClusterState
@@ -24,7 +29,7 @@ def apply(state, operation):
     return state.apply(state.applied_index + 1, operation)
 
 
-def cluster(guarantees=NO_MORE, **settings):
+def cluster(guarantees=DEFAULT_GUARANTEES, **settings):
     """Two brokers that have a partition each, with a replica on both."""
     state = ClusterState()
     for number, name in enumerate(("a", "b")):
@@ -36,7 +41,7 @@ def cluster(guarantees=NO_MORE, **settings):
     return state
 
 
-def edit(reset=(), guarantees=NO_MORE, **settings):
+def edit(reset=(), guarantees=DEFAULT_GUARANTEES, **settings):
     return EditStream("orders", STREAM, StreamSettings(**settings), reset, guarantees)
 
 
@@ -99,7 +104,9 @@ def test_purge_is_refused_after_an_unclean_leader_change():
     apply(state, UnfenceBroker("a", state.brokers["a"].epoch))
     apply(state, create(partitions=(Placement(("a",), "a"),)))
     asked = state.streams["orders"].partitions[0].leader_epoch
-    apply(state, RegisterBroker("a", uuid.UUID(int=9), feature_level=FEATURE_LEVEL, ended=Ended.UNCLEAN))
+    apply(
+        state, RegisterBroker("a", uuid.UUID(int=9), feature_level=FEATURE_LEVEL, ended=ShutdownKind.UNCLEAN)
+    )
     apply(state, UnfenceBroker("a", state.brokers["a"].epoch))
     now = state.streams["orders"].partitions[0]
     assert (now.leader, now.unclean_epoch) == ("a", now.leader_epoch)

@@ -10,7 +10,7 @@ from queue_leader import Leader, started
 from liftbridge.core.queues.core import MAX_UNCONFIRMED, RECENTLY_DEAD
 from liftbridge.core.queues.delays import SECOND
 from liftbridge.core.queues.leases import LOST_REPORT_TIME, MAX_UNHURRIED
-from liftbridge.core.queues.state import Time
+from liftbridge.core.queues.state import ClockReading
 from liftbridge.core.queues.stored import offsets_of, ranges_of
 from liftbridge.core.queues.table import Answer, QueueTable, Request
 from liftbridge.native._wire import jobs_in
@@ -54,7 +54,7 @@ def test_retention_loses_jobs_and_a_purge_does_not():
     leader.write()
     counts = Leader(10, leader.parts).queue.state.counts
     assert (counts.removed, counts.lost) == (7, 3)
-    leader.queue.tick(Time(SECOND, LOST_REPORT_TIME + 1))
+    leader.queue.tick(ClockReading(SECOND, LOST_REPORT_TIME + 1))
     assert leader.queue.state.counts.lost == 0
 
 
@@ -123,7 +123,7 @@ def test_frozen_server_ends_no_leases():
     leader = Leader(1)
     call = leader.open("w")
     leader.deliver()
-    leader.queue.tick(Time(60 * SECOND, 60 * SECOND))
+    leader.queue.tick(ClockReading(60 * SECOND, 60 * SECOND))
     assert (call.ended, call.lost) == ("", set())
 
 

@@ -15,7 +15,7 @@ from liftbridge.core.raft import (
     Members,
     Raft,
     SnapshotChunk,
-    Stored,
+    StoredRaftState,
     VoteReply,
     VoteRequest,
     encode_members,
@@ -33,7 +33,7 @@ def node(*terms, term=None, vote=None, options=SMALL, name=1, applied=0):
     """One of three nodes, with entries of these terms behind the first."""
     entries = [FIRST, *(command(index, each) for index, each in enumerate(terms, 2))]
     hard = HardState(entries[-1].term if term is None else term, vote)
-    return Raft(name, 77, Stored(hard, None, entries), options, 0, applied)
+    return Raft(name, 77, StoredRaftState(hard, None, entries), options, 0, applied)
 
 
 def store(core):

@@ -19,13 +19,13 @@ from liftbridge.core.raft import (
     Options,
     Raft,
     Ready,
-    Removed,
+    RemovalNotice,
     Role,
     Snapshot,
     SnapshotChunk,
     SnapshotMeta,
     SnapshotReply,
-    Stored,
+    StoredRaftState,
     TimeoutNow,
     VoteReply,
     VoteRequest,
@@ -295,7 +295,7 @@ class Cluster:
 
     def _start(self, name: int, disk: Disk) -> None:
         self._runs += 1
-        stored = Stored(disk.hard, disk.snapshot, tuple(disk.entries))
+        stored = StoredRaftState(disk.hard, disk.snapshot, tuple(disk.entries))
         core = Raft(name, 100 * self._runs + name, stored, self.options, name)
         node = Node(name, core, disk)
         if disk.snapshot is not None:
@@ -334,7 +334,7 @@ def describe(message: Message) -> str:
         return head + f"snapshot {message.index} {done}"
     if isinstance(message, TimeoutNow):
         return head + "campaign now"
-    assert isinstance(message, Removed)
+    assert isinstance(message, RemovalNotice)
     return head + f"removed by {message.index}"
 
 

@@ -16,23 +16,23 @@ from liftbridge.core.raft import (
     HardState,
     InvariantError,
     Members,
+    MembershipRefusal,
     Options,
     Raft,
-    Refusal,
-    Removed,
+    RemovalNotice,
     Role,
     Snapshot,
     SnapshotChunk,
     SnapshotMeta,
     SnapshotReply,
-    Stored,
+    StoredRaftState,
     TimeoutNow,
     VoteReply,
     VoteRequest,
     encode_members,
 )
 from liftbridge.core.raft.entries import Log
-from liftbridge.core.raft.progress import Mode
+from liftbridge.core.raft.progress import ReplicationMode
 
 
 def to(messages, target, kind=Append):
@@ -47,7 +47,7 @@ def established(*terms, options=SMALL):
         accept(core, other, core.log.last_index)
     store(core)
     assert core.leads_durably
-    assert {each.mode for each in core.leadership.progress.values()} == {Mode.REPLICATE}
+    assert {each.mode for each in core.leadership.progress.values()} == {ReplicationMode.REPLICATE}
     return core
 
 
@@ -361,7 +361,7 @@ def test_partial_snapshot_is_dropped_when_entries_catch_up():
 def test_learner_grants_vote_when_leader_is_silent():
     members = Members(frozenset({2, 3}), frozenset({1}))
     first = Entry(1, 1, EntryKind.MEMBERS, encode_members(members))
-    core = Raft(1, 77, Stored(HardState(1), None, [first]), SMALL, 0)
+    core = Raft(1, 77, StoredRaftState(HardState(1), None, [first]), SMALL, 0)
     core.step(append(core, (1, 1)))
     store(core)
     assert core.leader == 2
@@ -400,7 +400,7 @@ def test_removed_leader_asks_a_successor_to_campaign():
 
 def test_node_may_campaign_until_own_removal_is_committed():
     without = Entry(2, 2, EntryKind.MEMBERS, encode_members(Members(frozenset({2, 3}))))
-    stored = Stored(HardState(2), None, [FIRST, without])
+    stored = StoredRaftState(HardState(2), None, [FIRST, without])
     core = Raft(1, 77, stored, SMALL, 0)
     core.campaign()
     assert core.role is Role.PRE_CANDIDATE
@@ -424,7 +424,7 @@ def without_three():
     core.remove(3)
     store(core)
     accept(core, 2, 3)
-    assert [message.index for message in to(store(core), 3, Removed)] == [3]
+    assert [message.index for message in to(store(core), 3, RemovalNotice)] == [3]
     return core
 
 
@@ -432,30 +432,30 @@ def without_three():
 def test_removed_node_is_notified_when_it_campaigns(term):
     core = without_three()
     core.step(vote_request(core, (2, 2), term=term, pre=True, source=3))
-    assert [message.index for message in to(store(core), 3, Removed)] == [3]
+    assert [message.index for message in to(store(core), 3, RemovalNotice)] == [3]
     assert core.is_leader
     assert core.term == 2
     core.step(vote_request(core, (2, 2), term=term, pre=True, source=2))
-    assert not to(store(core), 2, Removed)
+    assert not to(store(core), 2, RemovalNotice)
 
 
 def test_uncommitted_removal_is_not_announced():
     core = established()
     core.remove(3)
     core.step(vote_request(core, (2, 2), term=2, pre=True, source=3))
-    assert not to(store(core), 3, Removed)
+    assert not to(store(core), 3, RemovalNotice)
 
 
 def test_removed_node_accepts_notice_of_older_term():
     core = node(term=7)
-    core.step(Removed(2, 1, 3, 5, 4))
+    core.step(RemovalNotice(2, 1, 3, 5, 4))
     assert core.removed
     assert core.term == 7
 
 
 def test_readded_node_may_campaign_again():
     core = node()
-    core.step(Removed(2, 1, 1, 5, 2))
+    core.step(RemovalNotice(2, 1, 1, 5, 2))
     assert core.removed
     away, back = (
         Entry(index, 1, EntryKind.MEMBERS, encode_members(members))
@@ -479,7 +479,7 @@ def test_silent_learner_is_not_promoted():
     core.add_learner(4)
     store(core)
     assert core.members == Members(frozenset({1}), frozenset({4}))
-    assert core.promote(4) is Refusal.TOO_FEW, "1 could not even take that back alone"
+    assert core.promote(4) is MembershipRefusal.TOO_FEW, "1 could not even take that back alone"
     accept(core, 4, 4)
     assert core.promote(4) == 6
 
@@ -489,9 +489,9 @@ def test_voter_needed_for_majority_is_not_removed():
     for _ in range(SMALL.election_ticks + 1):
         core.tick(0)
         accept(core, 2, 2)
-    assert core.remove(2) is Refusal.TOO_FEW
-    assert core.demote(2) is Refusal.TOO_FEW
-    assert core.demote(1) is Refusal.TOO_FEW
+    assert core.remove(2) is MembershipRefusal.TOO_FEW
+    assert core.demote(2) is MembershipRefusal.TOO_FEW
+    assert core.demote(1) is MembershipRefusal.TOO_FEW
     assert core.add_learner(4) == 3, "that takes no vote"
     store(core)
     accept(core, 2, 3)

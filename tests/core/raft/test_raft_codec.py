@@ -16,7 +16,7 @@ from liftbridge.core.raft import (
     EntryKind,
     Members,
     MembersError,
-    Removed,
+    RemovalNotice,
     SnapshotChunk,
     SnapshotMeta,
     SnapshotReply,
@@ -83,7 +83,7 @@ MESSAGES = st.one_of(
     chunks(),
     st.builds(SnapshotReply, *HEADER, DRAWN, NUMBER, NUMBER, NUMBER, st.booleans()),
     st.builds(TimeoutNow, *HEADER),
-    st.builds(Removed, *HEADER, NUMBER),
+    st.builds(RemovalNotice, *HEADER, NUMBER),
 )
 
 

@@ -19,20 +19,20 @@ from liftbridge.core.raft import (
     HardState,
     InvariantError,
     Members,
+    MembershipRefusal,
     Options,
     Raft,
-    Refusal,
-    Removed,
+    RemovalNotice,
     Role,
     Snapshot,
     SnapshotMeta,
     SnapshotReply,
-    Stored,
+    StoredRaftState,
     TimeoutNow,
     VoteReply,
     encode_members,
 )
-from liftbridge.core.raft.progress import Mode
+from liftbridge.core.raft.progress import ReplicationMode
 
 # -- AppendEntries RPC, receiver ---------------------------------------------------------------------------
 
@@ -299,7 +299,7 @@ def test_candidates_4_another_time_out_begins_another_election():
 def test_learner_and_non_member_do_not_campaign():
     for members in (Members(frozenset({2, 3}), frozenset({1})), Members(frozenset({2, 3}))):
         entry = Entry(1, 1, EntryKind.MEMBERS, encode_members(members))
-        core = Raft(1, 77, Stored(HardState(1), None, [entry]), SMALL, 0)
+        core = Raft(1, 77, StoredRaftState(HardState(1), None, [entry]), SMALL, 0)
         core.campaign()
         core.step(TimeoutNow(2, 1, 1, 5))
         assert core.role is Role.FOLLOWER
@@ -353,7 +353,7 @@ def test_leaders_3_stale_refusal_does_not_lower_match_index():
     progress = core.leadership.progress[2]
     core.step(AppendReply(2, 1, core.term, 6, 77, 1, False, 0, 3, 1, 1, 1))
     core.step(AppendReply(2, 1, core.term, 6, 77, progress.known, False, 0, 3, 1, 1, 1))
-    assert (progress.match, progress.next, progress.mode) == (4, 5, Mode.REPLICATE)
+    assert (progress.match, progress.next, progress.mode) == (4, 5, ReplicationMode.REPLICATE)
 
 
 def test_leaders_3_refusal_of_a_later_message_tells_of_lost_entries():
@@ -363,7 +363,7 @@ def test_leaders_3_refusal_of_a_later_message_tells_of_lost_entries():
     store(core)
     progress = core.leadership.progress[2]
     core.step(AppendReply(2, 1, core.term, 6, 77, progress.known + 1, False, 0, 3, 1, 1, 1))
-    assert (progress.match, progress.next, progress.mode) == (0, 2, Mode.PROBE)
+    assert (progress.match, progress.next, progress.mode) == (0, 2, ReplicationMode.PROBE)
 
 
 def test_leaders_4_a_majority_of_its_own_term_commits():
@@ -458,10 +458,10 @@ def test_message_size_is_limited_to_at_least_one_entry():
 def test_members_change_only_after_a_commit_in_the_current_term():
     core = leading(2)
     store(core)
-    assert core.add_learner(4) is Refusal.TOO_EARLY
+    assert core.add_learner(4) is MembershipRefusal.TOO_EARLY
     accept(core, 2, 3)
     assert core.add_learner(4) == 4
-    assert core.remove(3) is Refusal.CHANGING
+    assert core.remove(3) is MembershipRefusal.CHANGING
 
 
 def test_members_count_from_the_moment_they_are_in_the_log():
@@ -491,22 +491,22 @@ def test_learner_does_not_count_and_is_promoted_when_caught_up():
     core.propose([b"x"] * (SMALL.promotion_lag + 1))
     store(core)
     accept(core, 2, core.log.last_index)
-    assert core.promote(4) is Refusal.BEHIND
+    assert core.promote(4) is MembershipRefusal.BEHIND
     accept(core, 4, 5)
     assert core.promote(4) == core.log.last_index
 
 
 def test_removed_node_stops_campaigning_and_non_member_waits():
     core = node(2)
-    core.step(Removed(2, 1, 2, 5, 9))
+    core.step(RemovalNotice(2, 1, 2, 5, 9))
     assert core.removed
     core.campaign()
     assert core.role is Role.FOLLOWER
-    stranger = Raft(4, 77, Stored(), SMALL, 0)
-    stranger.step(Removed(2, 4, 2, 5, 9))
+    stranger = Raft(4, 77, StoredRaftState(), SMALL, 0)
+    stranger.step(RemovalNotice(2, 4, 2, 5, 9))
     assert not stranger.removed
     newer = node(2)
-    newer.step(Removed(2, 1, 2, 5, 0))
+    newer.step(RemovalNotice(2, 1, 2, 5, 0))
     assert not newer.removed, "it knows newer members"
 
 

@@ -10,7 +10,7 @@ from raft_nodes import Cluster, Node
 from scenario import Scenario
 
 from liftbridge.core.raft import AppendReply, Entry, EntryKind, Members, Role, VoteReply, VoteRequest
-from liftbridge.core.raft.leader import Leadership
+from liftbridge.core.raft.leader import RaftLeaderState
 
 
 def led(*commands):
@@ -35,7 +35,7 @@ def changed(node: Node, index: int, **fields):
 
 
 def lead(node: Node):
-    node.core.role, node.core._lead = Role.LEADER, Leadership(node.core)
+    node.core.role, node.core._lead = Role.LEADER, RaftLeaderState(node.core)
 
 
 def test_two_leaders_in_one_term_are_detected():

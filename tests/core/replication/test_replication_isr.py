@@ -8,8 +8,8 @@ import pytest
 from replication_cases import BROKER_EPOCHS, EPOCH, STREAM, leader, log_of, partition, said
 
 from liftbridge.core.metadata.replica_operations import IsrChange
-from liftbridge.core.metadata.replicas import Refusal, Result
-from liftbridge.core.replication.isr import Unknown
+from liftbridge.core.metadata.replicas import PartitionChangeRefusal, PartitionChangeResult
+from liftbridge.core.replication.isr import UnknownOutcome
 
 
 def change(*isr: str, epoch: int = EPOCH, lost: tuple[str, ...] = ()) -> IsrChange:
@@ -17,8 +17,10 @@ def change(*isr: str, epoch: int = EPOCH, lost: tuple[str, ...] = ()) -> IsrChan
     return IsrChange(STREAM, 0, epoch, "a", EPOCH, members, lost)
 
 
-def refused(refusal: Refusal = Refusal.PARTITION_EPOCH) -> Result:
-    return Result(STREAM, 0, partition(), refusal)
+def refused(
+    refusal: PartitionChangeRefusal = PartitionChangeRefusal.PARTITION_EPOCH,
+) -> PartitionChangeResult:
+    return PartitionChangeResult(STREAM, 0, partition(), refusal)
 
 
 # -- admission
@@ -171,7 +173,7 @@ def test_replica_leaving_isr_counts_until_change_is_applied():
     assert proposed == change("a", "b")
     assert machine.commit() == -1
     applied = partition(("a", "b"), epoch=20)
-    machine.resolve(proposed, Result(STREAM, 0, applied), 20.0)
+    machine.resolve(proposed, PartitionChangeResult(STREAM, 0, applied), 20.0)
     assert machine.high_watermark == 5
     assert machine.isr.committed == ("a", "b")
     assert machine.isr.pending is None
@@ -182,7 +184,7 @@ def test_min_isr_counts_the_committed_set():
     machine.handle_fetch(said("b", 6), 1.0)
     proposed = machine.propose(1.0)
     assert machine.commit() == -1
-    machine.resolve(proposed, Result(STREAM, 0, partition(("a", "b"), epoch=20)), 1.0)
+    machine.resolve(proposed, PartitionChangeResult(STREAM, 0, partition(("a", "b"), epoch=20)), 1.0)
     assert machine.high_watermark == 5
 
 
@@ -209,7 +211,9 @@ def test_repeated_isr_change_is_refused_and_counts_as_applied():
     proposed = machine.propose(1.0)
     log.append(EPOCH, "x")
     now = partition(("a", "b"), epoch=20)
-    machine.resolve(proposed, Result(STREAM, 0, now, Refusal.PARTITION_EPOCH), 1.0)
+    machine.resolve(
+        proposed, PartitionChangeResult(STREAM, 0, now, PartitionChangeRefusal.PARTITION_EPOCH), 1.0
+    )
     assert machine.isr.committed == ("a", "b")
     assert machine.high_watermark == 5
 
@@ -219,7 +223,7 @@ def test_refused_isr_change_informs_a_deposed_leader():
     machine.handle_fetch(said("b", 6), 1.0)
     proposed = machine.propose(1.0)
     now = partition(("b",), epoch=20, leader="b", leader_epoch=20)
-    machine.resolve(proposed, Result(STREAM, 0, now, Refusal.LEADER_EPOCH), 1.0)
+    machine.resolve(proposed, PartitionChangeResult(STREAM, 0, now, PartitionChangeRefusal.LEADER_EPOCH), 1.0)
     assert machine.retired
 
 
@@ -228,7 +232,7 @@ def test_unanswered_isr_change_may_still_be_applied():
     machine = leader(log, ("a",), min_isr=1)
     machine.handle_fetch(said("b", 6), 1.0)
     proposed = machine.propose(1.0)
-    machine.resolve(proposed, Unknown.UNKNOWN, 1.0)
+    machine.resolve(proposed, UnknownOutcome.UNKNOWN, 1.0)
     log.append(EPOCH, "x")
     assert machine.commit() == 5
     assert machine.isr.maximal == {"a", "b"}
@@ -236,7 +240,7 @@ def test_unanswered_isr_change_may_still_be_applied():
     machine.handle_fetch(said("b", 7), 5.0)
     again = machine.propose(5.0)
     assert again == proposed
-    machine.resolve(again, refused(Refusal.NOT_ALIVE), 5.0)
+    machine.resolve(again, refused(PartitionChangeRefusal.NOT_ALIVE), 5.0)
     log.append(EPOCH, "y")
     assert machine.commit() == 6
     machine.metadata(partition(("a",), epoch=8), BROKER_EPOCHS, 6.0)
@@ -247,7 +251,7 @@ def test_unanswered_isr_change_is_replaced_when_outdated():
     log = log_of((2, 6))
     machine = leader(log, ("a",), min_isr=1)
     machine.handle_fetch(said("b", 6), 1.0)
-    machine.resolve(machine.propose(1.0), Unknown.UNKNOWN, 1.0)
+    machine.resolve(machine.propose(1.0), UnknownOutcome.UNKNOWN, 1.0)
     log.append(EPOCH, "x")
     assert machine.propose(30.0) == change("a")
 

@@ -7,7 +7,14 @@ from replication_cases import BROKER_EPOCHS, EPOCH, leader, log_of, partition, s
 
 from liftbridge.core.replication.acks import AckLimits
 from liftbridge.core.replication.lease import Lease
-from liftbridge.core.replication.messages import Accepted, Batch, Diverging, Fence, Fenced, LogStartAhead
+from liftbridge.core.replication.messages import (
+    BatchInfo,
+    FenceReason,
+    FetchAccepted,
+    FetchFenced,
+    LogDiverged,
+    LogStartAhead,
+)
 
 # -- comparing
 
@@ -31,21 +38,21 @@ from liftbridge.core.replication.messages import Accepted, Batch, Diverging, Fen
 )
 def test_follower_log_end_is_compared_with_leader_log(end, epoch, answer):
     machine = leader(log_of((2, 6), (4, 4)))
-    expected = Accepted(EPOCH, 1, -1) if answer is None else Diverging(EPOCH, 1, *answer)
+    expected = FetchAccepted(EPOCH, 1, -1) if answer is None else LogDiverged(EPOCH, 1, *answer)
     assert machine.handle_fetch(said("b", end, epoch), 0.0) == expected
 
 
 def test_position_below_start_of_its_epoch_diverges():
     machine = leader(log_of((2, 6)))
-    assert machine.handle_fetch(said("b", 7), 0.0) == Diverging(EPOCH, 1, EPOCH, 6)
-    assert machine.handle_fetch(said("b", 5, session=2), 0.0) == Diverging(EPOCH, 2, 2, 6)
+    assert machine.handle_fetch(said("b", 7), 0.0) == LogDiverged(EPOCH, 1, EPOCH, 6)
+    assert machine.handle_fetch(said("b", 5, session=2), 0.0) == LogDiverged(EPOCH, 2, 2, 6)
 
 
 def test_follower_ahead_of_the_leader_diverges():
     log = log_of((2, 6))
     machine = leader(log, ("a", "b"))
     log.append(EPOCH, "x")
-    assert machine.handle_fetch(said("b", 9), 1.0) == Diverging(EPOCH, 1, EPOCH, 7)
+    assert machine.handle_fetch(said("b", 9), 1.0) == LogDiverged(EPOCH, 1, EPOCH, 7)
     assert machine.high_watermark == -1
     assert machine.followers["b"].last_caught_up == 0.0
     assert machine.send_from("b") is None
@@ -56,7 +63,7 @@ def test_follower_below_log_start_restarts_there():
     log.retain(4)
     machine = leader(log)
     assert machine.handle_fetch(said("b", 3, 2), 0.0) == LogStartAhead(EPOCH, 1, 4)
-    assert machine.handle_fetch(said("b", 4, 2, session=2), 0.0) == Accepted(EPOCH, 2, -1)
+    assert machine.handle_fetch(said("b", 4, 2, session=2), 0.0) == FetchAccepted(EPOCH, 2, -1)
 
 
 def test_records_removed_by_retention_in_flight_do_not_diverge():
@@ -68,9 +75,9 @@ def test_records_removed_by_retention_in_flight_do_not_diverge():
     assert data is not None
     assert data.sent == 7.0
     log.retain(4)
-    assert machine.handle_fetch(said("b", 2, 2), 1.0) == Accepted(EPOCH, 1, 5)
-    assert machine.handle_fetch(said("b", 4, 2), 1.0) == Accepted(EPOCH, 1, 5)
-    assert machine.handle_fetch(said("b", 4, 2, session=2), 1.0) == Diverging(EPOCH, 2, -1, 4)
+    assert machine.handle_fetch(said("b", 2, 2), 1.0) == FetchAccepted(EPOCH, 1, 5)
+    assert machine.handle_fetch(said("b", 4, 2), 1.0) == FetchAccepted(EPOCH, 1, 5)
+    assert machine.handle_fetch(said("b", 4, 2, session=2), 1.0) == LogDiverged(EPOCH, 2, -1, 4)
 
 
 def test_follower_restarts_when_retention_removes_unsent_records():
@@ -85,11 +92,11 @@ def test_empty_follower_log_matches_anywhere_in_leader_log():
     log = log_of((2, 4), (2, 2))
     log.retain(4)
     machine = leader(log)
-    assert machine.handle_fetch(said("b", 5, 0, log_start=5), 0.0) == Accepted(EPOCH, 1, -1)
+    assert machine.handle_fetch(said("b", 5, 0, log_start=5), 0.0) == FetchAccepted(EPOCH, 1, -1)
     # The leader's log has forgotten an epoch without records there; so it is no matter.
-    assert machine.handle_fetch(said("b", 4, 1, log_start=4, session=2), 0.0) == Accepted(EPOCH, 2, -1)
-    assert machine.handle_fetch(said("b", 4, 1, session=3), 0.0) == Diverging(EPOCH, 3, -1, 4)
-    assert machine.handle_fetch(said("c", 7, 0, log_start=7), 0.0) == Diverging(EPOCH, 1, -1, 4)
+    assert machine.handle_fetch(said("b", 4, 1, log_start=4, session=2), 0.0) == FetchAccepted(EPOCH, 2, -1)
+    assert machine.handle_fetch(said("b", 4, 1, session=3), 0.0) == LogDiverged(EPOCH, 3, -1, 4)
+    assert machine.handle_fetch(said("c", 7, 0, log_start=7), 0.0) == LogDiverged(EPOCH, 1, -1, 4)
 
 
 # -- fencing
@@ -98,13 +105,13 @@ def test_empty_follower_log_matches_anywhere_in_leader_log():
 @pytest.mark.parametrize(
     ("changes", "reason"),
     [
-        ({"leader_epoch": EPOCH - 1}, Fence.OLD_LEADER_EPOCH),
-        ({"leader_epoch": EPOCH + 1}, Fence.UNKNOWN_LEADER_EPOCH),
-        ({"broker": "d"}, Fence.NOT_A_REPLICA),
-        ({"broker": "a"}, Fence.NOT_A_REPLICA),
-        ({"broker_epoch": BROKER_EPOCHS["b"] - 1}, Fence.OLD_BROKER_EPOCH),
-        ({"session": 1}, Fence.OLD_SESSION),
-        ({"next_offset": 5}, Fence.OLD_SESSION),
+        ({"leader_epoch": EPOCH - 1}, FenceReason.OLD_LEADER_EPOCH),
+        ({"leader_epoch": EPOCH + 1}, FenceReason.UNKNOWN_LEADER_EPOCH),
+        ({"broker": "d"}, FenceReason.NOT_A_REPLICA),
+        ({"broker": "a"}, FenceReason.NOT_A_REPLICA),
+        ({"broker_epoch": BROKER_EPOCHS["b"] - 1}, FenceReason.OLD_BROKER_EPOCH),
+        ({"session": 1}, FenceReason.OLD_SESSION),
+        ({"next_offset": 5}, FenceReason.OLD_SESSION),
     ],
 )
 def test_fenced_fetch_position_is_answered_and_changes_nothing(changes, reason):
@@ -114,7 +121,7 @@ def test_fenced_fetch_position_is_answered_and_changes_nothing(changes, reason):
     watermark = machine.high_watermark
     log.append(EPOCH, "x")
     late = said(**{"broker": "b", "next_offset": 7, "session": 2, **changes})
-    assert machine.handle_fetch(late, 9.0) == Fenced(EPOCH, late.session, reason)
+    assert machine.handle_fetch(late, 9.0) == FetchFenced(EPOCH, late.session, reason)
     assert machine.high_watermark == watermark == 5
     assert (machine.followers["b"].next_offset, machine.followers["b"].last_fetch) == (6, 1.0)
     assert set(machine.followers) == {"b"}
@@ -123,7 +130,7 @@ def test_fenced_fetch_position_is_answered_and_changes_nothing(changes, reason):
 def test_deposed_leader_fences_followers():
     machine = leader(log_of((2, 6)))
     assert not machine.metadata(partition(leader="b", leader_epoch=9, epoch=9), BROKER_EPOCHS, 0.0)
-    assert machine.handle_fetch(said("b", 6, 2), 0.0) == Fenced(EPOCH, 1, Fence.NOT_LEADING)
+    assert machine.handle_fetch(said("b", 6, 2), 0.0) == FetchFenced(EPOCH, 1, FenceReason.NOT_LEADING)
 
 
 def test_older_metadata_does_not_depose_leader():
@@ -201,7 +208,7 @@ def test_diverging_replica_holds_back_high_watermark():
     machine = leader(log, ("a", "b"))
     machine.handle_fetch(said("b", 6, 2), 0.0)
     log.append(EPOCH, "x")
-    assert isinstance(machine.handle_fetch(said("b", 7, 4, session=2), 0.0), Diverging)
+    assert isinstance(machine.handle_fetch(said("b", 7, 4, session=2), 0.0), LogDiverged)
     log.append(EPOCH, "y")
     assert machine.commit() == 5
 
@@ -251,11 +258,11 @@ def test_data_continues_after_last_sent_offset_within_a_session():
     place = machine.send_from("b")
     assert place is not None
     assert (place.session, place.next_offset, place.last_epoch) == (3, 6, 2)
-    sent = machine.data("b", 3, [Batch(6, 6, EPOCH, 50)])
+    sent = machine.data("b", 3, [BatchInfo(6, 6, EPOCH, 50)])
     assert sent is not None
     assert (sent.session, sent.high_watermark) == (3, 5)
     log.append(EPOCH, "x")
-    assert machine.data("b", 3, [Batch(6, 7, EPOCH, 50)]) is not None
+    assert machine.data("b", 3, [BatchInfo(6, 7, EPOCH, 50)]) is not None
     place = machine.send_from("b")
     assert place is not None
     assert (place.next_offset, place.last_epoch) == (7, EPOCH)
@@ -389,5 +396,7 @@ def test_deposed_leader_asks_followers_of_next_epoch_to_retry():
     machine = leader(log_of((2, 6)), ("a", "b"))
     machine.metadata(partition(("a", "b"), leader_epoch=9, epoch=9), BROKER_EPOCHS, 1.0)
     assert machine.retired
-    assert machine.handle_fetch(said("b", 6, 2), 2.0).reason is Fence.NOT_LEADING
-    assert machine.handle_fetch(said("b", 6, 2, leader_epoch=9), 2.0).reason is Fence.UNKNOWN_LEADER_EPOCH
+    assert machine.handle_fetch(said("b", 6, 2), 2.0).reason is FenceReason.NOT_LEADING
+    assert (
+        machine.handle_fetch(said("b", 6, 2, leader_epoch=9), 2.0).reason is FenceReason.UNKNOWN_LEADER_EPOCH
+    )

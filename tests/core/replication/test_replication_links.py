@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from liftbridge.core.replication.acks import AckGate, AckLimits
-from liftbridge.core.replication.credit import Link, Receipts
+from liftbridge.core.replication.credit import CreditReturner, CreditScheduler
 from liftbridge.core.replication.lease import Lease
 
 # -- lease
@@ -61,7 +61,7 @@ def test_ack_limits_do_not_fall():
 
 
 def test_bytes_in_flight_are_bounded_by_window():
-    link: Link[str] = Link(100, 60)
+    link: CreditScheduler[str] = CreditScheduler(100, 60)
     link.offer("p")
     assert link.next() == ("p", 60)
     link.sent("p", 60, more=True)
@@ -73,7 +73,7 @@ def test_bytes_in_flight_are_bounded_by_window():
 
 
 def test_batch_larger_than_window_is_sent():
-    link: Link[str] = Link(100, 10)
+    link: CreditScheduler[str] = CreditScheduler(100, 10)
     link.offer("p")
     assert link.next() == ("p", 10)
     link.sent("p", 5000, more=True)
@@ -84,7 +84,7 @@ def test_batch_larger_than_window_is_sent():
 
 
 def test_partition_that_sent_too_much_waits_for_others():
-    link: Link[str] = Link(1_000_000, 10)
+    link: CreditScheduler[str] = CreditScheduler(1_000_000, 10)
     link.offer("big")
     link.offer("small")
     assert link.next() == ("big", 10)
@@ -98,7 +98,7 @@ def test_partition_that_sent_too_much_waits_for_others():
 
 
 def test_partition_without_data_is_not_chosen():
-    link: Link[str] = Link(100, 10)
+    link: CreditScheduler[str] = CreditScheduler(100, 10)
     assert link.next() is None
     link.offer("p")
     link.offer("p")
@@ -116,7 +116,7 @@ def test_partition_without_data_is_not_chosen():
     st.integers(1, 100),
 )
 def test_partitions_send_everything_in_fair_shares(batches, window, quantum):
-    link: Link[int] = Link(window, quantum)
+    link: CreditScheduler[int] = CreditScheduler(window, quantum)
     left = {key: deque(sizes) for key, sizes in batches.items()}
     largest = max(max(sizes) for sizes in batches.values())
     sent: Counter[int] = Counter()
@@ -144,7 +144,7 @@ def test_partitions_send_everything_in_fair_shares(batches, window, quantum):
 
 def test_partition_withdrawn_while_sending_uses_credit():
     """A follower may drop a partition while the leader reads a batch for it, and then fetch it again."""
-    link: Link[str] = Link(100, 60)
+    link: CreditScheduler[str] = CreditScheduler(100, 60)
     for again in (False, True):
         link.offer("a")
         link.offer("b")
@@ -162,7 +162,7 @@ def test_partition_withdrawn_while_sending_uses_credit():
 
 
 def test_credit_is_given_back_in_few_pieces():
-    receipts = Receipts(100)
+    receipts = CreditReturner(100)
     receipts.dealt_with(24)
     assert receipts.grant() == 0
     receipts.dealt_with(1)

@@ -5,9 +5,9 @@ from __future__ import annotations
 from replication_cases import BROKER_EPOCHS, STREAM, follower, partition
 
 from liftbridge.core.metadata.model import Guarantees
-from liftbridge.core.replication.follower import Follower, Truncate
+from liftbridge.core.replication.follower import Follower, TruncateLog
 from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.messages import Accepted, LogView
+from liftbridge.core.replication.messages import FetchAccepted, LogView
 from liftbridge.log import BatchBuilder, Log, LogOptions
 
 
@@ -45,11 +45,11 @@ def agree(leader: Leader, machine: Follower, log) -> list[int]:
     fetch = machine.begin()
     while True:
         answer = leader.handle_fetch(fetch, 1.0)
-        if isinstance(answer, Accepted):
+        if isinstance(answer, FetchAccepted):
             machine.receive(answer)
             return cuts
         action = machine.receive(answer)
-        assert isinstance(action, Truncate), action
+        assert isinstance(action, TruncateLog), action
         log.maintenance.truncate(action.offset)
         cuts.append(action.offset)
         fetch = machine.begin()

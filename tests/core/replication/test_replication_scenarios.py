@@ -13,12 +13,12 @@ from dataclasses import replace
 
 from world import BROKERS, MAX_LAG, STREAM, World
 
-from liftbridge.core.metadata.broker_operations import Ended
-from liftbridge.core.metadata.controller_decisions import Control
-from liftbridge.core.metadata.replica_operations import Mode
-from liftbridge.core.metadata.replicas import Refusal
-from liftbridge.core.metadata.stalled import StalledLeaders
-from liftbridge.core.replication.follower import Follower, Refetch, RejectReason, Restart, Truncate
+from liftbridge.core.metadata.broker_operations import ShutdownKind
+from liftbridge.core.metadata.controller_decisions import ControllerDecisions
+from liftbridge.core.metadata.replica_operations import ElectionMode
+from liftbridge.core.metadata.replicas import PartitionChangeRefusal
+from liftbridge.core.metadata.stalled import StalledLeaderReports
+from liftbridge.core.replication.follower import Follower, RejectReason, ResetLog, RestartSession, TruncateLog
 from liftbridge.core.replication.leader import Leader
 from liftbridge.core.replication.lease import Lease
 
@@ -54,11 +54,11 @@ def test_r01_replicas_are_equal_after_two_failovers():
     world.pump("b", "c")
     lead(world, "c", "b")
     # In the original c would tell a that epoch 1 ends at 10, with a's own 10 in it.
-    world.start("a", Ended.CLEAN)
+    world.start("a", ShutdownKind.CLEAN)
     world.actions.clear()
     world.pump()
     # a's offset 10 is in one batch of its own.
-    assert Truncate(10) in world.actions
+    assert TruncateLog(10) in world.actions
     assert equal(world)
     assert max(world.nodes["a"].log.records) == 11
     world.stabilize()
@@ -90,7 +90,7 @@ def test_r02_follower_with_old_high_watermark_keeps_committed_records():
     world.connect(other)
     world.pump(leader, other)
     assert world.nodes[leader].leader.high_watermark == 10
-    assert Truncate(10) not in world.actions
+    assert TruncateLog(10) not in world.actions
     world.stabilize()
 
 
@@ -102,7 +102,7 @@ def test_r03_leader_with_lost_tail_starts_a_new_epoch():
     written(world, 2)
     before = world.partition.leader_epoch
     world.crash("a", power=True)  # 8 and 9 are gone there, and acked
-    world.start("a", Ended.UNCLEAN)
+    world.start("a", ShutdownKind.UNCLEAN)
     assert world.partition.leader_epoch > before
     assert world.partition.leader != "a"
     assert "a" not in world.partition.isr
@@ -124,7 +124,7 @@ def test_r03_the_same_broker_leading_again_has_a_new_epoch():
         world.fence(name)
     before = world.partition.leader_epoch
     world.crash("a")
-    world.start("a", Ended.CLEAN)
+    world.start("a", ShutdownKind.CLEAN)
     world.unfence("a")
     assert (world.partition.leader, world.partition.isr) == ("a", ("a",))
     assert world.partition.leader_epoch > before
@@ -136,7 +136,7 @@ def test_r04_replica_with_lost_data_leaves_isr():
     world = World(min_isr=2)
     written(world)
     world.crash("b", power=True)
-    world.start("b", Ended.UNCLEAN)
+    world.start("b", ShutdownKind.UNCLEAN)
     assert world.partition.isr == ("a", "c")
     world.unfence("b")
     world.crash("a")
@@ -154,7 +154,7 @@ def test_r04_replaced_disk_is_detected_despite_a_clean_registration():
     world.learn("a")
     world.crash("b")
     world.wipe("b")
-    world.start("b", Ended.CLEAN)  # what it says is wrong
+    world.start("b", ShutdownKind.CLEAN)  # what it says is wrong
     world.doubtful.add("b")
     world.unfence("b")
     assert (world.partition.isr, world.partition.elr) == (("a", "b"), ())
@@ -187,7 +187,7 @@ def test_committed_records_survive_a_crash_of_all_brokers():
                 world.crash(name, power=True)
             for name in BROKERS:
                 if name != absent:
-                    world.start(name, Ended.UNCLEAN)
+                    world.start(name, ShutdownKind.UNCLEAN)
                     world.unfence(name)
             world.fence(absent)
             assert world.partition.leader not in ("", absent)
@@ -234,14 +234,14 @@ def test_r06_high_watermark_of_a_follower_stops_at_its_log_end():
     world.publish("a", 5)
     world.pump("a", "c")
     assert world.nodes["a"].leader.high_watermark == 14
-    world.start("b", Ended.CLEAN)
+    world.start("b", ShutdownKind.CLEAN)
     world.pump("b", "a")
     follower = world.nodes["b"].follower
     assert follower.high_watermark == 14
     assert world.nodes["b"].log.next_offset == 15
     world.crash("b", power=True)
     world.doubtful.discard("b")
-    world.start("b", Ended.UNCLEAN)
+    world.start("b", ShutdownKind.UNCLEAN)
     # The leader tells 14 at once; the log has less.
     world.deliver("b", "a")
     world.deliver("a", "b")
@@ -267,7 +267,7 @@ def test_r07_batch_that_does_not_continue_the_log_is_not_appended():
         (replace(lost, batches=(replace(batch, epoch=batch.epoch - 1),)), RejectReason.FALLING_EPOCH),
     ):
         session = follower.begin().session
-        assert follower.receive(replace(data, session=session)) == Refetch(reason)
+        assert follower.receive(replace(data, session=session)) == RestartSession(reason)
         assert log.next_offset == 10
     world.connect("b")
     world.pump()
@@ -305,7 +305,7 @@ def test_r09_replica_without_committed_records_does_not_join_isr():
     world.crash("c")
     world.fence("c")
     world.learn("a")
-    world.start("b", Ended.CLEAN)
+    world.start("b", ShutdownKind.CLEAN)
     world.unfence("b")
     world.learn("a")
     world.learn("b")
@@ -360,7 +360,7 @@ def test_r11_isr_change_of_a_deposed_leader_has_no_effect():
     assert [broker for broker, _ in shrink.isr] == ["a"]
     lead(world, "b")
     before = world.partition
-    assert world.decide("a", shrink).refusal is Refusal.LEADER_EPOCH
+    assert world.decide("a", shrink).refusal is PartitionChangeRefusal.LEADER_EPOCH
     assert world.partition == before
     assert world.partition.isr == BROKERS
     world.stabilize()
@@ -373,7 +373,7 @@ def test_r11_isr_change_for_an_outdated_state_has_no_effect():
     shrink = world.nodes["a"].leader.propose(world.now)
     world.crash("c")
     world.fence("c")
-    assert world.decide("a", shrink).refusal is Refusal.PARTITION_EPOCH
+    assert world.decide("a", shrink).refusal is PartitionChangeRefusal.PARTITION_EPOCH
     assert world.partition.isr == ("a", "b")
     world.stabilize()
 
@@ -382,7 +382,7 @@ def test_r12_reports_about_earlier_leader_do_not_depose_the_next():
     """Reports depose a leader. A single new report, together with the old ones, must not depose the next."""
     world = World(min_isr=1)
     written(world)
-    stalled = StalledLeaders(world.state, session=3.0)
+    stalled = StalledLeaderReports(world.state, session=3.0)
 
     def says(name: str, leader_epoch: int) -> None:
         stalled.reported(name, world.nodes[name].epoch, {(STREAM, 0): leader_epoch}, world.now)
@@ -412,7 +412,7 @@ def test_r13_silent_broker_is_not_elected_and_dead_leader_leaves_isr():
     first in sync."""
     world = World(min_isr=1)
     written(world)
-    control = Control(world.state, 0.0, session=3.0)
+    control = ControllerDecisions(world.state, 0.0, session=3.0)
     for name in BROKERS:
         control.heartbeat(name, world.nodes[name].epoch, 0.0)
     world.crash("a")
@@ -508,9 +508,9 @@ def test_unclean_election_is_recorded_and_followed():
         world.fence(name)
     world.start("c")
     world.unfence("c")
-    assert world.transfer("c").refusal is Refusal.NOT_ELIGIBLE
-    assert world.transfer("c", Mode.UNCLEAN).refusal is Refusal.NOT_ALLOWED
-    assert world.transfer("c", Mode.FORCED).refusal is None
+    assert world.transfer("c").refusal is PartitionChangeRefusal.NOT_ELIGIBLE
+    assert world.transfer("c", ElectionMode.UNCLEAN).refusal is PartitionChangeRefusal.NOT_ALLOWED
+    assert world.transfer("c", ElectionMode.FORCED).refusal is None
     assert world.partition.unclean_epoch == world.partition.leader_epoch
     world.learn("c")
     world.publish("c")
@@ -534,7 +534,7 @@ def test_follower_away_beyond_retention_restarts_at_log_start():
     world.nodes["a"].log.retain(20)
     world.start("c")
     world.pump("a", "c")
-    assert Restart(20) in world.actions
+    assert ResetLog(20) in world.actions
     assert min(world.nodes["c"].log.records) == 20
     assert isinstance(world.nodes["c"].role, Follower)
     assert isinstance(world.nodes["a"].role, Leader)

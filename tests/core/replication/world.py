@@ -26,29 +26,40 @@ from typing import Any
 
 from replica_log import ReplicaLog, Stored
 
-from liftbridge.core.metadata.broker_operations import Ended, FenceBroker, RegisterBroker, UnfenceBroker
+from liftbridge.core.metadata.broker_operations import (
+    FenceBroker,
+    RegisterBroker,
+    ShutdownKind,
+    UnfenceBroker,
+)
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.elections import most_complete, recoverable
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import Guarantees, Partition, StreamSettings
 from liftbridge.core.metadata.operations import CreateStream, Operation
 from liftbridge.core.metadata.placement import Placement
-from liftbridge.core.metadata.replica_operations import AlterIsr, ChangeLeaders, IsrChange, LeaderChange, Mode
-from liftbridge.core.metadata.replicas import Changed, Result
+from liftbridge.core.metadata.replica_operations import (
+    AlterIsr,
+    ChangeLeaders,
+    ElectionMode,
+    IsrChange,
+    LeaderChange,
+)
+from liftbridge.core.metadata.replicas import Changed, PartitionChangeResult
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.replication.follower import (
-    Append,
-    Damaged,
+    AppendBatches,
+    CommittedDataLost,
     Follower,
-    Refetch,
-    Restart,
-    Truncate,
-    Wait,
+    ResetLog,
+    RestartSession,
+    TruncateLog,
+    WaitForMetadata,
     sessions_of,
 )
-from liftbridge.core.replication.isr import Unknown
+from liftbridge.core.replication.isr import UnknownOutcome
 from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.messages import Data, Diverging, Fence, Fenced, FetchPosition
+from liftbridge.core.replication.messages import FenceReason, FetchFenced, FetchPosition
 
 BROKERS = ("a", "b", "c")
 STREAM = uuid.UUID(int=1)
@@ -111,7 +122,7 @@ class World:
         self._incarnations = itertools.count(100)
         self._payloads = itertools.count()
         for name in BROKERS:
-            self.start(name, Ended.CLEAN, learn=False)
+            self.start(name, ShutdownKind.CLEAN, learn=False)
             self.unfence(name)
         self.apply(
             CreateStream(
@@ -147,7 +158,7 @@ class World:
             if broker.state is BrokerState.ACTIVE
         }
 
-    def start(self, name: str, ended: Ended = Ended.CLEAN, *, learn: bool = True) -> None:
+    def start(self, name: str, ended: ShutdownKind = ShutdownKind.CLEAN, *, learn: bool = True) -> None:
         """Start a broker. It registers and is fenced."""
         node = self.nodes[name]
         run = uuid.UUID(int=next(self._incarnations))
@@ -166,7 +177,7 @@ class World:
         """Fence a broker, as the controller does when the session ends."""
         self.apply(FenceBroker(name, self.state.brokers[name].epoch))
 
-    def transfer(self, name: str, mode: Mode = Mode.CLEAN) -> Result:
+    def transfer(self, name: str, mode: ElectionMode = ElectionMode.CLEAN) -> PartitionChangeResult:
         """Make a broker the leader."""
         changed: Changed = self.apply(
             ChangeLeaders((LeaderChange(STREAM, 0, self.partition.epoch, name, mode),))
@@ -178,7 +189,7 @@ class World:
         if recoverable(self.partition, self.state.registry):
             ends = {name: self.nodes[name].log for name in self.partition.last_known}
             best = most_complete({name: (log.last_epoch, log.next_offset) for name, log in ends.items()})
-            assert self.transfer(best, Mode.RECOVERED).refusal is None
+            assert self.transfer(best, ElectionMode.RECOVERED).refusal is None
 
     def learn(self, name: str) -> None:
         """Tell a broker the present metadata, so that it takes its role."""
@@ -234,7 +245,9 @@ class World:
         )
         self.check()
 
-    def alter_isr(self, name: str, *, answer: bool = True, apply: bool = True) -> Result | None:
+    def alter_isr(
+        self, name: str, *, answer: bool = True, apply: bool = True
+    ) -> PartitionChangeResult | None:
         """Let a leader propose an ISR change. The controller applies and answers it."""
         change = self.nodes[name].leader.propose(self.now)
         if change is None:
@@ -243,12 +256,14 @@ class World:
 
     def decide(
         self, name: str, change: IsrChange, *, answer: bool = True, apply: bool = True
-    ) -> Result | None:
+    ) -> PartitionChangeResult | None:
         """Apply an ISR change or lose it, and answer it or lose the answer."""
         result = self.apply(AlterIsr((change,))).results[0] if apply else None
         role = self.nodes[name].role
         if isinstance(role, Leader):
-            role.resolve(change, result if answer and result is not None else Unknown.UNKNOWN, self.now)
+            role.resolve(
+                change, result if answer and result is not None else UnknownOutcome.UNKNOWN, self.now
+            )
         self.check()
         return result
 
@@ -355,12 +370,14 @@ class World:
     def _stated(self, node: Node, fetch: FetchPosition) -> None:
         if not isinstance(node.role, Leader):
             epoch = node.role.epoch if node.role is not None else 0
-            self.links[node.name, fetch.broker].append(Fenced(epoch, fetch.session, Fence.NOT_LEADING))
+            self.links[node.name, fetch.broker].append(
+                FetchFenced(epoch, fetch.session, FenceReason.NOT_LEADING)
+            )
             return
         before = copy.deepcopy({each: vars_of(progress) for each, progress in node.role.followers.items()})
         watermark = node.role.high_watermark
         answer = node.role.handle_fetch(fetch, self.now)
-        if isinstance(answer, Fenced):
+        if isinstance(answer, FetchFenced):
             after = {each: vars_of(progress) for each, progress in node.role.followers.items()}
             assert {each: after[each] for each in before} == before, "J-13"
             assert node.role.high_watermark == watermark, "J-13"
@@ -370,25 +387,25 @@ class World:
         follower = node.follower
         action = follower.receive(message)
         self.actions.append(action)
-        if isinstance(action, Append):
+        if isinstance(action, AppendBatches):
             for batch in batches[len(batches) - action.count :]:
                 node.log.store(batch)
             follower.appended()
             self._say(node.name, follower.progress())
-        elif isinstance(action, Truncate):
+        elif isinstance(action, TruncateLog):
             self._check_truncation(node, action.offset)
             node.log.truncate(action.offset)
             self._say(node.name, follower.begin())
-        elif isinstance(action, Restart):
+        elif isinstance(action, ResetLog):
             self._check_truncation(node, min(action.offset, node.log.next_offset), drop=True)
             node.log.restart(action.offset)
             self._say(node.name, follower.begin())
-        elif isinstance(action, Refetch):
+        elif isinstance(action, RestartSession):
             assert action.reason is None, action
             self._say(node.name, follower.begin())
-        elif isinstance(action, Damaged):
+        elif isinstance(action, CommittedDataLost):
             raise AssertionError(f"{node.name} takes its log for damaged, and it is whole: {action}")
-        elif isinstance(action, Wait):
+        elif isinstance(action, WaitForMetadata):
             pass
 
     def _check_truncation(self, node: Node, offset: int, *, drop: bool = False) -> None:
@@ -435,7 +452,9 @@ class World:
         """End all faults: all brokers run, reach each other, and have time to catch up."""
         for name, node in self.nodes.items():
             if not node.up:
-                self.start(name, Ended.UNCLEAN if name in self.doubtful else Ended.CLEAN, learn=False)
+                self.start(
+                    name, ShutdownKind.UNCLEAN if name in self.doubtful else ShutdownKind.CLEAN, learn=False
+                )
             self.unfence(name)
         self.recover()
         for _ in range(8):
@@ -516,6 +535,3 @@ class World:
 
 def vars_of(progress: object) -> dict[str, object]:
     return {name: getattr(progress, name) for name in progress.__slots__}  # type: ignore[attr-defined]
-
-
-__all__ = ["BROKERS", "MAX_LAG", "STREAM", "Data", "Diverging", "World"]

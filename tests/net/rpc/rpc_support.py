@@ -20,7 +20,7 @@ from hyperframe.frame import (
     WindowUpdateFrame,
 )
 
-from liftbridge.net.rpc import Frames, Limits, RpcServer, StatusCode, raw_requests, rpc_error
+from liftbridge.net.rpc import MessageFrames, RpcLimits, RpcServer, StatusCode, raw_requests, rpc_error
 from liftbridge.proto import api_grpc, api_pb2
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -138,12 +138,12 @@ class Api(api_grpc.APIServicer):
                 await self.state.release.wait()
             elif action == "frames":
                 for _ in range(10):
-                    yield Frames(length_prefixed(*[LARGE] * 1000))
+                    yield MessageFrames(length_prefixed(*[LARGE] * 1000))
             elif action == "messages":
                 for _ in range(10_000):
                     yield api_pb2.Message(value=b"y" * 1000)
             elif action == "flood frames":
-                batch = Frames(length_prefixed(*[LARGE] * 1000))
+                batch = MessageFrames(length_prefixed(*[LARGE] * 1000))
                 while True:
                     yield batch
                     self.state.sent += len(batch.data)
@@ -170,17 +170,20 @@ class RawApi(api_grpc.APIServicer):
     async def PublishAsync(self, input_messages, request):
         total = b""
         async for batch in input_messages:
-            assert isinstance(batch, Frames)
+            assert isinstance(batch, MessageFrames)
             self.batches.append(len(batch.data))
             total += batch.data
-        yield Frames(total)
+        yield MessageFrames(total)
 
 
 async def serve(
-    nursery: trio.Nursery, *servicers: purerpc.Servicer, limits: Limits | None = None, ssl_context: Any = None
+    nursery: trio.Nursery,
+    *servicers: purerpc.Servicer,
+    limits: RpcLimits | None = None,
+    ssl_context: Any = None,
 ) -> tuple[RpcServer, int]:
     """Start our server; return it and its port."""
-    server = RpcServer(servicers, limits=limits or Limits(), ssl_context=ssl_context)
+    server = RpcServer(servicers, limits=limits or RpcLimits(), ssl_context=ssl_context)
     listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
     port = listeners[0].socket.getsockname()[1]
     await nursery.start(server.serve, listeners)

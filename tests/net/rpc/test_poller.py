@@ -10,7 +10,7 @@ import trio.testing
 
 from liftbridge.net import poller
 from liftbridge.net.poller import current_poller, read_ready
-from liftbridge.net.sockets import Turn
+from liftbridge.net.sockets import ReadCycle
 
 needs_poller = pytest.mark.skipif(not poller.POSSIBLE, reason="there is no poller")
 
@@ -39,11 +39,11 @@ async def test_a_reader_is_called_until_it_returns_false(nursery, pair, either_w
 
     theirs.send(b"12345")
     with trio.fail_after(10):
-        await read_ready(ours.fileno(), on_readable, Turn())
+        await read_ready(ours.fileno(), on_readable, ReadCycle())
         assert received == [b"1", b"2", b"3"]
         received.clear()
         theirs.send(b"3")
-        await read_ready(ours.fileno(), on_readable, Turn())
+        await read_ready(ours.fileno(), on_readable, ReadCycle())
     assert received == [b"4", b"5", b"3"]
 
 
@@ -56,8 +56,8 @@ async def test_exception_of_a_reader_reaches_its_task(pair, either_way):
 
     with trio.fail_after(10):
         with pytest.raises(ValueError, match="no protocol"):
-            await read_ready(ours.fileno(), on_readable, Turn())
-        await read_ready(ours.fileno(), lambda: False, Turn())  # the socket can be read by another one
+            await read_ready(ours.fileno(), on_readable, ReadCycle())
+        await read_ready(ours.fileno(), lambda: False, ReadCycle())  # the socket can be read by another one
 
 
 async def test_cancelled_reader_is_not_called(nursery, pair, either_way):
@@ -66,7 +66,7 @@ async def test_cancelled_reader_is_not_called(nursery, pair, either_way):
     with trio.CancelScope() as scope:
         nursery.start_soon(trio.testing.wait_all_tasks_blocked)
         scope.cancel()
-        await read_ready(ours.fileno(), lambda: calls.append(1) or True, Turn())
+        await read_ready(ours.fileno(), lambda: calls.append(1) or True, ReadCycle())
     theirs.send(b"x")
     await trio.testing.wait_all_tasks_blocked()
     assert calls == []
@@ -80,7 +80,7 @@ async def test_reader_can_cancel_itself_and_others(nursery, pair):
 
     async def read(scope, fd):
         with scope:
-            await read_ready(fd, cancel_both, Turn())
+            await read_ready(fd, cancel_both, ReadCycle())
         ended.append(scope.cancelled_caught)
 
     def cancel_both():
@@ -110,7 +110,7 @@ async def test_busy_socket_does_not_starve_other_tasks(nursery, pair):
 
     with trio.fail_after(10):
         async with trio.open_nursery() as busy:
-            busy.start_soon(read_ready, ours.fileno(), on_readable, Turn())
+            busy.start_soon(read_ready, ours.fileno(), on_readable, ReadCycle())
             for _ in range(20):
                 await trio.lowlevel.checkpoint()
             await trio.sleep(0.01)
@@ -122,12 +122,12 @@ async def test_descriptor_number_can_be_reused(pair, nursery):
     ours, theirs = pair
     theirs.send(b"x")
     with trio.fail_after(10):
-        await read_ready(ours.fileno(), lambda: False, Turn())
+        await read_ready(ours.fileno(), lambda: False, ReadCycle())
         again, other = socket.socketpair()
         with again, other:
             os.dup2(again.fileno(), ours.fileno())  # closes it first
             other.send(b"y")
-            await read_ready(ours.fileno(), lambda: ours.recv(1) != b"y", Turn())
+            await read_ready(ours.fileno(), lambda: ours.recv(1) != b"y", ReadCycle())
 
 
 @needs_poller
@@ -138,7 +138,7 @@ async def test_every_loop_has_one_poller():
 @needs_poller
 async def test_output_of_a_poll_round_is_sent_at_its_end(nursery):
     """Messages from many clients are sent to NATS with one system call."""
-    turn, sent, read = Turn(), [], []
+    read_cycle, sent, read = ReadCycle(), [], []
     pairs = [socket.socketpair() for _ in range(3)]
 
     def send():
@@ -146,12 +146,12 @@ async def test_output_of_a_poll_round_is_sent_at_its_end(nursery):
 
     def on_readable(ours):
         read.append(ours.recv(1))
-        assert turn.later(send)
+        assert read_cycle.later(send)
         return False
 
     async with trio.open_nursery() as readers:
         for ours, _ in pairs:
-            readers.start_soon(read_ready, ours.fileno(), partial(on_readable, ours), turn)
+            readers.start_soon(read_ready, ours.fileno(), partial(on_readable, ours), read_cycle)
         await trio.testing.wait_all_tasks_blocked()
         for _, theirs in pairs:
             theirs.send(b"x")
@@ -167,7 +167,9 @@ async def test_a_task_of_the_same_pass_waits_for_one_round_at_most(pair):
     calls = []
     theirs.send(b"x")
     async with trio.open_nursery() as busy:
-        busy.start_soon(read_ready, ours.fileno(), lambda: calls.append(None) or len(calls) < 1000, Turn())
+        busy.start_soon(
+            read_ready, ours.fileno(), lambda: calls.append(None) or len(calls) < 1000, ReadCycle()
+        )
         for _ in range(100):  # Trio runs the tasks of a pass in a random order
             before = len(calls)
             await trio.lowlevel.checkpoint()
@@ -188,7 +190,7 @@ async def test_the_poller_keeps_the_thread_while_trio_has_nothing_to_do(pair):
     passes, seen = Passes(), []
     trio.lowlevel.add_instrument(passes)
     theirs.send(b"x")
-    await read_ready(ours.fileno(), lambda: seen.append(passes.count) or len(seen) < 200, Turn())
+    await read_ready(ours.fileno(), lambda: seen.append(passes.count) or len(seen) < 200, ReadCycle())
     assert len(set(seen)) < 50
 
 
@@ -210,7 +212,7 @@ async def test_work_of_trio_waits_for_one_poll_iteration_at_most(pair, cause):
         return True
 
     async with trio.open_nursery() as busy:
-        busy.start_soon(read_ready, ours.fileno(), on_readable, Turn())
+        busy.start_soon(read_ready, ours.fileno(), on_readable, ReadCycle())
         with scope:
             await woken.wait()
         assert len(calls) <= 9  # Trio may run the poller once more in each pass
@@ -227,7 +229,7 @@ async def test_a_socket_of_trio_is_served_beside_a_busy_one(pair):
         return len(calls) != 5 or ours.send(b"y") == 1
 
     async with trio.open_nursery() as busy:
-        busy.start_soon(read_ready, ours.fileno(), on_readable, Turn())
+        busy.start_soon(read_ready, ours.fileno(), on_readable, ReadCycle())
         await trio.lowlevel.wait_readable(theirs)
         busy.cancel_scope.cancel()
 
@@ -235,14 +237,14 @@ async def test_a_socket_of_trio_is_served_beside_a_busy_one(pair):
 async def spins_for(pair, messages):
     """Return how often the poller spins while another server sends messages with long pauses."""
     ours, theirs = pair
-    turn = Turn()
+    read_cycle = ReadCycle()
 
     def on_readable():
-        turn.linger()
+        read_cycle.linger()
         return ours.recv(1) == b"x"
 
     async with trio.open_nursery() as readers:
-        readers.start_soon(read_ready, ours.fileno(), on_readable, turn)
+        readers.start_soon(read_ready, ours.fileno(), on_readable, read_cycle)
         for _ in range(messages):
             theirs.send(b"x")
             await trio.testing.wait_all_tasks_blocked(0.001)
@@ -263,17 +265,17 @@ async def test_answers_that_come_soon_do_not_excuse_spins_in_vain(pair, monkeypa
     monkeypatch.setattr(poller, "usable_processors", lambda: 2)
     poller.allow_spinning()
     ours, theirs = pair
-    turn = Turn()
+    read_cycle = ReadCycle()
 
     def on_readable():
-        turn.linger()
+        read_cycle.linger()
         received = ours.recv(1)
         if received == b"m":
             theirs.send(b"r")
         return received != b"."
 
     async with trio.open_nursery() as readers:
-        readers.start_soon(read_ready, ours.fileno(), on_readable, turn)
+        readers.start_soon(read_ready, ours.fileno(), on_readable, read_cycle)
         for _ in range(200):
             theirs.send(b"m")
             await trio.testing.wait_all_tasks_blocked(0.001)
@@ -290,19 +292,19 @@ async def test_no_spin_under_a_quota_of_less_than_two_processors(pair, monkeypat
 
 async def test_call_at_rest_comes_once_after_the_reader_in_a_turn(pair, either_way):
     ours, theirs = pair
-    turn, events = Turn(), []
+    read_cycle, events = ReadCycle(), []
 
     def rest():
-        events.append(("rest", turn.is_open))
+        events.append(("rest", read_cycle.is_open))
 
     def on_readable():
-        turn.at_rest(rest)
-        turn.at_rest(rest)
-        events.append(("read", turn.is_open))
+        read_cycle.when_idle(rest)
+        read_cycle.when_idle(rest)
+        events.append(("read", read_cycle.is_open))
         return False
 
     theirs.send(b"x")
     with trio.fail_after(10):
-        await read_ready(ours.fileno(), on_readable, turn)
-    turn.at_rest(rest)
+        await read_ready(ours.fileno(), on_readable, read_cycle)
+    read_cycle.when_idle(rest)
     assert events == [("read", True), ("rest", True), ("rest", False)]

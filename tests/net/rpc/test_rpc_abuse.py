@@ -21,13 +21,13 @@ from hypothesis import strategies as st
 from rpc_support import PREFACE, Api, length_prefixed, serve
 
 from liftbridge.native._wire import data_frames, whole_messages
-from liftbridge.net.rpc import Limits
+from liftbridge.net.rpc import RpcLimits
 from liftbridge.net.rpc.headers import MalformedHeaders, RequestDecoder
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.http2 import ConnectionFailure, FrameReader
 
 MIB = 1 << 20
-SMALL = Limits(
+SMALL = RpcLimits(
     max_concurrent_streams=5,
     stream_window=64 << 10,
     connection_window=256 << 10,
@@ -397,7 +397,7 @@ async def test_client_that_never_reads_does_not_delay_others(api, connect):
 
 async def test_peer_that_does_not_read_responses_is_not_read(nursery, api, connect):
     """Replies to PINGs are not limited by flow control, and must not accumulate."""
-    _, port = await serve(nursery, api, limits=Limits(write_buffer=1000, max_control_frames=1 << 40))
+    _, port = await serve(nursery, api, limits=RpcLimits(write_buffer=1000, max_control_frames=1 << 40))
     client = await connect(port)
     pings = PingFrame(0, opaque_data=b"12345678").serialize() * 10_000
     sent = 0
@@ -454,7 +454,7 @@ async def test_header_table_size_of_the_client_is_respected(api, connect):
 
 
 async def test_connection_beyond_the_limit_is_closed(nursery, connect):
-    _, port = await serve(nursery, Api(), limits=Limits(max_connections=2))
+    _, port = await serve(nursery, Api(), limits=RpcLimits(max_connections=2))
     first, second = await connect(port), await connect(port)
     assert await first.alive()
     assert await second.alive()

@@ -12,14 +12,14 @@ import trustme
 from hpack import Encoder
 from rpc_support import PREFACE, Api, RawClient, length_prefixed, serve
 
-from liftbridge.net.rpc import Limits
+from liftbridge.net.rpc import RpcLimits
 from liftbridge.net.rpc.limits import RateLimiter
 from liftbridge.proto import api_pb2
 
 KIB, MIB = 1 << 10, 1 << 20
 ENHANCE_YOUR_CALM = 11
 IDLE = api_pb2.SubscribeRequest(stream="idle").SerializeToString()
-SMALL = Limits(
+SMALL = RpcLimits(
     max_concurrent_streams=20,
     stream_window=64 * KIB,
     connection_window=256 * KIB,
@@ -237,7 +237,7 @@ async def bound_to(address: str, port: int) -> trio.SocketStream:
 
 
 async def test_one_address_cannot_take_all_connections(nursery, connect):
-    limits = Limits(max_connections=50, max_connections_per_address=5)
+    limits = RpcLimits(max_connections=50, max_connections_per_address=5)
     server, port = await serve(nursery, Api(), limits=limits)
     streams = [await bound_to("127.0.0.2", port) for _ in range(20)]
     closed = 0
@@ -284,7 +284,7 @@ async def drip(stream: trio.SocketStream, data: bytes, seconds: float) -> float:
     return trio.current_time() - start
 
 
-SLOW = Limits(handshake_timeout=10, preface_timeout=10, request_timeout=60, keepalive_interval=30)
+SLOW = RpcLimits(handshake_timeout=10, preface_timeout=10, request_timeout=60, keepalive_interval=30)
 SLOW_STARTS = {
     "nothing": b"",
     "a preface byte by byte": PREFACE * 100,
@@ -317,7 +317,7 @@ async def test_unfinished_frame_closes_the_connection(nursery, autojump_clock, n
 
 
 async def test_missing_request_ends_the_call(nursery, connect, autojump_clock):
-    _, port = await serve(nursery, Api(), limits=Limits(request_timeout=60, keepalive_interval=1000))
+    _, port = await serve(nursery, Api(), limits=RpcLimits(request_timeout=60, keepalive_interval=1000))
     attacker = await connect(port)
     await flood(attacker, open_call(1, "Publish") + frame(0, 0, 1, b"\0\0\0\0\5ab"))
     trailers = await attacker.trailers(1)
@@ -326,7 +326,7 @@ async def test_missing_request_ends_the_call(nursery, connect, autojump_clock):
 
 
 async def test_idle_connection_gets_a_goaway(nursery, connect, autojump_clock):
-    _, port = await serve(nursery, Api(), limits=Limits(idle_timeout=100, keepalive_interval=30))
+    _, port = await serve(nursery, Api(), limits=RpcLimits(idle_timeout=100, keepalive_interval=30))
     idle, busy = await connect(port), await connect(port)
     await busy.call("Subscribe", IDLE)
 
@@ -350,7 +350,7 @@ async def test_idle_connection_gets_a_goaway(nursery, connect, autojump_clock):
 
 async def test_waiting_requests_of_all_connections_are_limited(nursery, connect):
     """Each connection respects its windows, and the total memory is limited as well."""
-    limits = Limits(max_held=2 * MIB, stream_window=512 * KIB, connection_window=4 * MIB)
+    limits = RpcLimits(max_held=2 * MIB, stream_window=512 * KIB, connection_window=4 * MIB)
     api = Api()
     server, port = await serve(nursery, api, limits=limits)
     request = api_pb2.PublishRequest(stream="stall", value=bytes(16_000)).SerializeToString()
@@ -378,7 +378,7 @@ async def test_waiting_requests_of_all_connections_are_limited(nursery, connect)
 
 async def test_small_client_is_accepted_despite_others_at_the_limit(nursery, connect):
     """Each connection has a small reserved share."""
-    limits = Limits(max_held=256 * KIB)
+    limits = RpcLimits(max_held=256 * KIB)
     server, port = await serve(nursery, Api(), limits=limits)
     request = api_pb2.PublishRequest(stream="stall", value=bytes(15_000)).SerializeToString()
     data = b"".join(frame(0, 0, 1, length_prefixed(request)) for _ in range(4))
@@ -399,7 +399,7 @@ async def test_small_client_is_accepted_despite_others_at_the_limit(nursery, con
 
 
 async def test_unread_responses_of_all_connections_are_limited(nursery, connect):
-    limits = Limits(max_unsent=2 * MIB)
+    limits = RpcLimits(max_unsent=2 * MIB)
     server, port = await serve(nursery, Api(), limits=limits)
     request = api_pb2.SubscribeRequest(stream="flood frames").SerializeToString()
     async with undisturbed(port):
@@ -415,7 +415,7 @@ async def test_unread_responses_of_all_connections_are_limited(nursery, connect)
 
 async def test_reset_of_a_waiting_call_releases_its_bytes(nursery, connect):
     """The call is reset before its task reads the request, and the window is restored."""
-    limits = Limits(connection_window=256 * KIB, stream_window=64 * KIB)
+    limits = RpcLimits(connection_window=256 * KIB, stream_window=64 * KIB)
     server, port = await serve(nursery, Api(), limits=limits)
     client = await connect(port)
     for stream_id in range(1, 101, 2):

@@ -10,7 +10,15 @@ import trio
 import trio.testing
 from rpc_support import Api, RawApi, RawClient, grpcio, length_prefixed, serve, uses_purerpc
 
-from liftbridge.net.rpc import Frames, HealthServicer, Limits, RpcServer, StatusCode, raw_requests, rpc_error
+from liftbridge.net.rpc import (
+    HealthServicer,
+    MessageFrames,
+    RpcLimits,
+    RpcServer,
+    StatusCode,
+    raw_requests,
+    rpc_error,
+)
 from liftbridge.proto import api_grpc, api_pb2, health_pb2
 
 
@@ -314,7 +322,7 @@ async def test_invalid_services_are_rejected():
     class Wrong(api_grpc.APIServicer):
         @raw_requests
         async def Publish(self, input_message):
-            return Frames(b"")
+            return MessageFrames(b"")
 
     with pytest.raises(TypeError, match="raw_requests"):
         RpcServer([Wrong()])
@@ -323,4 +331,4 @@ async def test_invalid_services_are_rejected():
 @pytest.mark.parametrize("wrong", [{"max_resets": 0}, {"stream_window": 1}, {"max_frame_size": 100}])
 def test_invalid_limits_are_rejected(wrong):
     with pytest.raises(ValueError, match=next(iter(wrong))):
-        Limits(**wrong)
+        RpcLimits(**wrong)

@@ -6,7 +6,7 @@ import trio.testing
 from hyperframe.frame import DataFrame, HeadersFrame, WindowUpdateFrame
 from rpc_support import length_prefixed, serve
 
-from liftbridge.net.rpc import Frames, Limits, raw_requests
+from liftbridge.net.rpc import MessageFrames, RpcLimits, raw_requests
 from liftbridge.proto import api_grpc
 
 
@@ -31,11 +31,11 @@ class Api(api_grpc.APIServicer):
     async def PublishAsync(self, input_messages, request):
         request.inlet.intake = self.take
         async for batch in input_messages:
-            yield Frames(batch.data)
+            yield MessageFrames(batch.data)
 
 
 async def start(nursery, connect, api, **limits):
-    _, port = await serve(nursery, api, limits=Limits(**limits))
+    _, port = await serve(nursery, api, limits=RpcLimits(**limits))
     client = await connect(port)
     stream_id = await client.call("PublishAsync", b"first", end=False)
     await client.until(lambda frame: isinstance(frame, DataFrame))

@@ -10,7 +10,7 @@ import trustme
 from hyperframe.frame import GoAwayFrame, PingFrame, SettingsFrame, WindowUpdateFrame
 from rpc_support import PREFACE, Api, RawClient, grpcio, serve
 
-from liftbridge.net.rpc import HealthServicer, Limits, RpcServer
+from liftbridge.net.rpc import HealthServicer, RpcLimits, RpcServer
 from liftbridge.proto import api_pb2
 
 
@@ -286,11 +286,11 @@ async def test_tls_client_that_stops_reading_delays_nobody(nursery):
     server, port = await serve(nursery, Api(), ssl_context=tls_context())
     stalled, other = await tls_client(port), await tls_client(port)
     await stalled.call("Subscribe", api_pb2.SubscribeRequest(stream="flood frames").SerializeToString())
-    while server.bytes_unsent < Limits().write_buffer // 2:
+    while server.bytes_unsent < RpcLimits().write_buffer // 2:
         await other.ping()
     for _ in range(20):
         assert await other.alive()
-    assert server.bytes_unsent < 2 * Limits().write_buffer
+    assert server.bytes_unsent < 2 * RpcLimits().write_buffer
     await stalled.ping()  # the response is behind what its socket holds, and all of that is intact
     for client in (stalled, other):
         await trio.aclose_forcefully(client.stream)
@@ -312,7 +312,7 @@ async def test_half_a_tls_record_delays_nobody(nursery):
 
 
 async def test_limits_apply_to_tls(nursery, autojump_clock):
-    limits = Limits(handshake_timeout=1, preface_timeout=1)
+    limits = RpcLimits(handshake_timeout=1, preface_timeout=1)
     _, port = await serve(nursery, Api(), limits=limits, ssl_context=tls_context())
     context = ssl.create_default_context()
     CA.configure_trust(context)

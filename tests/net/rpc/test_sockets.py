@@ -11,7 +11,7 @@ import trio.testing
 import trustme
 
 from liftbridge.net import poller
-from liftbridge.net.sockets import SendBuffer, SocketConnection, Turn, wait_sent
+from liftbridge.net.sockets import ReadCycle, SendBuffer, SocketConnection, wait_sent
 
 CA = trustme.CA()
 SERVER, CLIENT = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
@@ -24,7 +24,7 @@ async def connected(tls, session=None):
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     async with listener:
         theirs = await trio.open_tcp_stream(*listener.socket.getsockname())
-        ours = SocketConnection((await listener.accept()).socket, Turn())
+        ours = SocketConnection((await listener.accept()).socket, ReadCycle())
     ours.socket.setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 65536)
     if tls:
         theirs = trio.SSLStream(theirs, CLIENT, server_hostname="localhost")
@@ -56,7 +56,7 @@ def fill(connection):
     """Write until the socket refuses bytes, and return all that were written."""
     written, rng = b"", random.Random(1)
     while not connection.output.queued:
-        with connection.turn:
+        with connection.read_cycle:
             connection.output.write(data := rng.randbytes(20_000))
         written += data
     return written
@@ -67,17 +67,17 @@ async def test_output_of_a_turn_is_sent_at_its_end_even_after_an_exception(pair)
 
     def more():
         ours.output.write(b"more ")
-        assert ours.turn.before_end(lambda: ours.output.write(b"last"))
+        assert ours.read_cycle.before_end(lambda: ours.output.write(b"last"))
 
-    with suppress(ValueError), ours.turn:
-        assert ours.turn.before_end(more)
+    with suppress(ValueError), ours.read_cycle:
+        assert ours.read_cycle.before_end(more)
         ours.output.write(b"one ")
-        assert ours.turn.before_end(more)
+        assert ours.read_cycle.before_end(more)
         assert ours.output.queued == 4
         raise ValueError("a bad frame")
     assert ours.output.queued == 0
     assert await theirs.receive_some() == b"one more last"
-    assert not ours.turn.before_end(more), "there is no turn"
+    assert not ours.read_cycle.before_end(more), "there is no turn"
 
 
 async def test_output_of_tasks_is_sent_together(pair):
@@ -111,7 +111,7 @@ async def test_a_buffer_that_is_replaced_is_sent_first_and_keeps_later_writes(pa
     ours, theirs = pair
     expected = fill(ours) + b"old new"
     ours.output.write(b"old ")
-    new = SendBuffer(ours.turn)
+    new = SendBuffer(ours.read_cycle)
     new.write(b"new")
     old = ours.replace_output(new)
     old.write(b"for the next connection")

@@ -17,11 +17,11 @@ from harness import Nats
 from waiting import until_async
 
 from liftbridge.broker.app import Server
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config import load
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client import Client, connect
 from liftbridge.core.metadata.operations import PauseStream, ResumeStream
 from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange
@@ -29,10 +29,10 @@ from liftbridge.proto import api_pb2
 
 
 @asynccontextmanager
-async def two(directory: Path) -> AsyncIterator[tuple[Client, Nats, dict[str, Parts]]]:
+async def two(directory: Path) -> AsyncIterator[tuple[Client, Nats, dict[str, ServiceRegistry]]]:
     """A client of two servers, their NATS server, and their parts. They store what has come when it is three
     messages, or after an hour."""
-    found: dict[str, Parts] = {}
+    found: dict[str, ServiceRegistry] = {}
 
     with Nats(directory / "nats") as nats, trio.fail_after(3 * TIMEOUT):
         async with trio.open_nursery() as nursery:
@@ -49,7 +49,7 @@ async def two(directory: Path) -> AsyncIterator[tuple[Client, Nats, dict[str, Pa
                 }
                 server = Server(load(None, flags, {}))
                 up = await nursery.start(server.serve)
-                found[name] = server.parts
+                found[name] = server.services
                 addresses.append(f"{up.grpc_host}:{up.grpc_port}")
             async with connect(*addresses) as client:
                 yield client, nats, found
@@ -68,14 +68,14 @@ def stored(partition: Partition) -> tuple[object, ...]:
 
 
 async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
-    async with two(tmp_path) as (client, nats, parts):
+    async with two(tmp_path) as (client, nats, services):
         await client.create_stream("orders", "orders", replication_factor=2)
-        controller = parts["a"][Metadata].controller
+        controller = services["a"][MetadataService].controller
         state = controller.state
         stream, model = state.streams["orders"], state.partition("orders", 0)
         (successor,) = set(model.replicas) - {model.leader}
         old, new = (
-            parts[each][Partitions].streams.replica((stream.stream_id, 0))
+            services[each][PartitionService].streams.replica((stream.stream_id, 0))
             for each in (model.leader, successor)
         )
         with NatsClient(nats.url) as publisher:
@@ -90,14 +90,14 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
                 if old.model.leader == successor:
                     fenced.append(leading.ended and nursery.cancel_scope.cancel_called)
 
-            parts[model.leader][Metadata].controller.subscribe(check_fencing)
+            services[model.leader][MetadataService].controller.subscribe(check_fencing)
             # Not a hand-over, which would store them first: the old leader is told that it is none.
             change = LeaderChange(stream.stream_id, 0, model.epoch, successor)
             await controller.propose(ChangeLeaders((change,)))
             await until_async(lambda: old.model.leader == successor)
             assert fenced[0]
             # Later messages could reach the old leader otherwise, which sends them on out of order.
-            await until_async(lambda: new.state is State.LEADING)
+            await until_async(lambda: new.state is ReplicaState.LEADING)
             # The time of the batch is over.
             leading._committer.complete_batch()
             assert old.data.log.next_offset == before
@@ -116,14 +116,14 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
 
 
 async def test_leader_is_fenced_while_it_waits_for_the_messages_from_before_a_pause(tmp_path, monkeypatch):
-    async with two(tmp_path) as (client, _, parts):
+    async with two(tmp_path) as (client, _, services):
         await client.create_stream("orders", "orders", replication_factor=2)
-        state = parts["a"][Metadata].controller.state
+        state = services["a"][MetadataService].controller.state
         stream_id, model = state.streams["orders"].stream_id, state.partition("orders", 0)
         (successor,) = set(model.replicas) - {model.leader}
         controller, streams = (
-            parts[model.leader][Metadata].controller,
-            parts[model.leader][Partitions].streams,
+            services[model.leader][MetadataService].controller,
+            services[model.leader][PartitionService].streams,
         )
         leading, received = streams.partition("orders", 0).leading, trio.Event()
         monkeypatch.setattr(streams, "wait_received", received.wait)
@@ -134,4 +134,4 @@ async def test_leader_is_fenced_while_it_waits_for_the_messages_from_before_a_pa
         await controller.propose(ChangeLeaders((LeaderChange(stream_id, 0, epoch, successor),)))
         assert leading.ended
         received.set()
-        await until_async(lambda: streams.partition("orders", 0).state is State.FOLLOWING)
+        await until_async(lambda: streams.partition("orders", 0).state is ReplicaState.FOLLOWING)

@@ -198,7 +198,7 @@ PUBLISHING = _area(
         "Partitioners",
         "1.0",
         "by key, round robin, custom",
-        "part of clients: `tests/client/test_client_partitioners.py`; the partition -2 lets the "
+        "part of clients: `tests/client/publish/test_client_partitioners.py`; the partition -2 lets the "
         "server [choose by key](../guides/publish.md#partitioning), where the original has "
         "`NOT_FOUND`",
     ),

@@ -27,7 +27,7 @@ from liftbridge.admin.dev.settings import DevSettings, directory, overrides
 from liftbridge.admin.errors import Exit
 from liftbridge.broker.config import SECRET_VARIABLES, load
 from liftbridge.broker.obs import logs
-from liftbridge.broker.parts import ServerStartError, background
+from liftbridge.broker.services import ServerStartError, background
 from liftbridge.nats.embedded import EmbeddedNats
 from liftbridge.util.durable_files import make_directory
 from liftbridge.util.launcher import COMMAND, Readiness

@@ -12,14 +12,14 @@ from pathlib import Path
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.logs import LOG_DIRECTORIES
 from liftbridge.broker.datadir.identity import LOCK_FILE
-from liftbridge.log.accept_loss import Repaired, repair
+from liftbridge.log.accept_loss import RepairedSegment, repair
 from liftbridge.log.batch_codec import BatchCodec
 from liftbridge.log.encryption_keys import Keyring, key_of, unwrap
 from liftbridge.log.errors import LogError
 from liftbridge.log.inspect import Finding, LogInspector, is_segment_name
 from liftbridge.log.inspection_results import Batch, Segment
 from liftbridge.log.layout import HEADER_BLOCK, Record, parse_records
-from liftbridge.log.segments import PlainBodies
+from liftbridge.log.segments import PassThroughCodecs
 
 
 def find_partitions(directory: Path) -> list[Path]:
@@ -128,7 +128,7 @@ def _decrypt_records(batch: Batch, codec: BatchCodec) -> Iterator[Record]:
     return parse_records(header, body)
 
 
-def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repaired]:
+def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[RepairedSegment]:
     """Discard the damaged messages of a log that `inspector` has read. Raises CommandError."""
     if inspector.stream_id is None or inspector.partition is None:
         raise CommandError(
@@ -136,7 +136,7 @@ def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repai
         )
     with _lock_data_directory(partition):
         try:
-            return repair(partition, inspector.stream_id, inspector.partition, PlainBodies())
+            return repair(partition, inspector.stream_id, inspector.partition, PassThroughCodecs())
         except LogError as error:
             raise CommandError(str(error)) from error
 

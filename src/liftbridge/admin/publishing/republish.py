@@ -159,7 +159,7 @@ def _keeps_subject(message: Message, target: StreamInfo, partition: int) -> bool
     A paused or read-only partition is always published to directly, so that it resumes or reports why it
     refuses the message.
     """
-    from liftbridge.client._subscribe.filters import Filter
+    from liftbridge.protocol.filters import Filter
 
     recorded = [f"{each}.{partition}" if partition else each for each in target.subjects]
     state = target.partitions[partition]

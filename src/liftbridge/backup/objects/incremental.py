@@ -17,7 +17,7 @@ Invariants:
 - Memory holds `MAX_CONCURRENT_UPLOADS` objects, the one that is being filled, and a few numbers for each of
   the others.
 
-Tests: tests/cli/test_object_backups.py.
+Tests: tests/cli/transfer/test_object_backups.py.
 """
 
 from __future__ import annotations
@@ -33,14 +33,14 @@ from itertools import takewhile
 import trio
 
 from liftbridge import client as lc
-from liftbridge.backup.export import Advance, Export
+from liftbridge.backup.export import Advance, StreamExporter
 from liftbridge.backup.objects.manifest import (
-    Manifest,
+    BackupManifest,
     data_name,
     encode_messages,
 )
-from liftbridge.backup.objects.store import ListedObject, Store
-from liftbridge.backup.reporting import Reporter
+from liftbridge.backup.objects.store import ListedObject, ObjectStore
+from liftbridge.backup.reporting import BackupReporter
 from liftbridge.broker.stream_state.messages import checksum_of, expiry_of, offset_of, stored_form
 from liftbridge.proto import api_pb2, backup_pb2
 
@@ -56,7 +56,7 @@ class ObjectUploader:
     """
 
     def __init__(
-        self, store: Store, number: int, listed: Mapping[str, ListedObject], tasks: trio.Nursery
+        self, store: ObjectStore, number: int, listed: Mapping[str, ListedObject], tasks: trio.Nursery
     ) -> None:
         self.messages = 0
         self._store = store
@@ -162,7 +162,7 @@ def _content(stored: backup_pb2.StoredObject) -> tuple[int, ...]:
     return stored.first_offset, stored.last_offset, stored.messages, stored.checksum, stored.last_checksum
 
 
-class IncrementalBackup(Export):
+class IncrementalBackup(StreamExporter):
     """An export that uploads new objects and fills in `manifest`, except for its summary.
 
     `base` is the previous backup, which may be empty. `usable` lists the objects that can be reused.
@@ -172,13 +172,13 @@ class IncrementalBackup(Export):
         self,
         client: lc.Client,
         names: Sequence[str],
-        base: Manifest,
+        base: BackupManifest,
         usable: Mapping[str, ListedObject],
         uploads: ObjectUploader,
-        reporter: Reporter,
+        reporter: BackupReporter,
     ) -> None:
         super().__init__(client, names, self._take, reporter)
-        self.manifest = Manifest()
+        self.manifest = BackupManifest()
         self._base = base
         self._usable = usable
         self._uploads = uploads

@@ -9,7 +9,7 @@ process blocks others only briefly. Expiry is measured by the storage's clock al
 Invariant: leases only avoid wasted work; correctness does not depend on them. If they fail, the second backup
 fails when it creates its manifest, or the restore fails with the name of the missing object.
 
-Tests: tests/cli/test_object_backups.py.
+Tests: tests/cli/transfer/test_object_backups.py.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Literal, NamedTuple
 
-from liftbridge.backup.objects.store import Store, StoreError
+from liftbridge.backup.objects.store import ObjectStore, StoreError
 
 FOLDER = "leases"
 RENEW_SECONDS = 5.0
@@ -42,7 +42,7 @@ class ForeignLease(NamedTuple):
 class StorageLease:
     """A lease of this process, from `take` to `release`."""
 
-    def __init__(self, store: Store, kind: Literal["backup", "restore"], number: int) -> None:
+    def __init__(self, store: ObjectStore, kind: Literal["backup", "restore"], number: int) -> None:
         self.name = f"{FOLDER}/{kind}-{number:010}-{secrets.token_hex(8)}"
         self._store = store
         self._released = threading.Event()

@@ -13,7 +13,7 @@ Invariants:
 - No object is ever changed.
 - A manifest names only objects with its own number, and those that the manifest before it names.
 
-Tests: tests/cli/test_object_backups.py.
+Tests: tests/cli/transfer/test_object_backups.py.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 
 from liftbridge.backup.file_format import BackupFileError, BackupWriter, read_blocks
-from liftbridge.backup.objects.store import Store
+from liftbridge.backup.objects.store import ObjectStore
 from liftbridge.broker.stream_state.messages import checksum_of
 from liftbridge.proto import backup_pb2
 
@@ -51,12 +51,12 @@ def backup_of(name: str) -> int | None:
     return int(found[1]) if found else None
 
 
-def numbers(store: Store) -> list[int]:
+def numbers(store: ObjectStore) -> list[int]:
     """Return the numbers of the existing backups, oldest first."""
     return sorted(int(found[1]) for found in map(_MANIFEST_NAME.fullmatch, store.list(MANIFESTS)) if found)
 
 
-def summary(store: Store, number: int) -> backup_pb2.Summary:
+def summary(store: ObjectStore, number: int) -> backup_pb2.Summary:
     """Read the summary at the start of a manifest. Raises MissingError and BackupFileError."""
     name = manifest_name(number)
     data = store.get(name, _SUMMARY_BYTES)
@@ -64,7 +64,7 @@ def summary(store: Store, number: int) -> backup_pb2.Summary:
 
 
 @dataclass
-class Manifest:
+class BackupManifest:
     """The description of one backup: everything except its messages.
 
     Attributes:
@@ -81,7 +81,7 @@ class Manifest:
     erased: dict[tuple[str, int], Sequence[int]] = field(default_factory=dict)
 
     @classmethod
-    def load(cls, store: Store, number: int) -> Manifest:
+    def load(cls, store: ObjectStore, number: int) -> BackupManifest:
         """Download and parse a manifest. Raises MissingError and BackupFileError."""
         manifest, name = cls(), manifest_name(number)
         for block in read_blocks(io.BytesIO(store.get(name)), f"{store}/{name}", _MANIFEST_MAGIC):
@@ -134,7 +134,7 @@ def encode_messages(blocks: Iterable[backup_pb2.Block]) -> bytes:
     return _encoded(_DATA_MAGIC, blocks, backup_pb2.End())
 
 
-def decode_messages(store: Store, stored: backup_pb2.StoredObject) -> list[backup_pb2.Block]:
+def decode_messages(store: ObjectStore, stored: backup_pb2.StoredObject) -> list[backup_pb2.Block]:
     """Read the blocks of messages in an object, and check them. Raises MissingError and BackupFileError."""
     where = f"{store}/{stored.name}"
     blocks = list(read_blocks(io.BytesIO(store.get(stored.name)), where, _DATA_MAGIC))[:-1]

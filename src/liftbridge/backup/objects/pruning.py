@@ -11,7 +11,7 @@ again. Either the restore finds no manifest, or its objects are kept.
 
 Invariant: only objects with the names of `manifest.py` and `leases.py` are deleted.
 
-Tests: tests/cli/test_object_backups.py.
+Tests: tests/cli/transfer/test_object_backups.py.
 """
 
 from __future__ import annotations
@@ -21,11 +21,18 @@ from contextlib import suppress
 
 from liftbridge.backup.file_format import BackupFileError
 from liftbridge.backup.objects.leases import ForeignLease, StorageLease
-from liftbridge.backup.objects.manifest import DATA, Manifest, backup_of, manifest_name, numbers, summary
-from liftbridge.backup.objects.store import ObjectMissingError, Store
+from liftbridge.backup.objects.manifest import (
+    DATA,
+    BackupManifest,
+    backup_of,
+    manifest_name,
+    numbers,
+    summary,
+)
+from liftbridge.backup.objects.store import ObjectMissingError, ObjectStore
 
 
-def prune(store: Store, lease: StorageLease, keep: int, note: Callable[[str], None]) -> list[int]:
+def prune(store: ObjectStore, lease: StorageLease, keep: int, note: Callable[[str], None]) -> list[int]:
     """Delete all but `keep` complete backups, and return the deleted numbers. Raises BackupError."""
     existing = numbers(store)
     try:
@@ -33,7 +40,7 @@ def prune(store: Store, lease: StorageLease, keep: int, note: Callable[[str], No
         for number in sorted(_in_use(lease.others()).intersection(existing) - kept):
             note(f"backup {number} stays, because a restore reads it")
             kept.add(number)
-        needed = {each.name for number in kept for each in Manifest.load(store, number).objects()}
+        needed = {each.name for number in kept for each in BackupManifest.load(store, number).objects()}
     except ObjectMissingError:
         # A newer backup may need objects that only the missing manifest would have listed.
         note(f"another backup deletes old ones in {store}, so this one does not")
@@ -53,7 +60,7 @@ def prune(store: Store, lease: StorageLease, keep: int, note: Callable[[str], No
     return deleted
 
 
-def _newest(store: Store, existing: Sequence[int], keep: int) -> set[int]:
+def _newest(store: ObjectStore, existing: Sequence[int], keep: int) -> set[int]:
     """Return the `keep` newest backups and the `keep` newest complete ones, which may be older."""
     complete: list[int] = []
     for number in reversed(existing):

@@ -9,7 +9,7 @@ Invariants:
 - A message that was erased before the later of two joined backups is not read from the earlier one.
 - Memory holds the manifests and `PREFETCHED_OBJECTS` objects, besides the object in use.
 
-Tests: tests/cli/test_object_backups.py.
+Tests: tests/cli/transfer/test_object_backups.py.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from liftbridge.backup.file_format import BackupFileError
 from liftbridge.backup.objects.leases import StorageLease
 from liftbridge.backup.objects.manifest import (
     DATA,
-    Manifest,
+    BackupManifest,
     decode_messages,
     numbers,
     summary,
 )
-from liftbridge.backup.objects.store import Address, ObjectMissingError, Store, StoreError
-from liftbridge.backup.reporting import BackupError, Failure
+from liftbridge.backup.objects.store import ObjectMissingError, ObjectStore, StorageAddress, StoreError
+from liftbridge.backup.reporting import BackupError, BackupFailureKind
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.util.formatting import time_as_text
@@ -40,15 +40,15 @@ PREFETCHED_OBJECTS = 3
 _LIST = "`liftbridge restore {} --list` shows the backups"
 
 
-class Reader:
+class ObjectBackupReader:
     """A reader of the backups at a URL. Its methods block, and raise BackupError.
 
     `tell` is called with notes for the user.
     """
 
     def __init__(self, url: str, tell: Callable[[str], None]) -> None:
-        self._address = Address.of(url)
-        self.store = Store(self._address)
+        self._address = StorageAddress.of(url)
+        self.store = ObjectStore(self._address)
         self._tell = tell
         self._leases: list[StorageLease] = []
 
@@ -66,7 +66,7 @@ class Reader:
             except BackupFileError as error:
                 self._tell(f"backup {number} is left out: {error}")
 
-    def manifest(self, until: int | None, *, leased: bool = False) -> Manifest:
+    def manifest(self, until: int | None, *, leased: bool = False) -> BackupManifest:
         """Return a manifest of the streams as of `until` (ns), which may also include newer messages.
 
         With `leased`, `backup --keep` does not delete the chosen backups until `close` is called.
@@ -77,7 +77,7 @@ class Reader:
         loaded = list(map(self._load, chosen))
         if until is None:
             return loaded[0]
-        return _joined(loaded[0] if len(loaded) > 1 else Manifest(), loaded[-1], until)
+        return _joined(loaded[0] if len(loaded) > 1 else BackupManifest(), loaded[-1], until)
 
     def _choose(self, until: int | None) -> list[int]:
         chosen: list[int] = []
@@ -94,7 +94,9 @@ class Reader:
                 return [each.number, *chosen]
             chosen = [each.number]
         if not chosen:
-            raise BackupError(f"{self.store} has no complete backup; check the path", Failure.NOT_FOUND)
+            raise BackupError(
+                f"{self.store} has no complete backup; check the path", BackupFailureKind.NOT_FOUND
+            )
         return chosen
 
     def _lease(self, chosen: Iterable[int]) -> None:
@@ -103,18 +105,18 @@ class Reader:
                 self._leases.append(StorageLease(self.store, "restore", number))
                 self._leases[-1].take()
         except StoreError as error:
-            if error.failure is not Failure.DENIED:
+            if error.failure is not BackupFailureKind.DENIED:
                 raise
             self._tell(
                 f"without the right to write to {self.store}, `backup --keep` does not see this restore"
             )
 
-    def _load(self, number: int) -> Manifest:
+    def _load(self, number: int) -> BackupManifest:
         try:
-            return Manifest.load(self.store, number)
+            return BackupManifest.load(self.store, number)
         except ObjectMissingError:
             text = f"{self.store} has no backup {number}; {_LIST.format(self.store)}"
-            raise BackupError(text, Failure.NOT_FOUND) from None
+            raise BackupError(text, BackupFailureKind.NOT_FOUND) from None
 
     def blocks(self, streams: Collection[str], until: int | None) -> Iterator[backup_pb2.Block]:
         """Yield the blocks of an equivalent backup file, with the messages of `streams` (all if empty).
@@ -150,7 +152,7 @@ class Reader:
 
     def contents(
         self,
-        manifest: Manifest,
+        manifest: BackupManifest,
         partition: backup_pb2.StoredPartition,
         objects: Sequence[backup_pb2.StoredObject],
     ) -> Iterator[list[backup_pb2.Block]]:
@@ -191,7 +193,7 @@ def _is_or_follows(name: str, streams: Collection[str]) -> bool:
 
 
 def _trimmed(
-    manifest: Manifest,
+    manifest: BackupManifest,
     partition: backup_pb2.StoredPartition,
     objects: Sequence[backup_pb2.StoredObject],
     contents: Iterator[list[backup_pb2.Block]],
@@ -218,9 +220,9 @@ def objects_until(
     return objects[: next(newer, len(objects)) + 1]
 
 
-def _joined(before: Manifest, after: Manifest, until: int) -> Manifest:
+def _joined(before: BackupManifest, after: BackupManifest, until: int) -> BackupManifest:
     """Build a manifest of the streams at `until` from an earlier (possibly empty) and a later backup."""
-    joined = Manifest(summary=after.summary)
+    joined = BackupManifest(summary=after.summary)
     deleted = {gap.stream for gap in after.gaps if gap.deleted}
     latest = set[str]()  # the streams whose state is that of the later backup
     for name in sorted({**before.streams, **after.streams}):
@@ -246,12 +248,12 @@ def _joined(before: Manifest, after: Manifest, until: int) -> Manifest:
             _extend(joined, name, after)
     if not joined.streams:
         text = f"no backup has a stream as old as {time_as_text(until)}; choose a later time"
-        raise BackupError(text, Failure.NOT_FOUND)
+        raise BackupError(text, BackupFailureKind.NOT_FOUND)
     joined.header = backup_pb2.Header(streams=list(joined.streams))
     return joined
 
 
-def _extend(joined: Manifest, name: str, after: Manifest) -> None:
+def _extend(joined: BackupManifest, name: str, after: BackupManifest) -> None:
     """Add to a stream the messages and the erasures that only a later backup has."""
     partitions = joined.partitions[name]
     erasures = {}

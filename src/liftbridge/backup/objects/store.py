@@ -8,7 +8,7 @@ Invariants:
 - An object is written with one request. It thus exists completely or not at all, and no
   partial uploads are left.
 
-Tests: tests/cli/test_object_store.py.
+Tests: tests/cli/transfer/test_object_store.py.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any, NamedTuple, TypeVar
 from urllib.parse import quote, urlsplit
 
-from liftbridge.backup.reporting import BackupError, Failure
+from liftbridge.backup.reporting import BackupError, BackupFailureKind
 
 OBJECTS_PER_PAGE = 1000
 """The maximum number of objects in one list response or one delete request."""
@@ -84,7 +84,7 @@ class ListedObject(NamedTuple):
 
 
 @dataclass(frozen=True)
-class Address:
+class StorageAddress:
     """A location in object storage: `s3://bucket/path`, or `s3://bucket/path#7` for one backup."""
 
     scheme: str
@@ -93,25 +93,27 @@ class Address:
     number: int | None
 
     @classmethod
-    def of(cls, url: str) -> Address:
+    def of(cls, url: str) -> StorageAddress:
         """Parse a URL. Raises StoreError, whose message omits the URL because it may contain a password."""
         found = _ADDRESS.fullmatch(url)
         if found is None or found[1] not in _PROVIDERS or "?" in url or not url.isprintable():
             raise StoreError(
                 "write object storage as s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. "
                 "Credentials and the endpoint belong in the environment, such as AWS_ENDPOINT_URL",
-                Failure.USAGE,
+                BackupFailureKind.USAGE,
             )
         path = "/".join(filter(None, (found[3] or "").split("/")))
         if {".", ".."} & set(path.split("/")):
-            raise StoreError("a path in object storage has no . or ..; leave them out", Failure.USAGE)
+            raise StoreError(
+                "a path in object storage has no . or ..; leave them out", BackupFailureKind.USAGE
+            )
         return cls(found[1], found[2], path, None if found[4] is None else int(found[4]))
 
     def __str__(self) -> str:
         return f"{self.scheme}://{self.bucket}/{self.path}".rstrip("/")
 
 
-class Store:
+class ObjectStore:
     """A client for the objects below one path in a bucket. Its methods raise StoreError.
 
     Attributes:
@@ -119,7 +121,7 @@ class Store:
         sent: the bytes of all objects that were written.
     """
 
-    def __init__(self, address: Address) -> None:
+    def __init__(self, address: StorageAddress) -> None:
         self.requests = 0
         self.sent = 0
         self._address = address
@@ -151,7 +153,7 @@ class Store:
                 options["root_certificate"] = Path(bundle).read_bytes()
             except OSError as error:
                 text = f"AWS_CA_BUNDLE {bundle}: {error.strerror}; name a PEM file that this user may read"
-                raise StoreError(text, Failure.USAGE) from None
+                raise StoreError(text, BackupFailureKind.USAGE) from None
         url = f"{self._address.scheme}://{self._address.bucket}/{quote(self._address.path)}"
         return self._call("use", lambda: from_url(url, client_options=options, retry_config=retries))
 
@@ -221,24 +223,30 @@ class Store:
             elif "status code: 503" in str(error):
                 kind = _StorageBusyError
             elif isinstance(error, FileNotFoundError) and not _NO_BUCKET.search(str(error)):
-                kind, why, status = ObjectMissingError, "there is no such object", Failure.NOT_FOUND
+                kind, why, status = ObjectMissingError, "there is no such object", BackupFailureKind.NOT_FOUND
         # Raised outside the handler, so that the library's error does not become its `__context__`.
         raise kind(f"cannot {doing} {self}: {self._without_secrets(why)}", status)
 
-    def _cause(self, text: str, *, deleting: bool) -> tuple[str, Failure]:
+    def _cause(self, text: str, *, deleting: bool) -> tuple[str, BackupFailureKind]:
         """Translate the library's error text into a cause with a remedy, and the kind of failure."""
         provider, endpoint = self._provider, self._endpoint or "the storage"
         if _NO_CREDENTIALS.search(text):
             advice = f"set {provider.credentials}, or give this machine a role"
             profiles = "; profiles in ~/.aws are not read" if provider.prefix == "AWS_" else ""
-            return f"there are no credentials; {advice}{profiles}", Failure.DENIED
+            return f"there are no credentials; {advice}{profiles}", BackupFailureKind.DENIED
         if _NO_BUCKET.search(text):
-            return f"{endpoint} has no bucket {self._address.bucket!r}; create it first", Failure.NOT_FOUND
+            return (
+                f"{endpoint} has no bucket {self._address.bucket!r}; create it first",
+                BackupFailureKind.NOT_FOUND,
+            )
         if _WRONG_REGION.search(text):
             region = _tag("Region", text) or "that of the bucket"
-            return f"the bucket is in another region; set AWS_REGION to {region}", Failure.USAGE
+            return f"the bucket is in another region; set AWS_REGION to {region}", BackupFailureKind.USAGE
         if "(code: AccessDenied)" in text:  # of one object in a deletion that was answered with 200
-            return f"{endpoint} answers AccessDenied; allow that in the bucket's policy", Failure.DENIED
+            return (
+                f"{endpoint} answers AccessDenied; allow that in the bucket's policy",
+                BackupFailureKind.DENIED,
+            )
         if answer := re.search(r"status code: (\d{3}[A-Za-z ]*)", text):
             advice, status = self._refusal(text, int(answer[1][:3]))
             if deleting and provider.prefix == "AWS_":
@@ -248,14 +256,14 @@ class Store:
             name = re.search(r"InvalidCertificate\(\s*(?:Other\(\s*OtherError\(\s*)?(\w+)", text)
             kind = name[1].removesuffix("Context") if name else "unknown"
             cause = _CERTIFICATE_ERRORS.get(kind, f"is refused ({kind}); replace it")
-            return f"the certificate of {endpoint} {cause}", Failure.DENIED
+            return f"the certificate of {endpoint} {cause}", BackupFailureKind.DENIED
         if alert := re.search(r"(AlertReceived|PeerIncompatible)\(\s*(\w+)", text):
             advice = "it has to accept TLS 1.2 or 1.3 without a client certificate"
-            return f"the TLS handshake with {endpoint} fails ({alert[2]}); {advice}", Failure.DENIED
+            return f"the TLS handshake with {endpoint} fails ({alert[2]}); {advice}", BackupFailureKind.DENIED
         if "InvalidContentType" in text:
             return (
                 f"{endpoint} does not use TLS on this port; write http:// in {provider.endpoints[0]}",
-                Failure.UNAVAILABLE,
+                BackupFailureKind.UNAVAILABLE,
             )
         check = f"check {provider.endpoints[0]}"
         if "HTTP error" in text:
@@ -264,26 +272,32 @@ class Store:
             proxies = "".join(f", {name}" for name in os.environ if _PROXY.fullmatch(name))
             return (
                 f"{endpoint} does not answer{reason}; {check}{proxies}, and the network",
-                Failure.UNAVAILABLE,
+                BackupFailureKind.UNAVAILABLE,
             )
         if "invalid list response" in text:
-            return f"{endpoint} is no object storage; {check}", Failure.UNAVAILABLE
-        return f"{text.splitlines()[0]}; check the variables {provider.prefix}*", Failure.FAILED
+            return f"{endpoint} is no object storage; {check}", BackupFailureKind.UNAVAILABLE
+        return f"{text.splitlines()[0]}; check the variables {provider.prefix}*", BackupFailureKind.FAILED
 
-    def _refusal(self, text: str, status: int) -> tuple[str, Failure]:
+    def _refusal(self, text: str, status: int) -> tuple[str, BackupFailureKind]:
         """Return advice for an HTTP error response, as the end of a sentence, and the kind of failure."""
         code, credentials = _tag("Code", text), self._provider.credentials
         if code in _ADVICE:
             return f"; {_ADVICE[code][0]}", _ADVICE[code][1]
         if "Content-MD5" in text or "Object Lock" in text:
-            return "; a bucket with Object Lock needs AWS_CHECKSUM_ALGORITHM=SHA256", Failure.USAGE
+            return "; a bucket with Object Lock needs AWS_CHECKSUM_ALGORITHM=SHA256", BackupFailureKind.USAGE
         if code == "AccessDenied":
-            return f"; allow that in the bucket's policy, or check {credentials}", Failure.DENIED
+            return f"; allow that in the bucket's policy, or check {credentials}", BackupFailureKind.DENIED
         if status in (401, 403):
-            return f"; check {credentials}", Failure.DENIED
+            return f"; check {credentials}", BackupFailureKind.DENIED
         if code:
-            return f": {_tag('Message', text)}", Failure.UNAVAILABLE if status >= 500 else Failure.FAILED
-        return f"; check {self._provider.endpoints[0]}, and whether the storage runs", Failure.UNAVAILABLE
+            return (
+                f": {_tag('Message', text)}",
+                BackupFailureKind.UNAVAILABLE if status >= 500 else BackupFailureKind.FAILED,
+            )
+        return (
+            f"; check {self._provider.endpoints[0]}, and whether the storage runs",
+            BackupFailureKind.UNAVAILABLE,
+        )
 
     def _without_secrets(self, text: str) -> str:
         for name, secret in self._variables.items():
@@ -318,15 +332,15 @@ _CERTIFICATE_ERRORS = {
     "UnsupportedCertVersion": "has version 1 of X.509; issue it again with a subjectAltName",
 }
 _ADVICE = {
-    "ExpiredToken": ("get new credentials, and set AWS_SESSION_TOKEN", Failure.DENIED),
-    "RequestTimeTooSkewed": ("set the clock of this machine", Failure.DENIED),
+    "ExpiredToken": ("get new credentials, and set AWS_SESSION_TOKEN", BackupFailureKind.DENIED),
+    "RequestTimeTooSkewed": ("set the clock of this machine", BackupFailureKind.DENIED),
     "InvalidObjectState": (
         "the object is in an archive: have the storage bring it back first",
-        Failure.FAILED,
+        BackupFailureKind.FAILED,
     ),
     "NotImplemented": (
         "it may lack conditional writes (If-None-Match)",
-        Failure.FAILED,
+        BackupFailureKind.FAILED,
     ),
 }
 
@@ -344,10 +358,10 @@ def _check_variables(variables: Mapping[str, str], provider: _StorageProvider) -
         in_requests = re.search(r"KEY|TOKEN|REGION|ENDPOINT|URL", name) and "SERVICE_ACCOUNT" not in name
         if in_requests and not name.endswith("_FILE") and not re.fullmatch(r"[!#-&(-~]*", text):
             text = f"{name} has a blank, a quote, a line end or another character that it cannot have"
-            raise StoreError(f"{text}; set it again", Failure.USAGE)
+            raise StoreError(f"{text}; set it again", BackupFailureKind.USAGE)
         if name in provider.endpoints and not _is_endpoint(text):
             text = f"{name} is no endpoint; write https://HOST or http://HOST:PORT, without credentials"
-            raise StoreError(text, Failure.USAGE)
+            raise StoreError(text, BackupFailureKind.USAGE)
 
 
 def _is_endpoint(text: str) -> bool:

@@ -7,7 +7,7 @@ Invariants:
 - Earlier backups stay unchanged until a newer one exists, even if this one fails.
 - A run that fails deletes no messages. Another attempt with the same number may reuse them.
 
-Tests: tests/cli/test_object_backups.py.
+Tests: tests/cli/transfer/test_object_backups.py.
 """
 
 from __future__ import annotations
@@ -24,10 +24,10 @@ from liftbridge.backup.file_format import BackupFileError
 from liftbridge.backup.objects import manifest as manifests
 from liftbridge.backup.objects.incremental import IncrementalBackup, ObjectUploader
 from liftbridge.backup.objects.leases import StorageLease
-from liftbridge.backup.objects.manifest import DATA, Manifest, backup_of, manifest_name
+from liftbridge.backup.objects.manifest import DATA, BackupManifest, backup_of, manifest_name
 from liftbridge.backup.objects.pruning import prune
-from liftbridge.backup.objects.store import Address, ObjectExistsError, ObjectMissingError, Store
-from liftbridge.backup.reporting import BackupError, Failure, Reporter
+from liftbridge.backup.objects.store import ObjectExistsError, ObjectMissingError, ObjectStore, StorageAddress
+from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.proto import backup_pb2
 from liftbridge.util.formatting import counted
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
@@ -45,7 +45,7 @@ async def back_up(
     url: str,
     client: lc.Client,
     names: Sequence[str],
-    reporter: Reporter,
+    reporter: BackupReporter,
     *,
     full: bool,
     keep: int | None,
@@ -58,10 +58,12 @@ async def back_up(
         keep: afterwards delete all but this many complete backups. None keeps all.
         deletions: whether a stream that is deleted meanwhile makes the backup incomplete.
     """
-    address = Address.of(url)
+    address = StorageAddress.of(url)
     if address.number is not None:
-        raise BackupError(f"a backup gets the next number by itself; write -o {address}", Failure.USAGE)
-    store = Store(address)
+        raise BackupError(
+            f"a backup gets the next number by itself; write -o {address}", BackupFailureKind.USAGE
+        )
+    store = ObjectStore(address)
     lease = StorageLease(store, "backup", time.time_ns())
     try:
         await _blocking(lease.take)
@@ -77,7 +79,7 @@ async def back_up(
     return upload
 
 
-async def _wait_for_others(store: Store, lease: StorageLease, reporter: Reporter) -> None:
+async def _wait_for_others(store: ObjectStore, lease: StorageLease, reporter: BackupReporter) -> None:
     """Wait until earlier backups finish or expire. Raises BackupError if one renews its lease."""
     first: dict[str, float] = {}
     while True:
@@ -91,7 +93,9 @@ async def _wait_for_others(store: Store, lease: StorageLease, reporter: Reporter
         if not first:
             reporter.note(f"another backup to {store} runs or was killed; waiting some seconds to see which")
         if any(first.setdefault(name, written) != written for name, written in earlier.items()):
-            raise BackupError(f"another backup to {store} runs; try again when it has ended", Failure.EXISTS)
+            raise BackupError(
+                f"another backup to {store} runs; try again when it has ended", BackupFailureKind.EXISTS
+            )
         await trio.sleep(LEASE_POLL_INTERVAL)
 
 
@@ -104,7 +108,9 @@ class BackupAttempt:
         deleted: the numbers of the older backups that it has deleted.
     """
 
-    def __init__(self, store: Store, client: lc.Client, reporter: Reporter, *, full: bool) -> None:
+    def __init__(
+        self, store: ObjectStore, client: lc.Client, reporter: BackupReporter, *, full: bool
+    ) -> None:
         self.summary = backup_pb2.Summary(run=secrets.token_hex(8))
         self.messages = 0
         self.saved: list[str] = []
@@ -144,22 +150,22 @@ class BackupAttempt:
         self._left = [name for name in listed if backup_of(name) in decided and name not in named]
         return fault
 
-    def _base(self) -> Manifest:
+    def _base(self) -> BackupManifest:
         """Choose this backup's number, and return the manifest of the previous backup."""
         newest = max(manifests.numbers(self.store), default=0)
         self.summary.number = newest + 1
         try:
-            base = Manifest.load(self.store, newest) if newest else Manifest()
+            base = BackupManifest.load(self.store, newest) if newest else BackupManifest()
         except ObjectMissingError:
             raise self._overtaken() from None
         except BackupFileError as error:
             if not self._full:
                 raise BackupError(f"{error}. --full makes a backup that does not need it") from None
-            base = Manifest()
+            base = BackupManifest()
         self.summary.parent_run = base.summary.run
         return base
 
-    async def _check_base(self, base: Manifest, names: Sequence[str]) -> None:
+    async def _check_base(self, base: BackupManifest, names: Sequence[str]) -> None:
         if not base.summary.number:
             return
         where = f"{self.store}#{base.summary.number}"
@@ -167,7 +173,7 @@ class BackupAttempt:
         if base.summary.cluster_id != (await self._client.cluster.status()).cluster_id and not self._full:
             raise BackupError(
                 f"{where} is of another cluster; choose another path, or give --full once to go on there",
-                Failure.EXISTS,
+                BackupFailureKind.EXISTS,
             )
         covered = {*names, *(name + DEAD_LETTER_SUFFIX for name in names)}
         left_out = sorted((base.streams.keys() - covered) & (await self._client.metadata()).streams.keys())
@@ -177,7 +183,7 @@ class BackupAttempt:
                 "backup, and --keep counts all: give each choice of streams a path of its own"
             )
 
-    def _summarize(self, manifest: Manifest, *, complete: bool) -> None:
+    def _summarize(self, manifest: BackupManifest, *, complete: bool) -> None:
         summary = manifest.summary = self.summary
         summary.created, summary.cluster_id = manifest.header.created, manifest.header.cluster_id
         summary.complete, summary.streams = complete, len(self.saved)
@@ -187,7 +193,7 @@ class BackupAttempt:
                 summary.bytes += each.bytes
                 summary.new_bytes += each.bytes if backup_of(each.name) == summary.number else 0
 
-    def _commit(self, manifest: Manifest) -> None:
+    def _commit(self, manifest: BackupManifest) -> None:
         """Create the manifest. Raises BackupError if another backup was faster."""
         store, number = self.store, self.summary.number
         if max(manifests.numbers(store), default=0) >= number:
@@ -211,7 +217,7 @@ class BackupAttempt:
 
     def _overtaken(self) -> BackupError:
         text = f"another backup to {self.store} has ended first, and this one is dropped; run it again"
-        return BackupError(text, Failure.EXISTS)
+        return BackupError(text, BackupFailureKind.EXISTS)
 
     def clean_up(self, lease: StorageLease, keep: int | None) -> list[int]:
         """Delete leftovers of interrupted attempts, and old backups. Return the deleted backups' numbers."""

@@ -5,5 +5,5 @@
 - `queue_servicer.py` implements the service for work queues.
 - `cluster_servicer.py` implements the service for operators. It delegates to `admin.py` (elections and
   reassignment), `stream_admin.py`, `group_admin.py` and one module for each of the other subjects.
-- `part.py` starts the services. `server_health.py` collects the problems of all servers.
+- `service.py` starts the services. `server_health.py` collects the problems of all servers.
 """

@@ -19,11 +19,11 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.metadata.raft_node import NotLeadingError
-from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.core.metadata.balance import plan
-from liftbridge.core.metadata.broker_operations import Mark, MarkBroker
+from liftbridge.core.metadata.broker_operations import MarkBroker, OperatorMark
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
 from liftbridge.core.metadata.moves import Move, abandoned, check_not_balancing, placed_by_hand, resized
@@ -40,12 +40,12 @@ from liftbridge.core.metadata.removal import (
 from liftbridge.core.metadata.replica_operations import (
     Balance,
     ChangeLeaders,
+    ElectionMode,
     LeaderChange,
-    Mode,
     Reassignment,
     ReassignPartitions,
 )
-from liftbridge.core.metadata.replicas import Changed, Refusal
+from liftbridge.core.metadata.replicas import Changed, PartitionChangeRefusal
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import check_add_partitions
 from liftbridge.proto.cluster_pb2 import ElectedLeader
@@ -68,7 +68,7 @@ class ClusterAdmin:
     is no controller.
     """
 
-    def __init__(self, metadata: Metadata, partitions: Partitions) -> None:
+    def __init__(self, metadata: MetadataService, partitions: PartitionService) -> None:
         self._controller = metadata.controller
         self._sessions = metadata.cluster.sessions
         self._internal_factors = metadata.cluster.internal_factors
@@ -81,7 +81,7 @@ class ClusterAdmin:
 
         Returns when the broker leads no partition that another one could lead, or after a timeout.
         """
-        await self._controller.propose(MarkBroker(broker, Mark.DRAINED, end))
+        await self._controller.propose(MarkBroker(broker, OperatorMark.DRAINED, end))
         if not end:
             await self._wait(lambda: not _has_movable_leadership(self._controller.state, broker))
 
@@ -234,7 +234,9 @@ class ClusterAdmin:
             if not partition.leader
         }
         if chosen and leader:
-            changes = (LeaderChange(*where, epoch, leader, Mode.FORCED) for where, epoch in chosen.items())
+            changes = (
+                LeaderChange(*where, epoch, leader, ElectionMode.FORCED) for where, epoch in chosen.items()
+            )
             await self._controller.propose(ChangeLeaders(tuple(changes)))
         elif chosen:
             await self._sessions.force(chosen.keys())
@@ -271,7 +273,9 @@ class ClusterAdmin:
                 assert isinstance(outcome, Changed), outcome
                 results = zip(wanted, outcome.results, strict=True)
                 begun += [move for move, result in results if result.refusal is None]
-                if all(result.refusal is not Refusal.PARTITION_EPOCH for result in outcome.results):
+                if all(
+                    result.refusal is not PartitionChangeRefusal.PARTITION_EPOCH for result in outcome.results
+                ):
                     return begun
                 # Some partitions changed concurrently, so recompute their moves.
         return begun
@@ -310,7 +314,7 @@ class ClusterAdmin:
         most complete running replica, or else a new, empty one. Returns those partitions.
         """
         if end:
-            await self._controller.propose(MarkBroker(broker, Mark.REMOVED, end=True))
+            await self._controller.propose(MarkBroker(broker, OperatorMark.REMOVED, end=True))
             return ()
         await self._controller.refresh()
         state = self._controller.state
@@ -319,7 +323,7 @@ class ClusterAdmin:
         given_up = await self._give_up_stranded(broker) if accept_loss else ()
         if stranded(broker, state.streams.values(), state.registry):
             raise refusal(broker, hindrance(broker, state.streams.values(), state.registry))
-        await self._controller.propose(MarkBroker(broker, Mark.REMOVED))
+        await self._controller.propose(MarkBroker(broker, OperatorMark.REMOVED))
         return given_up
 
     async def _give_up_stranded(self, broker: str) -> Sequence[ElectedLeader]:

@@ -21,17 +21,17 @@ from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, de
 from liftbridge.broker.api.open_subscriptions import OpenSubscriptions
 from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.api.stream_admin import warn_about_overlap
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
 from liftbridge.broker.internal_streams.cursors import CursorStore
-from liftbridge.broker.partitions.consumer_groups import ConsumerGroups
+from liftbridge.broker.partitions.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.partitions.frame_cache import FrameCache
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.partitions.pausing import NoRoomError
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.pausing import PartitionLimitError
+from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import (
     GAPS,
     deliver,
@@ -40,16 +40,16 @@ from liftbridge.broker.partitions.subscriptions import (
     refuse_paused,
     resolve,
 )
-from liftbridge.broker.parts import Parts
-from liftbridge.broker.quotas.part import Quotas
+from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.core.metadata.model import settings_of_request, subjects_of_request
 from liftbridge.core.metadata.validation import shown
 from liftbridge.net.rpc import (
-    Frames,
+    MessageFrames,
     Request,
     StatusCode,
     rpc_error,
@@ -70,21 +70,21 @@ class ApiServicer(PublishServicer):
 
     def __init__(
         self,
-        parts: Parts,
+        services: ServiceRegistry,
         cursors: CursorStore,
-        groups: ConsumerGroups,
+        groups: ConsumerGroupManager,
         group_starts: GroupStartWriter,
         subscriptions: OpenSubscriptions,
         metadata: MetadataResponseBuilder,
         forwarder: Forwarder,
     ) -> None:
-        super().__init__(parts)
-        self._config = config = parts.config
-        self._controller = controller = parts[Metadata].controller
-        self._streams = parts[Partitions].streams
-        self._readiness = parts[Partitions].readiness
-        self._pausing = parts[Partitions].pausing
-        self._quotas = parts[Quotas]
+        super().__init__(services)
+        self._config = config = services.config
+        self._controller = controller = services[MetadataService].controller
+        self._streams = services[PartitionService].streams
+        self._readiness = services[PartitionService].readiness
+        self._pausing = services[PartitionService].pausing
+        self._quotas = services[QuotaService]
         self._cursors = cursors
         self._groups = groups
         self._group_starts = group_starts
@@ -149,7 +149,9 @@ class ApiServicer(PublishServicer):
 
     # -- metadata --------------------------------------------------------------------------------------
 
-    async def FetchMetadata(self, input_message: api_pb2.FetchMetadataRequest, request: Request) -> Frames:
+    async def FetchMetadata(
+        self, input_message: api_pb2.FetchMetadataRequest, request: Request
+    ) -> MessageFrames:
         number = metadata_value(request.context, LEADER_OF)
         if number is None:
             return await self._metadata.of_cluster(input_message, request.context.authority)
@@ -161,7 +163,7 @@ class ApiServicer(PublishServicer):
 
     async def _metadata_of_leader(
         self, input_message: api_pb2.FetchMetadataRequest, number: int, authority: str
-    ) -> Frames:
+    ) -> MessageFrames:
         (stream,) = input_message.streams
         model = await self._learn_partition(stream, number)
         if model is not None and model.leader not in ("", self._controller.broker):
@@ -170,7 +172,7 @@ class ApiServicer(PublishServicer):
 
     async def FetchPartitionMetadata(
         self, input_message: api_pb2.FetchPartitionMetadataRequest, request: Request
-    ) -> api_pb2.FetchPartitionMetadataResponse | Frames:
+    ) -> api_pb2.FetchPartitionMetadataResponse | MessageFrames:
         model = await self._learn_partition(input_message.stream, input_message.partition)
         # The leader of a paused partition refuses the call too, so waiting for it would not help.
         paused = model is not None and model.paused
@@ -181,9 +183,9 @@ class ApiServicer(PublishServicer):
         self, input_message: api_pb2.FetchPartitionMetadataRequest, request: Request
     ) -> api_pb2.FetchPartitionMetadataResponse:
         partition = self._find(input_message.stream, input_message.partition)
-        if partition.state is not State.LEADING:
+        if partition.state is not ReplicaState.LEADING:
             status = ended(partition)
-            if partition.state not in (State.FOLLOWING, State.MOVED):
+            if partition.state not in (ReplicaState.FOLLOWING, ReplicaState.MOVED):
                 status = not_leader(partition.model.leader, status.status.status_message)
             raise status
         response = api_pb2.FetchPartitionMetadataResponse()
@@ -217,22 +219,22 @@ class ApiServicer(PublishServicer):
             elif input_message.resume:
                 await self._resume_to_read(input_message.stream, input_message.partition)
             partition = self._find(input_message.stream, input_message.partition)
-            while partition.state is State.OPENING:
+            while partition.state is ReplicaState.OPENING:
                 await partition.ready.wait()
             if (
-                partition.state is State.LEADING
+                partition.state is ReplicaState.LEADING
                 and input_message.startPosition == api_pb2.OFFSET
                 and input_message.startOffset > partition.data.log.next_offset
             ):
                 # The client may have published without waiting for acks. Let those messages arrive before
                 # checking the offset.
                 await self._streams.wait_received()
-            if partition.state is State.PAUSED and not (keeps_paused and partition.leads):
+            if partition.state is ReplicaState.PAUSED and not (keeps_paused and partition.leads):
                 async for frames in refuse_paused(partition):
                     await request.send(frames)
             if not (partition.readable if input_message.readISRReplica else partition.leads):
                 raise ended(partition)
-            if consumer.groupId and partition.state is not State.LEADING:
+            if consumer.groupId and partition.state is not ReplicaState.LEADING:
                 raise rpc_error(
                     StatusCode.INVALID_ARGUMENT,
                     "a consumer of a group reads from the leader; not readISRReplica",
@@ -264,7 +266,7 @@ class ApiServicer(PublishServicer):
     async def _resume_to_read(self, stream: str, partition_id: int) -> None:
         try:
             await self._pausing.resumed(stream, partition_id)
-        except NoRoomError as error:
+        except PartitionLimitError as error:
             raise rpc_error(StatusCode.INTERNAL, str(error)) from error
 
     async def _learn_partition(self, stream: str, partition_id: int) -> PartitionModel | None:
@@ -352,7 +354,7 @@ class ApiServicer(PublishServicer):
 
     async def FetchConsumerGroupAssignments(
         self, input_message: api_pb2.FetchConsumerGroupAssignmentsRequest, request: Request
-    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse | Frames:
+    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse | MessageFrames:
         # Do not wait for a successor: members must notice a dead coordinator, because their reports trigger
         # its replacement.
         local = partial(self._assignments, input_message)

@@ -3,7 +3,7 @@
 Its methods convert between protobuf and the handlers in this package. A `MetadataError` becomes the status of
 the call. `Status` works even without a controller, because that is when operators need it most.
 
-Tests: tests/client/test_client_operators.py.
+Tests: tests/client/cluster_api/test_client_operators.py.
 """
 
 from __future__ import annotations
@@ -18,12 +18,12 @@ from liftbridge.broker.api.server_health import HealthCollector
 from liftbridge.broker.api.stream_admin import StreamAdmin, warn_about_overlap
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.api.stream_settings import requested_settings
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
-from liftbridge.broker.mirrors.part import Mirrors
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.parts import Parts
-from liftbridge.broker.quotas.part import Quotas
+from liftbridge.broker.mirrors.service import MirrorService
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.quotas.service import QuotaService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.moves import Move
 from liftbridge.net.rpc import Request
 from liftbridge.proto import cluster_grpc, cluster_pb2
@@ -35,7 +35,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
 
     def __init__(
         self,
-        parts: Parts,
+        services: ServiceRegistry,
         streams: StreamAdmin,
         health: HealthCollector,
         groups: GroupAdmin,
@@ -47,20 +47,20 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         forwarder: Forwarder,
     ) -> None:
         self.forwarder = forwarder
-        self._data = parts.data
-        self._controller = parts[Metadata].controller
-        self._admin = ClusterAdmin(parts[Metadata], parts[Partitions])
-        self._upgrade = parts[Metadata].upgrade
-        self._quotas = parts[Quotas].publishing
+        self._data = services.data
+        self._controller = services[MetadataService].controller
+        self._admin = ClusterAdmin(services[MetadataService], services[PartitionService])
+        self._upgrade = services[MetadataService].upgrade
+        self._quotas = services[QuotaService].publishing
         self._erasing = erasing
         self._explaining = explaining
         self._health = health
         self._groups = groups
         self._readers = readers
         self._restoring = restoring
-        self._mirrors = parts[Mirrors]
+        self._mirrors = services[MirrorService]
         self._stream_admin = streams
-        self._streams = parts[Partitions].streams
+        self._streams = services[PartitionService].streams
 
     def _overlap_warnings(self, name: str) -> list[str]:
         stream = self._controller.state.streams.get(name)

@@ -3,7 +3,7 @@
 The response combines the metadata, which this server has, with the reports of all servers
 (`server_health.py`). It lists at most `MAX_LISTED` partitions with problems, the worst first.
 
-Tests: tests/cli/test_cli_health.py.
+Tests: tests/cli/clusters/test_cli_health.py.
 """
 
 from __future__ import annotations

@@ -21,13 +21,13 @@ from collections.abc import Sequence
 import trio
 
 from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, RETRY_DELAY, leader_unavailable, resume
-from liftbridge.broker.authz.access import Access
+from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
-from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.erasures import KEPT, MAX_AT_ONCE, check_offsets
 from liftbridge.core.metadata.features import check_level
 from liftbridge.core.metadata.model import Partition as PartitionModel
@@ -54,13 +54,13 @@ _logger = logging.getLogger("liftbridge.cleaner")
 class EraseHandler:
     """The handler of erasure requests from operators, and of the related requests from other servers."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._controller = parts[Metadata].controller
-        self._ask = parts[Metadata].cluster.ask_any
-        self._streams = parts[Partitions].streams
-        self._pausing = parts[Partitions].pausing
-        self._eraser = parts[Partitions].eraser
-        self._authorizer = parts[Access].authorizer
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._controller = services[MetadataService].controller
+        self._ask = services[MetadataService].cluster.ask_any
+        self._streams = services[PartitionService].streams
+        self._pausing = services[PartitionService].pausing
+        self._eraser = services[PartitionService].eraser
+        self._authorizer = services[AccessControlService].authorizer
 
     async def erase(
         self, request: cluster_pb2.DeleteMessagesRequest, context: CallContext
@@ -166,7 +166,7 @@ class EraseHandler:
         question = self._encode_request(stream, model, offsets, 0)
         try:
             raw = await self._ask(model.leader, PLAN_ERASURE, question)
-        except NoAnswerError:
+        except NoResponseError:
             raw = b""
         return internal_pb2.ErasurePlan.FromString(raw)
 
@@ -196,7 +196,7 @@ class EraseHandler:
         async def ask(broker: str) -> None:
             try:
                 raw = await self._ask(broker, ERASURE_STATE, question)
-            except NoAnswerError:
+            except NoResponseError:
                 return
             found[broker] = internal_pb2.ErasureAnswer.FromString(raw)
 

@@ -1,8 +1,8 @@
 """The handler of `ExplainMessage`, which reports the history of one message.
 
 An operator can call any server. That server asks every replica what its log holds at the offset, and when it
-synced and committed that offset (`Timeline` in `_wire`). The message is described from the leader's response,
-or from another replica's if the leader does not respond.
+synced and committed that offset (`OffsetTimeline` in `_wire`). The message is described from the leader's
+response, or from another replica's if the leader does not respond.
 
 Invariants:
 - The response contains only what replicas have reported. A slow, dead or outdated replica is
@@ -20,10 +20,10 @@ import trio
 
 from liftbridge.broker.api.server_health import HealthCollector
 from liftbridge.broker.api.stream_admin import resume
-from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.partitions.part import Partitions
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
@@ -44,10 +44,10 @@ _Response = cluster_pb2.ExplainMessageResponse
 class ExplainHandler:
     """The handler of `ExplainMessage`, and of the related requests from other servers."""
 
-    def __init__(self, parts: Parts, health: HealthCollector) -> None:
-        self._controller = parts[Metadata].controller
-        self._streams = parts[Partitions].streams
-        self._pausing = parts[Partitions].pausing
+    def __init__(self, services: ServiceRegistry, health: HealthCollector) -> None:
+        self._controller = services[MetadataService].controller
+        self._streams = services[PartitionService].streams
+        self._pausing = services[PartitionService].pausing
         self._health = health
 
     async def explain(self, request: cluster_pb2.ExplainMessageRequest) -> _Response:

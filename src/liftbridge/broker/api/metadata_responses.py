@@ -22,15 +22,15 @@ from urllib.parse import urlsplit
 
 import trio
 
-from liftbridge.broker.connections.own_addresses import Address, OwnAddresses
+from liftbridge.broker.connections.own_addresses import Address, AdvertisedAddresses
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.partitions.streams import Streams
+from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.features import NUMBERS_LEVEL
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.net.rpc import Frames
+from liftbridge.net.rpc import MessageFrames
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 
@@ -56,7 +56,9 @@ INSIDE = -1
 class MetadataResponseBuilder:
     """The builder of `FetchMetadata` responses. `encoded` counts partition encodings, for tests."""
 
-    def __init__(self, server_id: str, own: OwnAddresses, state: ClusterState, streams: Streams) -> None:
+    def __init__(
+        self, server_id: str, own: AdvertisedAddresses, state: ClusterState, streams: ReplicaManager
+    ) -> None:
         self.encoded = 0
         self._server_id = server_id
         self._own = own
@@ -67,9 +69,9 @@ class MetadataResponseBuilder:
         self._external = ExternalAddresses(own.external)
         # The key is this server's address and the client's network, which determine the addresses in
         # a response.
-        self._everything: dict[tuple[Address, int], CoalescedCall[Frames]] = {}
+        self._everything: dict[tuple[Address, int], CoalescedCall[MessageFrames]] = {}
 
-    async def of_cluster(self, request: api_pb2.FetchMetadataRequest, authority: str = "") -> Frames:
+    async def of_cluster(self, request: api_pb2.FetchMetadataRequest, authority: str = "") -> MessageFrames:
         """Describe all brokers, the requested streams (all if none is named), and the requested groups.
 
         `authority` is the address that the client has dialled. Returns the response with its length prefix.
@@ -106,7 +108,7 @@ class MetadataResponseBuilder:
         given = self._addresses(self._address_for(dialled), self._external.place_of(dialled))
         return {server for server, (host, port) in given.items() if (host.lower(), port) == dialled}
 
-    async def _describe_everything(self, own: Address, network: int) -> Frames:
+    async def _describe_everything(self, own: Address, network: int) -> MessageFrames:
         return _framed(
             [self._describe_brokers(own, network), *await self._describe_streams(list(self._state.streams))]
         )
@@ -262,9 +264,9 @@ class _EncodedStream:
         return self._entry
 
 
-def _framed(parts: Sequence[bytes | memoryview]) -> Frames:
+def _framed(parts: Sequence[bytes | memoryview]) -> MessageFrames:
     """Join the parts of a response into one length-prefixed gRPC message."""
-    return Frames(b"".join([message_prefix(sum(map(len, parts))), *parts]))
+    return MessageFrames(b"".join([message_prefix(sum(map(len, parts))), *parts]))
 
 
 def _field(number: int, data: bytes) -> bytes:

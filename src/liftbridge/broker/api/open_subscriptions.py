@@ -16,8 +16,8 @@ from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
 from liftbridge.broker.authz.authorizer import Authorizer, identity_of
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.partitions.subscriptions import Range
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.subscriptions import SubscriptionRange
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.net.rpc import CallContext
@@ -34,7 +34,7 @@ class _OpenSubscription:
     """One subscription that is currently delivering messages."""
 
     partition: Partition
-    wanted: Range
+    wanted: SubscriptionRange
     consumer: api_pb2.Consumer
     context: CallContext
     since: int
@@ -65,7 +65,11 @@ class OpenSubscriptions:
 
     @asynccontextmanager
     async def listed(
-        self, partition: Partition, wanted: Range, consumer: api_pb2.Consumer, context: CallContext
+        self,
+        partition: Partition,
+        wanted: SubscriptionRange,
+        consumer: api_pb2.Consumer,
+        context: CallContext,
     ) -> AsyncIterator[None]:
         """Register a subscription for the duration of the block."""
         name, entry = (
@@ -95,7 +99,7 @@ class OpenSubscriptions:
             each
             for each in self._by_stream.get(request.stream, ())
             # A stalled client can keep its call open after the stream was deleted and recreated.
-            if each.partition.state is not State.DELETED
+            if each.partition.state is not ReplicaState.DELETED
             and (not partitions or each.partition.model.id in partitions)
         ]
         response = cluster_pb2.DescribeReadersResponse()

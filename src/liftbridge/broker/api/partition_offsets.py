@@ -20,10 +20,10 @@ import trio
 
 from liftbridge.broker.internal_streams.cursor_listing import Ask, StreamPartition
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.partitions.pausing import NoRoomError, PauseManager
-from liftbridge.broker.partitions.streams import Streams
+from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.pausing import PartitionLimitError, PauseManager
+from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.core.metadata.validation import shown
@@ -67,7 +67,12 @@ class PartitionOffsets:
     """
 
     def __init__(
-        self, controller: Controller, streams: Streams, pausing: PauseManager, describe: Describe, ask: Ask
+        self,
+        controller: Controller,
+        streams: ReplicaManager,
+        pausing: PauseManager,
+        describe: Describe,
+        ask: Ask,
     ) -> None:
         self._controller = controller
         self._state = controller.state
@@ -100,7 +105,7 @@ class PartitionOffsets:
 
         async def resume(name: str, number: int) -> None:
             async with limiter:
-                with suppress(NoRoomError, MetadataError):  # then its offsets stay unknown
+                with suppress(PartitionLimitError, MetadataError):  # then its offsets stay unknown
                     await self._pausing.resumed(name, number)
 
         async with trio.open_nursery() as nursery:
@@ -142,7 +147,7 @@ class PartitionOffsets:
             with trio.move_on_after(COUNT_TIMEOUT) as scope:
                 try:
                     raw = await self._ask(leader, COUNT, query)
-                except NoAnswerError:
+                except NoResponseError:
                     return  # the leader is too old to count, or has just died
                 counts = internal_pb2.CursorPage.FromString(raw).cursors
                 for position, each in zip(part, counts, strict=True):
@@ -188,14 +193,14 @@ class PartitionOffsets:
         name, number = where
         try:
             await self._pausing.resumed(name, number)
-        except NoRoomError as error:
+        except PartitionLimitError as error:
             raise MetadataError(MetadataCode.INTERNAL, str(error)) from error
         stream = self._state.stream(name)
         leader = stream.partitions[number].leader
         query = internal_pb2.OffsetQuery(stream_id=stream.stream_id.bytes, partition=number, time=time)
         try:
             raw = await self._ask(leader, FIND_TIME, query.SerializeToString())
-        except NoAnswerError as error:
+        except NoResponseError as error:
             text = (
                 f"{leader}, which leads partition {number} of stream {shown(name)}, cannot search by "
                 "time: it cannot be reached, or its version is too old; give an offset instead"
@@ -225,7 +230,7 @@ class PartitionOffsets:
 
 def _range(partition: Partition, position: int) -> tuple[Log, int, int] | None:
     """Return the log and the range of committed offsets after a position, or None unless it is led here."""
-    if partition.state is not State.LEADING or not partition.data.is_open:
+    if partition.state is not ReplicaState.LEADING or not partition.data.is_open:
         return None
     return (
         partition.data.log,

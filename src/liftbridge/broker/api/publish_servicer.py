@@ -2,8 +2,8 @@
 
 All three pass their requests to the publish pipeline (native/wire/publish.pxi), which validates, sends and
 answers them. This normally happens inline while the socket is read, without waking a task. If a request has
-to wait for something (an `Obstacle`), the pipeline stops before it; the call's task then waits here and feeds
-the request again.
+to wait for something (an `PublishObstacle`), the pipeline stops before it; the call's task then waits here
+and feeds the request again.
 
 Invariant: the task of a call and the reader of its socket never publish at the same time.
 
@@ -23,22 +23,22 @@ from weakref import WeakKeyDictionary
 import trio
 
 from liftbridge.broker.api.ack_inboxes import AckInboxValidator
-from liftbridge.broker.authz.access import Access
-from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.partitions.pausing import NoRoomError
-from liftbridge.broker.partitions.publisher import ACKS_LOST, ACKS_TOO_LATE, Signal
-from liftbridge.broker.parts import Parts
-from liftbridge.broker.quotas.part import Quotas
-from liftbridge.broker.quotas.publishing import PacedCall
+from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.partitions.pausing import PartitionLimitError
+from liftbridge.broker.partitions.publisher import ACKS_LOST, ACKS_TOO_LATE, AutoResetEvent
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.quotas.publishing import PublishThrottle
+from liftbridge.broker.quotas.service import QuotaService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.validation import belongs_to_servers, check_publish_subject, shown
-from liftbridge.native._wire import MAX_ANSWERS, MAX_OUTSTANDING, CollectingSink, Obstacle, PublishCall
+from liftbridge.native._wire import MAX_ANSWERS, MAX_OUTSTANDING, CollectingSink, PublishCall, PublishObstacle
 from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.rpc import (
     CallContext,
-    Frames,
     InlineCall,
+    MessageFrames,
     Request,
     RpcFailedError,
     StatusCode,
@@ -85,8 +85,8 @@ class _PublishCallSignals:
     """
 
     def __init__(self) -> None:
-        self.answers = Signal()
-        self.progress = Signal()
+        self.answers = AutoResetEvent()
+        self.progress = AutoResetEvent()
 
     def answered(self) -> None:
         self.answers.set()
@@ -129,15 +129,15 @@ class _AckInboxSubscriber:
 class PublishServicer(api_grpc.APIServicer):
     """The publish RPCs of `proto.API`, as the base class of `ApiServicer`."""
 
-    def __init__(self, parts: Parts) -> None:
-        partitions = parts[Partitions]
-        self._namespace = parts.config.clustering.namespace
-        self._state = parts[Metadata].controller.state
+    def __init__(self, services: ServiceRegistry) -> None:
+        partitions = services[PartitionService]
+        self._namespace = services.config.clustering.namespace
+        self._state = services[MetadataService].controller.state
         self._publisher = partitions.publisher
         self._retentions = partitions.retentions
         self._pausing = partitions.pausing
-        self._authorizer = parts[Access].authorizer
-        self._quotas = parts[Quotas]
+        self._authorizer = services[AccessControlService].authorizer
+        self._quotas = services[QuotaService]
         self._inboxes = AckInboxValidator(
             self._namespace, self._state, self._publisher.routes, self._authorizer
         )
@@ -145,7 +145,7 @@ class PublishServicer(api_grpc.APIServicer):
         self._stopping = False
         self._waiting: set[trio.CancelScope] = set()  # see `_until_stop`
         self._publishing = 0  # open PublishAsync calls
-        self._call_ended = Signal()
+        self._call_ended = AutoResetEvent()
 
     # -- the pipeline ----------------------------------------------------------------------------------
 
@@ -162,7 +162,7 @@ class PublishServicer(api_grpc.APIServicer):
         self,
         call: PublishCall[_PublishCallSignals],
         frames: memoryview,
-        wait: Callable[[Obstacle], Awaitable[str | None]],
+        wait: Callable[[PublishObstacle], Awaitable[str | None]],
     ) -> None:
         """Publish a batch of requests.
 
@@ -178,16 +178,16 @@ class PublishServicer(api_grpc.APIServicer):
             finally:
                 call.owner.answers.set()  # refused requests have responses too
             failure = None
-            if call.obstacle is Obstacle.NO_OBSTACLE:
+            if call.obstacle is PublishObstacle.NO_OBSTACLE:
                 continue
             with self._until_stop():
                 await trio.lowlevel.checkpoint()
-                if call.obstacle is Obstacle.PAYLOAD_LIMIT:
+                if call.obstacle is PublishObstacle.PAYLOAD_LIMIT:
                     await self._publisher.connection.check_max_payload()
                     call.limit_checked = True
                 else:
                     failure = await wait(call.obstacle)
-            if call.meter is not None and call.obstacle is Obstacle.QUOTA_EXCEEDED:
+            if call.meter is not None and call.obstacle is PublishObstacle.QUOTA_EXCEEDED:
                 call.meter.note_paid()
         call.limit_checked = False
 
@@ -269,13 +269,13 @@ class PublishServicer(api_grpc.APIServicer):
             rpc.respond(answer or NO_ACK)
 
     @inline(_begin_publish)
-    async def Publish(self, input_message: api_pb2.PublishRequest, request: Request) -> Frames:
+    async def Publish(self, input_message: api_pb2.PublishRequest, request: Request) -> MessageFrames:
         call = self._open(_PublishCallSignals(), request.context, unary=True)
         return await self._publish_one(call, input_message, request)
 
     async def PublishToSubject(
         self, input_message: api_pb2.PublishToSubjectRequest, request: Request
-    ) -> Frames:
+    ) -> MessageFrames:
         subject = input_message.subject
         try:
             check_publish_subject(subject.encode())
@@ -307,7 +307,7 @@ class PublishServicer(api_grpc.APIServicer):
         message: api_pb2.PublishRequest,
         request: Request,
         subject: str = "",
-    ) -> Frames:
+    ) -> MessageFrames:
         """Publish the message of a unary call, to `subject` if one is given, and close `call`.
 
         Waits for the ack if the message requests one and the client has set a deadline.
@@ -332,7 +332,7 @@ class PublishServicer(api_grpc.APIServicer):
                 await wakeups.answers.wait()
         if call.failed:
             raise self._failure(call.take_answers(), message.stream)
-        return Frames(call.take_answers() or NO_ACK)
+        return MessageFrames(call.take_answers() or NO_ACK)
 
     async def _wait_unary(
         self,
@@ -340,14 +340,14 @@ class PublishServicer(api_grpc.APIServicer):
         message: api_pb2.PublishRequest,
         context: CallContext,
         cleanup: ExitStack,
-        obstacle: Obstacle,
+        obstacle: PublishObstacle,
     ) -> None:
-        if obstacle is Obstacle.PARTITION_NOT_READY:
+        if obstacle is PublishObstacle.PARTITION_NOT_READY:
             try:
                 await self._pausing.ready(*call.blocked[:2])
-            except NoRoomError as error:
+            except PartitionLimitError as error:
                 raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, str(error)) from error
-        elif obstacle is Obstacle.QUOTA_EXCEEDED:
+        elif obstacle is PublishObstacle.QUOTA_EXCEEDED:
             assert self._quotas.publishing is not None and call.meter is not None
             await self._quotas.publishing.take(context, call.meter.due, message.ByteSize())
         else:
@@ -385,7 +385,7 @@ class PublishServicer(api_grpc.APIServicer):
     # -- PublishAsync ----------------------------------------------------------------------------------
 
     @raw_requests
-    async def PublishAsync(self, input_messages: AsyncIterator[Frames], request: Request) -> None:
+    async def PublishAsync(self, input_messages: AsyncIterator[MessageFrames], request: Request) -> None:
         wakeups = _PublishCallSignals()
         call = self._open(wakeups, request.context, unary=False)
         closing = trio.Event()
@@ -417,7 +417,7 @@ class PublishServicer(api_grpc.APIServicer):
         self,
         call: PublishCall[_PublishCallSignals],
         wakeups: _PublishCallSignals,
-        batches: AsyncIterator[Frames],
+        batches: AsyncIterator[MessageFrames],
         request: Request,
     ) -> bool:
         """Publish requests until the client has sent its last one or the server shuts down.
@@ -425,7 +425,7 @@ class PublishServicer(api_grpc.APIServicer):
         Returns False if the call has given up waiting for some acks.
         """
         complete = True
-        wait = partial(self._wait_async, call, PacedCall(request))
+        wait = partial(self._wait_async, call, PublishThrottle(request))
         request.inlet.intake = call  # the socket reader publishes inline while this task is idle
         try:
             while True:
@@ -448,9 +448,11 @@ class PublishServicer(api_grpc.APIServicer):
             request.inlet.intake = None
         return complete
 
-    async def _wait_async(self, call: PublishCall[Any], pace: PacedCall, obstacle: Obstacle) -> str | None:
+    async def _wait_async(
+        self, call: PublishCall[Any], pace: PublishThrottle, obstacle: PublishObstacle
+    ) -> str | None:
         stream, partition_id, correlation_id = call.blocked
-        if obstacle is Obstacle.QUOTA_EXCEEDED:
+        if obstacle is PublishObstacle.QUOTA_EXCEEDED:
             assert call.meter is not None
             await pace.take(call.meter.due, correlation_id)
             return None
@@ -458,7 +460,7 @@ class PublishServicer(api_grpc.APIServicer):
             await self._pausing.ready(stream, partition_id)
         except MetadataError as error:
             return error.text
-        except NoRoomError as error:
+        except PartitionLimitError as error:
             return str(error)
         return None
 
@@ -481,7 +483,7 @@ async def _send_answers(
     """Send responses as they become available, until the call is closing and none are left."""
     while True:
         if answers := call.take_answers():
-            await request.send(Frames(answers))
+            await request.send(MessageFrames(answers))
             wakeups.progress.set()
         elif closing.is_set():
             return

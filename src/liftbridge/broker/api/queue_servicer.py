@@ -21,9 +21,9 @@ from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.queues.calls import WorkResponseSender
 from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.queues.running import RunningQueue, now
-from liftbridge.broker.quotas.part import Quotas
+from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.core.metadata.validation import shown
-from liftbridge.net.rpc import Frames, Request, RpcFailedError, StatusCode, raw_requests, rpc_error
+from liftbridge.net.rpc import MessageFrames, Request, RpcFailedError, StatusCode, raw_requests, rpc_error
 from liftbridge.proto import queue_grpc
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
@@ -45,7 +45,7 @@ class QueueServicer(queue_grpc.QueueServicer):
     """The implementation of the gRPC service `liftbridge.queue.Queue`."""
 
     def __init__(
-        self, queues: QueueManager, authorizer: Authorizer | None, quotas: Quotas, forwarder: Forwarder
+        self, queues: QueueManager, authorizer: Authorizer | None, quotas: QuotaService, forwarder: Forwarder
     ) -> None:
         self.forwarder = forwarder
         self._quotas = quotas
@@ -54,8 +54,8 @@ class QueueServicer(queue_grpc.QueueServicer):
         self._authorizer = authorizer
 
     @raw_requests
-    async def Work(self, input_messages: AsyncIterator[Frames], request: Request) -> None:
-        first = Frames(b"")
+    async def Work(self, input_messages: AsyncIterator[MessageFrames], request: Request) -> None:
+        first = MessageFrames(b"")
         with trio.move_on_after(FIRST_REQUEST_TIMEOUT):
             first = await anext(input_messages, first)
         requests = _decode(first.data)
@@ -73,7 +73,7 @@ class QueueServicer(queue_grpc.QueueServicer):
                 on_end()
 
     async def _work(
-        self, first: list[pb.WorkRequest], later: AsyncIterator[Frames], request: Request
+        self, first: list[pb.WorkRequest], later: AsyncIterator[MessageFrames], request: Request
     ) -> None:
         asked = first[0].open
         _check_worker(asked)
@@ -157,7 +157,9 @@ class QueueServicer(queue_grpc.QueueServicer):
         return await self.admin.seek(input_message)
 
 
-async def _receive(queue: RunningQueue, sender: WorkResponseSender, requests: AsyncIterator[Frames]) -> None:
+async def _receive(
+    queue: RunningQueue, sender: WorkResponseSender, requests: AsyncIterator[MessageFrames]
+) -> None:
     async for frames in requests:
         _take(queue, sender, frames.data)
     if queue.runs and not sender.failed:

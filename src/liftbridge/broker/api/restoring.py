@@ -35,15 +35,15 @@ from google.protobuf.message import DecodeError
 from liftbridge.broker.api.partition_offsets import Describe
 from liftbridge.broker.api.stream_admin import resume
 from liftbridge.broker.api.stream_settings import requested_settings
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.appended_copies import append_copies
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import led_elsewhere
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.stream_state.description import (
     carried_settings,
     definition_of,
@@ -82,13 +82,13 @@ _logger = logging.getLogger(__name__)
 class RestoreHandler:
     """The handler of `ExportStream` and of the restore RPCs. `describe` returns the offsets of partitions."""
 
-    def __init__(self, parts: Parts, stores: StateStores, describe: Describe) -> None:
-        self._config = parts.config
-        self._controller = parts[Metadata].controller
-        self._upgrade = parts[Metadata].upgrade
-        self._streams = parts[Partitions].streams
-        self._readiness = parts[Partitions].readiness
-        self._pausing = parts[Partitions].pausing
+    def __init__(self, services: ServiceRegistry, stores: StateStores, describe: Describe) -> None:
+        self._config = services.config
+        self._controller = services[MetadataService].controller
+        self._upgrade = services[MetadataService].upgrade
+        self._streams = services[PartitionService].streams
+        self._readiness = services[PartitionService].readiness
+        self._pausing = services[PartitionService].pausing
         self._stores = stores
         self._describe = describe
         self._append_lock = trio.Lock()
@@ -309,7 +309,7 @@ class RestoreHandler:
         if stream.partitions[number].paused:
             await resume(self._pausing, name, number)
         partition = self._streams.partition(name, number)
-        if partition is None or partition.state is not State.LEADING:
+        if partition is None or partition.state is not ReplicaState.LEADING:
             leader = self._controller.state.partition(name, number).leader
             raise led_elsewhere(leader, f"partition {number} of stream {name!r}")
         return partition

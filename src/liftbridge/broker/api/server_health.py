@@ -8,7 +8,7 @@ and their state stays unknown.
 Invariant: a response lists at most `MAX_LISTED` partition problems, the worst first. The count of failing
 partitions is exact regardless.
 
-Tests: tests/cli/test_cli_health.py.
+Tests: tests/cli/clusters/test_cli_health.py.
 """
 
 from __future__ import annotations
@@ -20,14 +20,14 @@ import trio
 from liftbridge import __version__
 from liftbridge.broker.api.stream_description import add_partition
 from liftbridge.broker.api.stream_settings import settings_in_effect
-from liftbridge.broker.authz.access import Access
-from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.datadir.part import Storage
-from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
-from liftbridge.broker.partition_health import Cause, Problem, metadata_problem
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.parts import Parts
-from liftbridge.broker.quotas.part import Quotas
+from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.datadir.service import StorageService
+from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
+from liftbridge.broker.partition_health import Problem, ProblemCause, metadata_problem
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.quotas.service import QuotaService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.proto import cluster_pb2
@@ -42,7 +42,7 @@ MAX_LISTED = 1000
 RESPONSE_TIMEOUT = 2.0
 
 # Problems that the requesting server can derive from its own copy of the metadata.
-_OF_METADATA = (Cause.NO_LEADER, Cause.TOO_FEW_IN_SYNC)
+_OF_METADATA = (ProblemCause.NO_LEADER, ProblemCause.TOO_FEW_IN_SYNC)
 
 
 def write_problem(entry: cluster_pb2.Problem, problem: Problem) -> None:
@@ -55,14 +55,17 @@ def write_problem(entry: cluster_pb2.Problem, problem: Problem) -> None:
 class HealthCollector:
     """The collector of problems and partition descriptions from this server and all others."""
 
-    def __init__(self, parts: Parts) -> None:
-        cluster = parts[Metadata].cluster
-        self._parts, self._access = parts, parts[Access]
-        self._broker = parts.data.server_id
-        self._state = parts[Metadata].controller.state
+    def __init__(self, services: ServiceRegistry) -> None:
+        cluster = services[MetadataService].cluster
+        self._services, self._access = services, services[AccessControlService]
+        self._broker = services.data.server_id
+        self._state = services[MetadataService].controller.state
         self._ask, self._linked = cluster.ask_broker, cluster.is_linked
-        self._flusher = parts[Storage].flusher
-        self._streams, self._scrubber = parts[Partitions].streams, parts[Partitions].scrubber
+        self._flusher = services[StorageService].flusher
+        self._streams, self._scrubber = (
+            services[PartitionService].streams,
+            services[PartitionService].scrubber,
+        )
 
     # -- this server
 
@@ -73,10 +76,10 @@ class HealthCollector:
     async def own_health(self) -> cluster_pb2.BrokerHealth:
         health = cluster_pb2.BrokerHealth(version=__version__, notices=self._access.notices())
         health.notices.extend(self._streams.zero_subject_warnings(self._state.streams.values()))
-        health.quotas.extend(self._parts[Quotas].reached())
+        health.quotas.extend(self._services[QuotaService].reached())
         progress = self._scrubber.progress
         health.stored_bytes, health.checked_bytes = progress.stored, progress.checked
-        for each in self._parts.problems():
+        for each in self._services.problems():
             health.problems.add(cause=each.cause, reason=each.reason, advice=each.advice, broker=self._broker)
         if slow := self._flusher.slow_sync():
             health.problems.add(
@@ -183,7 +186,7 @@ class HealthCollector:
                     if not self._linked(broker):
                         silent[broker] = "there is no connection to it"
                     # Otherwise its version does not support the request.
-                except LostError as error:
+                except ResponseLostError as error:
                     silent[broker] = str(error)
                 return
             silent[broker] = f"no answer within {RESPONSE_TIMEOUT:g} seconds"

@@ -1,6 +1,6 @@
 """Gives `broker/stream_state` access to the cursors, queues and erasures of this cluster.
 
-Tests: tests/cli/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
+Tests: tests/cli/transfer/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations

@@ -22,16 +22,16 @@ from dataclasses import dataclass, replace
 import trio
 
 from liftbridge.broker.api.stream_settings import requested_resets, requested_settings, settings_in_effect
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
-from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.partitions.partition import State
-from liftbridge.broker.partitions.pausing import NoRoomError, PauseManager
+from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.partitions.partition import ReplicaState
+from liftbridge.broker.partitions.pausing import PartitionLimitError, PauseManager
 from liftbridge.broker.partitions.readiness import READY
-from liftbridge.broker.partitions.streams import Streams
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.dead_letters import extend_retention
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import Stream, StreamSettings
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.core.metadata.pausing import chosen_partitions
@@ -55,7 +55,7 @@ APPLY_TIMEOUT = 2.0
 logger = logging.getLogger("liftbridge")
 
 
-def warn_about_overlap(streams: Streams, stream: Stream) -> list[str]:
+def warn_about_overlap(streams: ReplicaManager, stream: Stream) -> list[str]:
     """Log and return a warning if a stream shares subjects with another one, and both have `nats-acks`."""
     warnings = streams.answering.overlap_warnings(stream)
     for warning in warnings:
@@ -78,13 +78,13 @@ class StreamAdmin:
     is no controller.
     """
 
-    def __init__(self, parts: Parts) -> None:
-        self._config = parts.config
-        self._controller = parts[Metadata].controller
-        self._ask = parts[Metadata].cluster.ask_any
-        self._streams = parts[Partitions].streams
-        self._pausing = parts[Partitions].pausing
-        self._readiness = parts[Partitions].readiness
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._config = services.config
+        self._controller = services[MetadataService].controller
+        self._ask = services[MetadataService].cluster.ask_any
+        self._streams = services[PartitionService].streams
+        self._pausing = services[PartitionService].pausing
+        self._readiness = services[PartitionService].readiness
 
     async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
         """Change the settings and subjects of a stream, and return those now in effect on this server.
@@ -166,7 +166,7 @@ class StreamAdmin:
             request = internal_pb2.AwaitPartitions(
                 stream_id=stream.stream_id.bytes, partitions=partitions, applied=state.applied_index
             )
-            with suppress(NoAnswerError):  # the loop below retries
+            with suppress(NoResponseError):  # the loop below retries
                 await self._ask(leader, READY, request.SerializeToString())
                 confirmed.add(leader)
 
@@ -261,7 +261,7 @@ class StreamAdmin:
         question: internal_pb2.PurgeQuestion,
         found: dict[int, internal_pb2.PurgePosition],
     ) -> None:
-        with suppress(NoAnswerError):  # the caller retries
+        with suppress(NoResponseError):  # the caller retries
             payload = await self._ask(leader, PLAN_PURGE, question.SerializeToString())
             answer = internal_pb2.PurgeAnswer.FromString(payload)
             found.update((each.partition, each) for each in answer.partitions)
@@ -275,7 +275,7 @@ class StreamAdmin:
         for partition_id, limit in zip(question.partitions, question.limits, strict=True):
             await self._streams.wait_replica_ready(stream_id, partition_id)
             partition = self._streams.replica((stream_id, partition_id))
-            if partition is None or partition.state is not State.LEADING or not partition.established:
+            if partition is None or partition.state is not ReplicaState.LEADING or not partition.established:
                 continue  # the sender retries
             epoch, committed = partition.model.leader_epoch, partition.data.high_watermark + 1
             try:
@@ -296,7 +296,7 @@ async def resume(pausing: PauseManager, stream: str, partition: int) -> None:
     """Resume a paused partition. Raises MetadataError, RESOURCE_EXHAUSTED if the server has no room."""
     try:
         await pausing.resumed(stream, partition)
-    except NoRoomError as error:
+    except PartitionLimitError as error:
         raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
 
 

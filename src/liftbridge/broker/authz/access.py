@@ -20,12 +20,12 @@ import trio
 
 from liftbridge.broker.authz import AuditLog, Authorizer, AuthzFileError, TokenAuthenticator
 from liftbridge.broker.config import Config, ConfigError
-from liftbridge.broker.config.certificates import Certificates
+from liftbridge.broker.config.certificates import CertificateMonitor
 from liftbridge.broker.config.tls import peer_ssl_context, server_ssl_context
-from liftbridge.broker.parts import Part, ServerProblem
+from liftbridge.broker.services import ServerProblem, Service
 from liftbridge.protocol.token_file import TokenFileError
 from liftbridge.util.file_watch import FileWatch
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 
 MAX_NOTICES = 20
 
@@ -34,7 +34,7 @@ logger = logging.getLogger("liftbridge")
 UseTls = Callable[[ssl.SSLContext], None]
 
 
-class Access(Part):
+class AccessControlService(Service):
     """The service that loads and reloads certificates, the policy and tokens.
 
     `reloaded` is called when all requested reloads have finished.
@@ -52,7 +52,7 @@ class Access(Part):
     def __init__(self, config: Config, reloaded: Callable[[], None]) -> None:
         self._config = config
         self._reloaded = reloaded
-        self.certificates = Certificates(config.tls, config.clustering, config.nats)
+        self.certificates = CertificateMonitor(config.tls, config.clustering, config.nats)
         # Start watching before the files are first read, so that changes during a slow startup are noticed.
         self._certificate_files = FileWatch(_certificate_files(config))
         self._access_files = FileWatch(_access_files(config))
@@ -138,7 +138,7 @@ class Access(Part):
         if len(idle) > MAX_NOTICES:
             yield f"{len(idle) - MAX_NOTICES} more lines of the policy can never apply"
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         text = "When a certificate expires, seconds since 1970, by the key that names its file."
         expiry = found.gauge("certificate_expiry_seconds", text)
         for key, certificate in self.certificates.found.items():

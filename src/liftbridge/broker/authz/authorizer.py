@@ -43,7 +43,7 @@ from liftbridge.broker.authz.rpcs import (
 )
 from liftbridge.broker.authz.token_clients import WRONG, TokenAuthenticator
 from liftbridge.core.metadata.validation import RESERVED_NAMES, belongs_to_servers, shown
-from liftbridge.net.rpc import CallContext, RpcFailedError, Status, StatusCode, Undecided, rpc_error
+from liftbridge.net.rpc import CallContext, GuardNotReady, RpcFailedError, Status, StatusCode, rpc_error
 from liftbridge.protocol.credentials import HEADER
 from liftbridge.protocol.token_file import NEVER, TokenFileError
 
@@ -262,7 +262,7 @@ class Authorizer:
         while True:
             try:
                 return self.admit(context, message, end)
-            except Undecided as undecided:
+            except GuardNotReady as undecided:
                 wait = undecided.wait
             await wait()
 
@@ -272,7 +272,7 @@ class Authorizer:
             try:
                 client = self._identify(context, action, resource)
                 break
-            except Undecided as undecided:
+            except GuardNotReady as undecided:
                 wait = undecided.wait
             await wait()
         if not client or not self._policy.allows(client, resource, action):

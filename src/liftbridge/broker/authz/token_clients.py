@@ -27,9 +27,9 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.net.rpc import CallContext, StatusCode, Undecided, rpc_error
+from liftbridge.net.rpc import CallContext, GuardNotReady, StatusCode, rpc_error
 from liftbridge.protocol.credentials import HEADER, MAX_CHARACTERS
-from liftbridge.protocol.token_file import NEVER, Entry, digest_of, read
+from liftbridge.protocol.token_file import NEVER, TokenEntry, digest_of, read
 
 _SCHEME = "Bearer "
 # The maximum number of wrong credentials that are cached.
@@ -51,15 +51,17 @@ class TokenAuthenticator:
         self._limiter = trio.CapacityLimiter(1)
         self._checks: dict[str, trio.Event] = {}
         self._checks_of: Counter[str] = Counter()
-        self._known: dict[str, Entry] = {}  # keyed by the canonical header, so each entry occurs at most once
+        self._known: dict[
+            str, TokenEntry
+        ] = {}  # keyed by the canonical header, so each entry occurs at most once
         # Run scrypt for unknown names too, so that timing does not reveal which names have a password.
-        self._decoy = Entry("", NEVER, salt=secrets.token_bytes(16), key=secrets.token_bytes(32))
+        self._decoy = TokenEntry("", NEVER, salt=secrets.token_bytes(16), key=secrets.token_bytes(32))
         self._use(read(path))
 
-    def _use(self, entries: Sequence[Entry]) -> None:
+    def _use(self, entries: Sequence[TokenEntry]) -> None:
         self._entries = frozenset(entries)
-        self._tokens: dict[bytes, list[Entry]] = {}
-        self._passwords: dict[str, list[Entry]] = {}
+        self._tokens: dict[bytes, list[TokenEntry]] = {}
+        self._passwords: dict[str, list[TokenEntry]] = {}
         for entry in entries:
             if entry.digest:
                 self._tokens.setdefault(entry.digest[:_INDEX_BYTES], []).append(entry)
@@ -120,7 +122,7 @@ class TokenAuthenticator:
                 self._known[text] = entry
                 return entry.name
         if ":" in secret and self._passwords:
-            raise Undecided(partial(self._check, text, secret, context.peer.rpartition(":")[0]))
+            raise GuardNotReady(partial(self._check, text, secret, context.peer.rpartition(":")[0]))
         self._reject(text)
         raise rpc_error(StatusCode.UNAUTHENTICATED, WRONG)
 

@@ -1,6 +1,6 @@
 """How servers find each other and form a cluster.
 
-- `part.py` starts the service, and `cluster.py` connects the modules below.
+- `service.py` starts the service, and `cluster.py` connects the modules below.
 - `bootstrap.py` decides whether a new server creates a cluster or joins one.
 - `discovery.py` finds the other servers through NATS. `duplicate_ids.py` refuses a second server with the
   same id.

@@ -21,8 +21,8 @@ from statistics import median_low
 
 import trio
 
-from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.parts import ServerProblem
+from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.services import ServerProblem
 from liftbridge.util.quantities import SECOND
 
 CLOCK = "server.clock"
@@ -71,7 +71,7 @@ class ClockSkewMonitor:
         ahead: dict[str, int] = {}
 
         async def measure(server: str) -> None:
-            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoAnswerError):
+            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoResponseError):
                 sent = self._clock()
                 other = int.from_bytes(await self._ask(server, CLOCK, b""), "big", signed=True)
                 ahead[server] = min(max(other, sent), self._clock()) - other

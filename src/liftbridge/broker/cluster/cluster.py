@@ -18,7 +18,7 @@ from dataclasses import replace
 
 import trio
 
-from liftbridge.broker.authz.access import Access
+from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.bootstrap import (
     FOREIGN_CLUSTER_CHECK_INTERVAL,
     ClusterSearch,
@@ -46,10 +46,10 @@ from liftbridge.broker.cluster.sessions import FORCE, HEARTBEAT, BrokerSessions,
 from liftbridge.broker.cluster.storage_failover import STORAGE, StorageFailover
 from liftbridge.broker.config.partition_settings import stored_defaults
 from liftbridge.broker.connections.own_addresses import Address
-from liftbridge.broker.connections.part import Connections
+from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.datadir.replica_inventory import ReplicaInventory
-from liftbridge.broker.datadir.revision import Revisions
+from liftbridge.broker.datadir.revision import RevisionStore
 from liftbridge.broker.metadata.controller import Controller, ControllerStartError
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER, UnreachableError
 from liftbridge.broker.metadata.initial_journal import (
@@ -61,17 +61,17 @@ from liftbridge.broker.metadata.initial_journal import (
 )
 from liftbridge.broker.metadata.journal import Journal, JournalDamagedError, JournalIncompleteError
 from liftbridge.broker.metadata.raft_node import TICK_SECONDS
-from liftbridge.broker.parts import Parts
-from liftbridge.broker.peers import Peers, ServerIdentity, UnansweredError
+from liftbridge.broker.peers import PeerLinkManager, RequestDeclinedError, ServerIdentity
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import Timeouts
-from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker
+from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import Guarantees, PartitionKey, Stream, StreamSettings
 from liftbridge.core.raft import Message, Options
 from liftbridge.core.replication.lease import Lease
 from liftbridge.net.nats.connection import NatsPermissionError
-from liftbridge.net.nats.presence import Presence
+from liftbridge.net.nats.presence import PresenceProbe
 from liftbridge.util.quantities import SECOND
 
 RequestHandler = Callable[[bytes], Awaitable[bytes]]
@@ -110,13 +110,13 @@ class Cluster:
         internal_factors: the replication factor of each internal stream by name.
     """
 
-    def __init__(self, parts: Parts) -> None:
-        self._config = config = parts.config
-        self._data = data = parts.data
-        connections = parts[Connections]
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._config = config = services.config
+        self._data = data = services.data
+        connections = services[ConnectionService]
         self._addresses = connections.addresses
         self._incarnation = uuid.uuid4()
-        self._revisions = Revisions(data.path, data.server_id)
+        self._revisions = RevisionStore(data.path, data.server_id)
         self._rejoining = RejoinState(data, config.clustering.rejoin or "")
         self.refill = ""
         self.internal_factors = replication_factors(config)
@@ -145,14 +145,14 @@ class Cluster:
         self.answers: dict[str, RequestHandler] = {}
         self.timeouts = Timeouts(config.clustering.session_timeout / SECOND)
         self.lease = Lease(self.timeouts.lease)
-        self.peers = Peers(
+        self.peers = PeerLinkManager(
             self._own,
             secret=secret,
-            ssl_context=parts[Access].peer_tls,
+            ssl_context=services[AccessControlService].peer_tls,
             whereabouts=self._known,
             deliver=self._deliver,
             answer=self._answer,
-            turn=parts.turn,
+            read_cycle=services.read_cycle,
             revisions=self._revisions,
             timeouts=self.timeouts,
         )
@@ -260,9 +260,9 @@ class Cluster:
             await trio.sleep(DISCOVERY_INTERVAL)
             await self._discovery.ask()
 
-    def _presence(self) -> Presence:
+    def _presence(self) -> PresenceProbe:
         namespace = self._config.clustering.namespace
-        return Presence(
+        return PresenceProbe(
             self._connection, subject=f"{namespace}.servers.ask", inboxes=f"{namespace}.servers.run."
         )
 
@@ -334,7 +334,9 @@ class Cluster:
         await self._refuse_duplicate()
         if not self._fresh:
             await self._refuse_second_cluster()
-        ended = Ended.LOST if self.refill else Ended.UNCLEAN if power_lost else Ended.CLEAN
+        ended = (
+            ShutdownKind.LOST if self.refill else ShutdownKind.UNCLEAN if power_lost else ShutdownKind.CLEAN
+        )
         record = RegisterBroker(
             controller.broker,
             self._incarnation,
@@ -638,7 +640,7 @@ class Cluster:
         }
 
     async def ask_broker(self, broker: str, kind: str, payload: bytes) -> bytes:
-        """Send a request to a broker and return its answer. Raises NoAnswerError."""
+        """Send a request to a broker and return its answer. Raises NoResponseError."""
         record = self.controller.state.brokers.get(broker)
         if record is None:
             raise UnreachableError
@@ -695,9 +697,9 @@ class Cluster:
             self._controller.consensus.deliver(message)
 
     async def _answer(self, asker: str, kind: str, payload: bytes) -> bytes:
-        """Dispatch another broker's request to its handler. Raises UnansweredError if there is none."""
+        """Dispatch another broker's request to its handler. Raises RequestDeclinedError if there is none."""
         if kind not in self.answers:
-            raise UnansweredError(f"this server has no handler for {kind!r}")
+            raise RequestDeclinedError(f"this server has no handler for {kind!r}")
         return await self.answers[kind](payload)
 
 

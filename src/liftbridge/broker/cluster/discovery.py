@@ -29,7 +29,7 @@ from google.protobuf.message import DecodeError
 from liftbridge.broker.datadir.identity import DataDirectoryError, check_server_id
 from liftbridge.native._wire import CollectingSink
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
-from liftbridge.net.nats.presence import Presence
+from liftbridge.net.nats.presence import PresenceProbe
 from liftbridge.proto import internal_pb2
 
 logger = logging.getLogger("liftbridge.discovery")
@@ -229,7 +229,7 @@ class Discovery:
         with trio.move_on_after(DISCOVERY_INTERVAL):
             await self.wait_for_announcement()
 
-    async def announce_and_check_alone(self, presence: Presence) -> bool | None:
+    async def announce_and_check_alone(self, presence: PresenceProbe) -> bool | None:
         """Announce this server and return whether NATS found no subscriber; None if NATS does not report it.
 
         Call this before `start`, or this server's own subscription would count.

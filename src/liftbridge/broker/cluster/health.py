@@ -17,8 +17,8 @@ from collections.abc import Iterable
 import trio
 
 from liftbridge.broker.cluster.clock_skew import CLOCK, ClockSkewMonitor
-from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.parts import Part, Parts, ServerProblem
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
 from liftbridge.core.metadata.brokers import BrokerState
 
 POLL_INTERVAL = 1.0
@@ -30,13 +30,13 @@ DOWN_POLLS = 2
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class ClusterHealth(Part):
+class ClusterHealth(Service):
     """The service that polls the state of the controller and the other servers, and logs their failures."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
-        self._cluster = cluster = parts[Metadata].cluster
-        self._controller = parts[Metadata].controller
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._services = services
+        self._cluster = cluster = services[MetadataService].cluster
+        self._controller = services[MetadataService].controller
         self._clocks = ClockSkewMonitor(lambda: cluster.peers.linked, cluster.ask_broker)
         cluster.answers[CLOCK] = self._clocks.answer
         self._polls_without_lease = 0
@@ -54,10 +54,10 @@ class ClusterHealth(Part):
             yield self._clocks.problem
 
     async def _run(self) -> None:
-        while not self._parts.stopping:
+        while not self._services.stopping:
             if self._cluster.runs and not self._cluster.removal:
                 self._check_controller()
-                if self._parts.serving:  # before that, the metadata may be outdated
+                if self._services.serving:  # before that, the metadata may be outdated
                     self._check_servers()
             await trio.sleep(POLL_INTERVAL)
 
@@ -69,7 +69,7 @@ class ClusterHealth(Part):
             self._polls_without_lease = 0
             return
         voters = self._controller.consensus.core.members.voters
-        if not self._parts.serving and 2 * (len(self._cluster.peers.linked) + 1) > len(voters):
+        if not self._services.serving and 2 * (len(self._cluster.peers.linked) + 1) > len(voters):
             return  # a starting server has no lease yet, even if a majority is there
         self._polls_without_lease += 1
         if self._polls_without_lease == CONTROLLER_POLLS:

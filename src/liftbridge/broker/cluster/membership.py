@@ -31,7 +31,7 @@ from liftbridge.broker.metadata.journal import JournalError
 from liftbridge.broker.metadata.raft_node import MembershipChangeError, NotLeadingError, RaftNode
 from liftbridge.core.metadata.brokers import Broker, BrokerState
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.raft import Members, NodeId, Raft, Refusal
+from liftbridge.core.raft import Members, MembershipRefusal, NodeId, Raft
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -180,10 +180,10 @@ class RaftMembershipManager:
             try:
                 await self._consensus.change_members(partial(_ask_core, change=change))
             except MembershipChangeError as error:
-                self._catching_up |= error.refusal is Refusal.BEHIND
+                self._catching_up |= error.refusal is MembershipRefusal.BEHIND
                 # Most refusals are temporary. This one needs an operator, because the change would cost the
                 # quorum.
-                if error.refusal is Refusal.TOO_FEW:
+                if error.refusal is MembershipRefusal.TOO_FEW:
                     logger.warning("%s is not possible: %s", change, error)
                 continue
             except (NotLeadingError, JournalError) as error:
@@ -194,7 +194,7 @@ class RaftMembershipManager:
         return False
 
 
-def _ask_core(core: Raft, change: Change) -> int | Refusal:
+def _ask_core(core: Raft, change: Change) -> int | MembershipRefusal:
     if isinstance(change, AddLearner):
         return core.add_learner(change.node)
     if isinstance(change, PromoteLearner):

@@ -23,10 +23,10 @@ from dataclasses import dataclass
 
 import trio
 
-from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.native._wire import CollectingSink
 from liftbridge.net.nats.connection import NatsConnection
-from liftbridge.net.nats.gaps import Gap, Gaps
+from liftbridge.net.nats.gaps import DeliveryGap, DeliveryGapTracker
 
 NATS_PATH = "nats.path"
 PROBE_INTERVAL = 5.0
@@ -63,7 +63,7 @@ class NatsRouteMonitor:
         receives: NatsConnection,
         inboxes: str,
         ask: Callable[[str, str, bytes], Awaitable[bytes]],
-        gaps: Gaps,
+        gaps: DeliveryGapTracker,
     ) -> None:
         self._broker = broker
         self._others = others
@@ -127,7 +127,7 @@ class NatsRouteMonitor:
                 return
             with trio.move_on_after(PROBE_TIMEOUT):
                 await arrival.wait()
-        except NoAnswerError:
+        except NoResponseError:
             return
         finally:
             del self._waiting[subject]
@@ -141,7 +141,7 @@ class NatsRouteMonitor:
         path = self._paths.setdefault(broker, _NatsRoute(now))
         if path.reason:
             logger.info("NATS delivers again what is published at the NATS server of %s", broker)
-            self._gaps.add(Gap(path.arrived, now, path.reason))
+            self._gaps.add(DeliveryGap(path.arrived, now, path.reason))
         path.arrived, path.misses, path.reason = now, 0, ""
 
     def _fails(self, broker: str, server: str) -> None:

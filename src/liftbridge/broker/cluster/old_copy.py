@@ -21,7 +21,7 @@ import trio
 from liftbridge.broker.cluster.bootstrap import ClusterSearch
 from liftbridge.broker.cluster.discovery import Discovery
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.datadir.revision import REVISION_FILE, Revisions
+from liftbridge.broker.datadir.revision import REVISION_FILE, RevisionStore
 from liftbridge.broker.metadata.initial_journal import replace_journal
 from liftbridge.broker.peers import ServerIdentity
 
@@ -36,7 +36,11 @@ Identify: TypeAlias = Callable[[str], Awaitable[ServerIdentity | None]]
 
 
 async def replace_old_copy(
-    data: DataDirectory, revisions: Revisions, discovery: Discovery, identify: Identify, search: ClusterSearch
+    data: DataDirectory,
+    revisions: RevisionStore,
+    discovery: Discovery,
+    identify: Identify,
+    search: ClusterSearch,
 ) -> None:
     """Replace the metadata if another server knows a newer revision of this data directory.
 

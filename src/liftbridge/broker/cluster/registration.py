@@ -21,7 +21,7 @@ from dataclasses import replace
 import trio
 
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker
+from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 from liftbridge.util.backoff import Backoff
 
@@ -62,7 +62,7 @@ class Registration:
                     await self._controller.register(self._record)
                 except MetadataError as error:
                     if error.code is MetadataCode.FAILED_PRECONDITION:
-                        if self._record.ended is Ended.LOST and not self._record.returns:
+                        if self._record.ended is ShutdownKind.LOST and not self._record.returns:
                             self._record = replace(self._record, returns=True)
                             continue
                         self.refusal = error.text

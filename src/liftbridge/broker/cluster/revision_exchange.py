@@ -13,8 +13,8 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.broker.datadir.revision import Revisions
-from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
+from liftbridge.broker.datadir.revision import RevisionStore
+from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.proto import internal_pb2
 
@@ -31,7 +31,7 @@ class RevisionExchange:
 
     def __init__(
         self,
-        revisions: Revisions,
+        revisions: RevisionStore,
         ask: Callable[[str, str, bytes], Awaitable[bytes]],
         linked: Callable[[], Collection[str]],
     ) -> None:
@@ -68,7 +68,7 @@ class RevisionExchange:
         revisions = self._revisions
         message = internal_pb2.NewRevision(server_id=revisions.server_id, revision=revisions.own)
         for server_id in self._linked():
-            with suppress(UnreachableError, LostError):  # earlier versions do not respond
+            with suppress(UnreachableError, ResponseLostError):  # earlier versions do not respond
                 await self._ask(server_id, REVISION, message.SerializeToString())
 
     async def answer(self, payload: bytes) -> bytes:

@@ -8,7 +8,7 @@ import trio
 
 from liftbridge.broker.cluster.discovery import Discovery
 from liftbridge.broker.cluster.seed_election import SEED_EXPIRY, SeedAction, SeedElection
-from liftbridge.net.nats.presence import Presence
+from liftbridge.net.nats.presence import PresenceProbe
 
 
 class SeedCandidate:
@@ -20,7 +20,7 @@ class SeedCandidate:
         claim: the id of the cluster that it is about to create, or None.
     """
 
-    def __init__(self, own_id: str, presence: Presence, discovery: Discovery) -> None:
+    def __init__(self, own_id: str, presence: PresenceProbe, discovery: Discovery) -> None:
         self.claim: uuid.UUID | None = None
         self._own_id = own_id
         self._presence = presence

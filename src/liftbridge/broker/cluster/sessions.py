@@ -39,18 +39,18 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.cluster.registration import Registration
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import BrokerLinks, NoAnswerError, answer, answer_not_controller
+from liftbridge.broker.metadata.forwarding import BrokerLinks, NoResponseError, answer, answer_not_controller
 from liftbridge.broker.metadata.raft_node import NotLeadingError, TooManyWaitersError
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.metadata.broker_operations import RegisterBroker
-from liftbridge.core.metadata.comparison import Position
-from liftbridge.core.metadata.controller_decisions import FORCED, Control, HeartbeatResult
+from liftbridge.core.metadata.comparison import LogEndPosition
+from liftbridge.core.metadata.controller_decisions import FORCED, ControllerDecisions, HeartbeatResult
 from liftbridge.core.metadata.model import PartitionKey, Stream
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.core.metadata.operations import Operation, ResumeStream
 from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange
 from liftbridge.core.metadata.replicas import Changed
-from liftbridge.core.metadata.stalled import StalledLeaders
+from liftbridge.core.metadata.stalled import StalledLeaderReports
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.replication.lease import Lease
 from liftbridge.proto import internal_pb2
@@ -63,7 +63,7 @@ PROOF_POLL_INTERVAL = 0.05
 # The maximum number of stalled leaders in a heartbeat. The rest are reported once these are replaced.
 STALLED_PER_HEARTBEAT = 1024
 
-Positions = Callable[[Collection[PartitionKey]], Mapping[PartitionKey, Position]]
+Positions = Callable[[Collection[PartitionKey]], Mapping[PartitionKey, LogEndPosition]]
 # Asks the current leaders to hand over their partitions. Raises MetadataError.
 Move = Callable[[ChangeLeaders], Awaitable[None]]
 
@@ -121,8 +121,8 @@ class BrokerSessions:
         self._consensus = controller.consensus
         self._registration = registration
         self._links = links
-        self._control: Control | None = None
-        self._stalled: StalledLeaders | None = None
+        self._control: ControllerDecisions | None = None
+        self._stalled: StalledLeaderReports | None = None
         self._wanted: Collection[PartitionKey] = ()
         self._beat_now = trio.Event()
         self._wakeup = trio.Event()
@@ -211,7 +211,7 @@ class BrokerSessions:
         try:
             with trio.move_on_after(self._timeouts.heartbeat_response):
                 return internal_pb2.HeartbeatAnswer.FromString(await answering)
-        except NoAnswerError:
+        except NoResponseError:
             pass
         except DecodeError as error:
             logger.warning("the controller's response to a heartbeat cannot be decoded: %s", error)
@@ -239,7 +239,7 @@ class BrokerSessions:
         await self._force(self._control, list(map(_decode_replica, message.partitions)))
         return answer(self._controller.state.applied_index)
 
-    async def _force(self, control: Control, partitions: Collection[PartitionKey]) -> None:
+    async def _force(self, control: ControllerDecisions, partitions: Collection[PartitionKey]) -> None:
         control.force(partitions, trio.current_time())
         self._wake()
         with trio.move_on_after(FORCED * self._timeouts.session):
@@ -302,10 +302,10 @@ class BrokerSessions:
 
     async def _lead(self, term: int, nursery: trio.Nursery) -> None:
         state, session = self._controller.state, self._timeouts.session
-        control = self._control = Control(
+        control = self._control = ControllerDecisions(
             state, trio.current_time(), session=session, rebalance_leaders=self._rebalance_leaders
         )
-        stalled = self._stalled = StalledLeaders(state, session=session)
+        stalled = self._stalled = StalledLeaderReports(state, session=session)
         self._beat_now.set()
         try:
             while self._consensus.leads and self._consensus.core.term == term:
@@ -356,7 +356,7 @@ class BrokerSessions:
 
     async def _propose(
         self,
-        control: Control,
+        control: ControllerDecisions,
         operations: Iterable[Operation],
         carry_out: Callable[[Any], Awaitable[object]],
     ) -> None:
@@ -412,7 +412,7 @@ def _decode_replica(message: internal_pb2.ReplicaId) -> PartitionKey:
     return decode_stream_id(message.stream_id), message.partition
 
 
-def _encode(replica: PartitionKey, position: Position) -> internal_pb2.ReplicaPosition:
+def _encode(replica: PartitionKey, position: LogEndPosition) -> internal_pb2.ReplicaPosition:
     return internal_pb2.ReplicaPosition(
         replica=_encode_replica(replica),
         last_epoch=position.last_epoch,
@@ -423,7 +423,7 @@ def _encode(replica: PartitionKey, position: Position) -> internal_pb2.ReplicaPo
     )
 
 
-def _decode(message: internal_pb2.ReplicaPosition) -> tuple[PartitionKey, Position]:
-    return _decode_replica(message.replica), Position(
+def _decode(message: internal_pb2.ReplicaPosition) -> tuple[PartitionKey, LogEndPosition]:
+    return _decode_replica(message.replica), LogEndPosition(
         message.last_epoch, message.next_offset, message.synced_offset, message.lost, message.damaged
     )

@@ -18,7 +18,7 @@ import trio
 
 from liftbridge.broker.cluster.cluster import Cluster
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import LostError, NoAnswerError
+from liftbridge.broker.metadata.forwarding import NoResponseError, ResponseLostError
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import replicates_paused
@@ -86,9 +86,9 @@ class ShutdownDelay:
             with trio.move_on_after(REQUEST_TIMEOUT):
                 try:
                     stays = not await self._cluster.ask_broker(broker, STOPS, b"")
-                except LostError:
+                except ResponseLostError:
                     stays = False
-                except NoAnswerError:
+                except NoResponseError:
                     stays = self._cluster.is_linked(broker)  # its version does not support the request
             staying |= stays
 

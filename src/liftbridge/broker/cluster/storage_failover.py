@@ -23,7 +23,7 @@ import trio
 from liftbridge.broker.cluster.sessions import BrokerSessions, Move
 from liftbridge.broker.datadir.free_space import lack_of_room
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.replica_operations import ChangeLeaders
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -96,7 +96,7 @@ class StorageFailover:
         found: set[str] = set()
 
         async def ask(broker: str) -> None:
-            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoAnswerError):
+            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoResponseError):
                 if not await self._ask(broker, STORAGE, b""):
                     found.add(broker)
 

@@ -13,7 +13,7 @@ Invariants:
 - Only an operator can finish an upgrade unless every server has answered that it has no hold.
 - Servers are sealed and held in the order of their ids, so the first one decides between concurrent requests.
 
-Tests: tests/cli/test_cli_upgrade.py, tests/system/clustering/test_rollback.py.
+Tests: tests/cli/clusters/test_cli_upgrade.py, tests/system/clustering/test_rollback.py.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from liftbridge import __version__
 from liftbridge.broker.datadir.format_version import store_format_version
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.core.metadata.brokers import Broker, BrokerState
 from liftbridge.core.metadata.features import FEATURE_LEVEL, disabled_features, first_release_with
 from liftbridge.core.metadata.operation_format import decode_message
@@ -249,7 +249,7 @@ class UpgradeManager:
                 raise _refusal("the upgrade was not finished, because an operator has just held it")
 
     async def _request(self, broker: str, request: UpgradeRequest) -> UpgradeReport:
-        with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoAnswerError):
+        with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoResponseError):
             report = UpgradeReport.FromString(await self._ask(broker, UPGRADE, request.SerializeToString()))
             if report.error:
                 raise _refusal(f"server {broker}: {report.error}")

@@ -71,7 +71,7 @@ def read_certificate(key: str, path: Path, *, authorities: bool = False) -> Cert
         return None
 
 
-class Certificates:
+class CertificateMonitor:
     """The certificates in use. Call `read`, and then `run`.
 
     Attributes:

@@ -23,7 +23,7 @@ from typing import Any, TypeVar, cast
 from liftbridge.broker.config import sources, values
 from liftbridge.broker.config.values import EVERYWHERE, INT32_MAX, ListenAddress, ValueType
 from liftbridge.broker.timeouts import MAX_SESSION_SECONDS, MIN_SESSION_SECONDS
-from liftbridge.log.encryption_keys import VARIABLE, Keyring
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, Keyring
 from liftbridge.log.options import MIN_COMPACT_MEMORY_BYTES
 from liftbridge.protocol.stream_settings import SETTINGS
 from liftbridge.util.quantities import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND
@@ -35,7 +35,7 @@ DEFAULT_PORT = 9292
 TIMEOUT = 100 * MILLISECOND
 # Environment variables with secrets, which are withheld from child processes such as the embedded NATS
 # server.
-SECRET_VARIABLES = (VARIABLE, *sources.variables("clustering.secret"))
+SECRET_VARIABLES = (MASTER_KEY_VARIABLE, *sources.variables("clustering.secret"))
 
 T = TypeVar("T")
 

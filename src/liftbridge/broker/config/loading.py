@@ -23,7 +23,7 @@ from liftbridge.broker.config.keys import (
 from liftbridge.broker.config.secret_files import with_secrets
 from liftbridge.broker.config.values import ConfigError, Setting
 from liftbridge.broker.config.written_values import SECRETS, separate_ports
-from liftbridge.log.encryption_keys import OLD_KEYS_SETTING, VARIABLE, Keyring, MasterKeyError
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, OLD_KEYS_SETTING, Keyring, MasterKeyError
 from liftbridge.log.options import MAX_SEGMENT_BYTES
 from liftbridge.protocol.credentials import is_loopback
 from liftbridge.util.quantities import MINUTE, SECOND
@@ -229,8 +229,8 @@ def _warnings(config: Config, given: Mapping[str, Setting], environ: Mapping[str
             "--nats-servers has a password or token, which everybody on this machine can see in the list of "
             "processes (ps); use nats.user with nats.password.file, or nats.token.file"
         )
-    if config.keyring is None and environ.get(VARIABLE):
+    if config.keyring is None and environ.get(MASTER_KEY_VARIABLE):
         found.append(f"{config.keyring_problem}; without one no encrypted stream can be created or read")
     elif config.keyring is None and config.streams.encryption_old_keys_file is not None:
-        found.append(f"{OLD_KEYS_SETTING} has no effect while {VARIABLE} is not set")
+        found.append(f"{OLD_KEYS_SETTING} has no effect while {MASTER_KEY_VARIABLE} is not set")
     return found

@@ -14,7 +14,7 @@ from pathlib import Path
 
 from liftbridge.broker.config.keys import ClusteringConfig, NatsConfig, TlsConfig
 from liftbridge.broker.config.values import ConfigError
-from liftbridge.client._connections.tls import RenewedContext
+from liftbridge.client._connections.tls import ReloadingSSLContext
 from liftbridge.util.pem_files import load_authorities, load_pair, read_text
 
 
@@ -71,7 +71,7 @@ def nats_ssl_context(nats: NatsConfig) -> ssl.SSLContext | None:
     pair = (nats.tls_cert, nats.tls_key)
     if pair == (None, None) and nats.tls_ca is None and not any(u.startswith("tls://") for u in nats.servers):
         return None
-    context = RenewedContext()
+    context = ReloadingSSLContext()
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if nats.tls_ca is None:
         context.load_default_certs(ssl.Purpose.SERVER_AUTH)

@@ -15,7 +15,7 @@ from dataclasses import fields, is_dataclass
 from pathlib import Path
 
 from liftbridge.broker.config.values import ConfigError, Raw, Setting
-from liftbridge.log.encryption_keys import OLD_KEYS_SETTING, VARIABLE
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, OLD_KEYS_SETTING
 from liftbridge.util.user_text import is_variable, path_in, suspicion, unwrapped
 
 SECRETS = frozenset({"clustering.secret", "nats.password", "nats.token"})
@@ -91,8 +91,10 @@ def _prepared(key: str, setting: Setting) -> Setting:
 
 def suspicions(config: object, environ: Mapping[str, str]) -> Iterator[str]:
     """Yield a warning for each value in a `Config` that is probably a mistake, such as an unexpanded $VAR."""
-    if (reason := suspicion(environ.get(VARIABLE, ""))) and is_variable(environ[VARIABLE]):
-        yield f"{VARIABLE} {reason}"
+    if (reason := suspicion(environ.get(MASTER_KEY_VARIABLE, ""))) and is_variable(
+        environ[MASTER_KEY_VARIABLE]
+    ):
+        yield f"{MASTER_KEY_VARIABLE} {reason}"
     for key, value in _values(config):
         texts = value if isinstance(value, tuple) else (value,)
         for text in map(str, filter(None, texts)):

@@ -40,7 +40,7 @@ _GET_ADDRESS = 0x8915  # SIOCGIFADDR of Linux
 
 
 @dataclass(frozen=True)
-class OwnAddresses:
+class AdvertisedAddresses:
     """The addresses at which this server can be reached.
 
     Attributes:
@@ -72,7 +72,7 @@ def find_own_addresses(
     outgoing: Collection[str] = (),
     certificate: Path | None = None,
     external: tuple[tuple[str, Address], ...] = (),
-) -> OwnAddresses:
+) -> AdvertisedAddresses:
     """Determine the addresses of this server. This may block on DNS.
 
     Args:
@@ -82,7 +82,7 @@ def find_own_addresses(
             the host for clients. The port 0 is the one of `bound`.
         outgoing: the local addresses of the connections to NATS.
         certificate: the server's certificate file, or None without TLS.
-        external: as in `OwnAddresses`.
+        external: as in `AdvertisedAddresses`.
     """
     port = bound[1]
     if bound[0] in EVERYWHERE:
@@ -104,7 +104,7 @@ def find_own_addresses(
         first.insert(0, (cluster_host, cluster_port or port))
     elif cluster_port and client is not None:
         first.insert(0, (client[0], cluster_port))
-    return OwnAddresses(
+    return AdvertisedAddresses(
         client or found[0],
         tuple(dict.fromkeys((*first, *found))),
         dialled=client is None and bound[0] in EVERYWHERE,

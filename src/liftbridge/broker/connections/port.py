@@ -13,9 +13,9 @@ import socket
 import trio
 
 from liftbridge.broker.config import Config
-from liftbridge.broker.parts import ServerStartError
+from liftbridge.broker.services import ServerStartError
 from liftbridge.net.listening import open_listeners
-from liftbridge.net.rpc import Limits
+from liftbridge.net.rpc import RpcLimits
 
 logger = logging.getLogger("liftbridge")
 
@@ -63,10 +63,10 @@ def _is_foreign(error: OSError) -> bool:
     return isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL
 
 
-def limits_of(config: Config) -> Limits:
+def limits_of(config: Config) -> RpcLimits:
     """Return the configured limits for clients."""
     limits = config.limits
-    return Limits(
+    return RpcLimits(
         max_connections=limits.connections,
         max_connections_per_address=limits.connections_per_address,
         max_concurrent_streams=limits.streams_per_connection,

@@ -3,7 +3,7 @@
 - `identity.py` locks the directory and stores the server id and the cluster. `identity_recovery.py` finds the
   identity in the metadata when that file is lost.
 - `format_version.py` keeps out releases that would misread the directory.
-- `part.py` starts the tasks that watch the disk and the clock.
+- `service.py` starts the tasks that watch the disk and the clock.
 - `boot_marker.py` detects whether the machine may have lost power since the last run.
 - `clock.py` detects jumps of the machine's clock.
 - `free_space.py` refuses messages when the disk is almost full. `reserve.py` keeps room for the metadata.

@@ -26,7 +26,7 @@ from pathlib import Path
 import trio
 
 from liftbridge.broker.datadir.reserve import fill, is_short
-from liftbridge.broker.partition_health import Cause, Problem
+from liftbridge.broker.partition_health import Problem, ProblemCause
 
 INTERVAL_SECONDS = 1.0
 # The size of a trial write. It is a little larger than a batch of messages.
@@ -104,7 +104,7 @@ class DiskSpace:
     def _judge(self) -> None:
         if not self.low and self.free < self.min_free:
             self.problem = Problem(
-                Cause.DISK_FULL,
+                ProblemCause.DISK_FULL,
                 f"the disk of the server has {self.free} bytes free, less than the {self.min_free} of "
                 "streams.disk.min.free",
                 "free some space, shorten the retention, or lower the key",

@@ -17,7 +17,7 @@ from collections.abc import Collection, Mapping
 from pathlib import Path
 from types import MappingProxyType
 
-from liftbridge.core.metadata.revision import RANDOM_BITS, Revision
+from liftbridge.core.metadata.revision import RANDOM_BITS, DataDirectoryRevision
 from liftbridge.util.durable_files import replace_file
 
 REVISION_FILE = "revision"
@@ -25,7 +25,7 @@ REVISION_FILE = "revision"
 _MAX_SERVERS = 4096
 
 
-class Revisions(Revision):
+class RevisionStore(DataDirectoryRevision):
     """The revisions of this server's data directory and of those of other servers."""
 
     def __init__(self, data_dir: Path, server_id: str) -> None:

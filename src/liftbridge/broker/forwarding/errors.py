@@ -6,7 +6,7 @@ Tests: tests/system/clustering/test_forwarded_calls.py.
 from __future__ import annotations
 
 from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
-from liftbridge.protocol.reasons import LED_ELSEWHERE, Reason
+from liftbridge.protocol.reasons import NOT_LEADER_PHRASE, Reason
 
 
 class NotResponsibleError(RpcFailedError):  # type: ignore[misc]  # purerpc is untyped
@@ -24,4 +24,4 @@ class NotResponsibleError(RpcFailedError):  # type: ignore[misc]  # purerpc is u
 
 def not_leader(leader: str, explanation: str) -> NotResponsibleError:
     """Return the error for a partition that this server does not lead. Clients match its first words."""
-    return NotResponsibleError(leader, f"{LED_ELSEWHERE}: {explanation}", Reason.NOT_LEADER)
+    return NotResponsibleError(leader, f"{NOT_LEADER_PHRASE}: {explanation}", Reason.NOT_LEADER)

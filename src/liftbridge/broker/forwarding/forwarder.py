@@ -26,25 +26,25 @@ from typing import Any, TypeVar, cast
 import trio
 from google.protobuf.message import Message
 
-from liftbridge.broker.authz.access import Access
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding.callers import FORWARDED, ForwardedIdentityVerifier, metadata_value
 from liftbridge.broker.forwarding.errors import NotResponsibleError
 from liftbridge.broker.forwarding.go_subscriptions import GoSubscriptionTracker
 from liftbridge.broker.forwarding.redirects import RedirectPolicy
 from liftbridge.broker.forwarding.upstreams import UpstreamPool
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client._connections.connection import Call
 from liftbridge.client._connections.relays import UNREACHABLE
 from liftbridge.client.errors import RpcError
 from liftbridge.native._wire import whole_messages
-from liftbridge.net.rpc import CallContext, Frames, Request, RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import CallContext, MessageFrames, Request, RpcFailedError, StatusCode, rpc_error
 from liftbridge.net.rpc import Metadata as CallMetadata
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import Backoff
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 
 FIRST_BACKOFF, MAX_BACKOFF = 0.02, 0.5
 # The fraction of a client's timeout that may be spent waiting for a leader. The rest leaves time to report
@@ -65,19 +65,19 @@ class Forwarder:
 
     def __init__(
         self,
-        parts: Parts,
+        services: ServiceRegistry,
         tasks: trio.Nursery,
         callers: ForwardedIdentityVerifier,
         servers_at: Callable[[str], set[str]],
     ) -> None:
-        self._broker = parts[Metadata].controller.broker
+        self._broker = services[MetadataService].controller.broker
         self._callers = callers
-        self.upstreams = UpstreamPool(parts, tasks)
+        self.upstreams = UpstreamPool(services, tasks)
         self.redirects = RedirectPolicy(self._broker, servers_at)
-        self.go_subscriptions = GoSubscriptionTracker(parts[Metadata].cluster, servers_at)
-        self._state = parts[Metadata].controller.state
-        self._authorizes = parts[Access].authorizer is not None
-        self._election_seconds = 2 * parts[Metadata].cluster.timeouts.session
+        self.go_subscriptions = GoSubscriptionTracker(services[MetadataService].cluster, servers_at)
+        self._state = services[MetadataService].controller.state
+        self._authorizes = services[AccessControlService].authorizer is not None
+        self._election_seconds = 2 * services[MetadataService].cluster.timeouts.session
         self._total = self._running = 0
 
     def identify(self, request: Request) -> CallContext:
@@ -87,7 +87,7 @@ class Forwarder:
 
     async def unary(
         self, request: Request, message: Message, local: Callable[[], Awaitable[T]], *, waits: bool = True
-    ) -> T | Frames:
+    ) -> T | MessageFrames:
         """Return the response of `local`, or that of the responsible server.
 
         `waits` is whether the call waits for a successor if the responsible server is gone.
@@ -110,8 +110,8 @@ class Forwarder:
     async def bidirectional(
         self,
         request: Request,
-        first: Frames,
-        later: AsyncIterator[Frames],
+        first: MessageFrames,
+        later: AsyncIterator[MessageFrames],
         local: Callable[[], Awaitable[None]],
     ) -> None:
         """Serve or relay a bidirectional call. `local` must read `later` only if it does serve the call."""
@@ -121,11 +121,11 @@ class Forwarder:
         self,
         request: Request,
         local: Callable[[], Awaitable[T]],
-        relay: Callable[[Call], Awaitable[T | Frames]],
+        relay: Callable[[Call], Awaitable[T | MessageFrames]],
         partition: Hashable = None,
         *,
         waits: bool = True,
-    ) -> T | Frames:
+    ) -> T | MessageFrames:
         context = self.identify(request)
         backoff, began = Backoff(FIRST_BACKOFF, MAX_BACKOFF), trio.current_time()
         while True:
@@ -178,7 +178,7 @@ class Forwarder:
             text = f"{text} (server {self._broker} forwards this call to server {server})"
         return rpc_error(code, text, error.reason)
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         text = "Calls of clients that were forwarded to another server."
         found.counter("grpc_forwarded_calls_total", text, self._total)
         found.gauge("grpc_forwarded_calls", "Forwarded calls that are open.", self._running)
@@ -188,7 +188,7 @@ def forwarded(handler: Handler) -> Handler:
     """Decorate a unary handler to run through `Forwarder.unary`. The servicer must have a `forwarder`."""
 
     @wraps(handler)
-    async def serve(servicer: Any, input_message: Message, request: Request) -> Message | Frames:
+    async def serve(servicer: Any, input_message: Message, request: Request) -> Message | MessageFrames:
         forwarder: Forwarder = servicer.forwarder
         local = partial(handler, servicer, input_message, request)
         return await forwarder.unary(request, input_message, local)
@@ -206,17 +206,17 @@ def _own_metadata(headers: Mapping[str, str]) -> CallMetadata:
     return tuple((name, value) for name, value in headers.items() if name.startswith("liftbridge-"))
 
 
-async def _relay_unary(request: Request, message: Message, call: Call) -> Frames:
+async def _relay_unary(request: Request, message: Message, call: Call) -> MessageFrames:
     await call.send(message_frame(message.SerializeToString()), last=True)
     response = bytearray()
     while received := await call.receive_bytes():
         response += received
     request.trailing = _own_metadata(call.trailing)
-    return Frames(response)
+    return MessageFrames(response)
 
 
 async def _relay_bidirectional(
-    request: Request, first: Frames, later: AsyncIterator[Frames], call: Call
+    request: Request, first: MessageFrames, later: AsyncIterator[MessageFrames], call: Call
 ) -> None:
     await call.send(memoryview(first.data))
     # Further requests wait for the first response, so that the call can be repeated until then.
@@ -233,7 +233,7 @@ async def _relay_bidirectional(
         raise failure
 
 
-async def _relay_requests(requests: AsyncIterator[Frames], call: Call) -> None:
+async def _relay_requests(requests: AsyncIterator[MessageFrames], call: Call) -> None:
     with suppress(RpcError):  # `_relay_responses` gets the same error after the last response
         async for frames in requests:
             await call.send(memoryview(frames.data))
@@ -248,7 +248,7 @@ async def _relay_responses(request: Request, call: Call, received: bytearray) ->
         end = whole_messages(pending, _LARGEST_MESSAGE)[0]
         if end:
             whole, pending = memoryview(pending)[:end], pending[end:]
-            await request.send(Frames(whole))
+            await request.send(MessageFrames(whole))
         received = await call.receive_bytes()
         if pending:
             pending += received

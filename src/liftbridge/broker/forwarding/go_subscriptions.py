@@ -25,7 +25,7 @@ import trio
 
 from liftbridge.broker.cluster.cluster import Cluster
 from liftbridge.broker.forwarding.callers import FORWARDED, is_go_program, metadata_value
-from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.net.rpc import Request, Status, StatusCode, rpc_error
 
 INTERRUPT = "forwarding.interrupt"
@@ -94,7 +94,7 @@ class GoSubscriptionTracker:
         """Interrupt Go subscriptions on all servers. Call this before ending `PublishAsync` calls."""
 
         async def ask(server: str) -> None:
-            with suppress(NoAnswerError):  # the server is down, or too old to forward calls
+            with suppress(NoResponseError):  # the server is down, or too old to forward calls
                 await self._cluster.ask_broker(server, INTERRUPT, b"")
 
         with trio.move_on_after(INTERRUPT_TIMEOUT):

@@ -10,7 +10,7 @@ client is known to do its own routing and has reached this server at the server'
   after a leader change ended its subscription here. The status is UNAVAILABLE, which a plain generated stub
   has just had to handle anyway.
 
-Tests: tests/system/clustering/test_forwarded_calls.py, tests/client/test_client_one_address.py.
+Tests: tests/system/clustering/test_forwarded_calls.py, tests/client/connections/test_client_one_address.py.
 """
 
 from __future__ import annotations

@@ -20,15 +20,15 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.authz.access import Access
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding.callers import GET_KEY, forwarded_metadata
-from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.parts import Parts
-from liftbridge.broker.peers import HandshakeError, LinkError, Purpose, link_limits
+from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.peers import HandshakeError, LinkError, LinkPurpose, link_limits
 from liftbridge.broker.peers.call_pipe import SERVICE, DialedCall, HandshakeMessages
-from liftbridge.broker.peers.handshake import Handshake
+from liftbridge.broker.peers.handshake import LinkHandshake
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client._connections.connection import Call, Connection, open_connection, split_address
 from liftbridge.client.errors import RpcError, StatusCode, UnavailableError
 from liftbridge.client.options import Options
@@ -65,13 +65,13 @@ class _UpstreamConnection:
 class UpstreamPool:
     """The pool of connections on which calls are forwarded to other servers. They run in `tasks`."""
 
-    def __init__(self, parts: Parts, tasks: trio.Nursery) -> None:
+    def __init__(self, services: ServiceRegistry, tasks: trio.Nursery) -> None:
         self._tasks = tasks
-        self._data = parts.data
-        self._cluster = parts[Metadata].cluster
-        self._state = parts[Metadata].controller.state
-        self._secret = (parts.config.clustering.secret or "").encode()
-        self._tls = parts[Access].peer_tls
+        self._data = services.data
+        self._cluster = services[MetadataService].cluster
+        self._state = services[MetadataService].controller.state
+        self._secret = (services.config.clustering.secret or "").encode()
+        self._tls = services[AccessControlService].peer_tls
         # The client's keepalive reaches only this server, which must therefore detect a silent leader on
         # its behalf.
         timeouts = self._cluster.timeouts
@@ -130,7 +130,7 @@ class UpstreamPool:
         async def attempt(address: str, failed: trio.Event) -> None:
             try:
                 upstream = await self._dial(server, address)
-            except (RpcError, LinkError, HandshakeError, NoAnswerError, ValueError) as error:
+            except (RpcError, LinkError, HandshakeError, NoResponseError, ValueError) as error:
                 problems[address] = error.message if isinstance(error, RpcError) else str(error)
                 failed.set()
                 return
@@ -178,8 +178,8 @@ class UpstreamPool:
 
     async def _verify(self, server: str, connection: Connection) -> None:
         await connection.ready()
-        with await connection.call(f"/{SERVICE}/{Purpose.CLUSTER.value}") as call:
+        with await connection.call(f"/{SERVICE}/{LinkPurpose.CLUSTER.value}") as call:
             messages = HandshakeMessages(DialedCall(split_address(connection.address), connection, call))
-            other = await Handshake(messages, Purpose.CLUSTER, None, self._secret).connect(server, 0)
+            other = await LinkHandshake(messages, LinkPurpose.CLUSTER, None, self._secret).connect(server, 0)
         if other is None or other.cluster_id != self._data.cluster_id:
             raise LinkError(f"the server at {connection.address} does not belong to this cluster")

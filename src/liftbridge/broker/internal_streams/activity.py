@@ -44,7 +44,7 @@ from liftbridge.broker.internal_streams.publisher import (
 )
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.partitions.publisher import Signal
+from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.core.metadata.activity import abridged, event_of
 from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
@@ -84,7 +84,7 @@ class ActivityPublisher:
         self._partitions = partitions
         self._publisher = publisher
         self._waiting: deque[tuple[int, Operation]] = deque()
-        self._wakeup = Signal()
+        self._wakeup = AutoResetEvent()
         self._position = 0  # the events of all operations up to this index are stored
         self._saved = 0
 

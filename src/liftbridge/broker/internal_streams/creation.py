@@ -22,10 +22,10 @@ import trio
 from liftbridge.broker.cluster.reassignment import replication_factors
 from liftbridge.broker.config import Config, CursorsConfig
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.partitions.pausing import NoRoomError
-from liftbridge.broker.partitions.readiness import Readiness
-from liftbridge.broker.partitions.streams import Streams
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.pausing import PartitionLimitError
+from liftbridge.broker.partitions.readiness import PartitionReadiness
+from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStream
 from liftbridge.core.metadata.state import ClusterState
@@ -67,7 +67,7 @@ class NotPartitionLeaderError(Exception):
 
 
 async def create_internal_streams(
-    config: Config, controller: Controller, streams: Streams, readiness: Readiness
+    config: Config, controller: Controller, streams: ReplicaManager, readiness: PartitionReadiness
 ) -> None:
     """Create the enabled internal streams that do not exist yet, and wait for their leaders.
 
@@ -101,8 +101,8 @@ async def create_internal_streams(
 
 async def _create(
     controller: Controller,
-    streams: Streams,
-    readiness: Readiness,
+    streams: ReplicaManager,
+    readiness: PartitionReadiness,
     name: str,
     token: str,
     partitions: int,
@@ -144,7 +144,7 @@ Ready = Callable[[str, int], Awaitable[None]]
 class InternalPartitions:
     """Access to the partitions of the internal streams. `ready` resumes a paused partition."""
 
-    def __init__(self, state: ClusterState, streams: Streams, ready: Ready) -> None:
+    def __init__(self, state: ClusterState, streams: ReplicaManager, ready: Ready) -> None:
         self._state = state
         self._streams = streams
         self._ready = ready
@@ -157,7 +157,7 @@ class InternalPartitions:
         """Wait until a partition of `__cursors` receives messages, on any server. Raises RpcFailedError."""
         try:
             await self._ready(CURSORS_STREAM, partition_id)
-        except (MetadataError, NoRoomError) as error:
+        except (MetadataError, PartitionLimitError) as error:
             text = f"partition {partition_id} of stream {CURSORS_STREAM} does not receive messages: {error}"
             raise rpc_error(StatusCode.UNAVAILABLE, text) from error
 
@@ -178,7 +178,7 @@ class InternalPartitions:
                     await self._ready(name, partition_id)
                 except MetadataError as error:
                     raise NotPartitionLeaderError(error.text) from error
-                except NoRoomError as error:
+                except PartitionLimitError as error:
                     raise NotPartitionLeaderError(str(error)) from error
                 continue
             partition = self.find(name, partition_id)
@@ -187,11 +187,11 @@ class InternalPartitions:
                     f"partition {partition_id} of stream {name} is led by {model.leader or 'nobody'}"
                 )
             await partition.ready.wait()
-            if partition.state is State.LEADING:
+            if partition.state is ReplicaState.LEADING:
                 return partition
             if not partition.model.paused:
                 break
-        state = State.PAUSED if partition is None else partition.state
+        state = ReplicaState.PAUSED if partition is None else partition.state
         why = f": {partition.reason}" if partition is not None and partition.reason else ""
         raise NotPartitionLeaderError(f"partition {partition_id} of stream {name} is {state.value}{why}")
 

@@ -34,7 +34,7 @@ from google.protobuf.message import DecodeError
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, decode
 from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, CursorTableError
-from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
 from liftbridge.log import CorruptBatchError, Log
 
 # The memory that one entry uses, excluding its key, measured with CPython 3.11.
@@ -85,7 +85,7 @@ class CursorIndex:
 
     def is_of(self, partition: Partition) -> bool:
         """Return whether the index is usable and the partition is still led with the same log."""
-        return partition.state is State.LEADING and self.log is partition.data.log and not self._broken
+        return partition.state is ReplicaState.LEADING and self.log is partition.data.log and not self._broken
 
     def keep_active(self) -> None:
         """Postpone auto-pause. A mirror polls the cursors, and would resume them after every pause."""

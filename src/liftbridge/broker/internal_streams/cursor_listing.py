@@ -18,7 +18,7 @@ import trio
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex
 from liftbridge.broker.internal_streams.cursor_positions import is_current, parse_key
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE, NO_POSITION, CursorStore
-from liftbridge.broker.metadata.forwarding import LostError, NoAnswerError
+from liftbridge.broker.metadata.forwarding import NoResponseError, ResponseLostError
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
@@ -34,7 +34,7 @@ MAX_POSITIONS = 200_000
 # How long the leader of a partition of `__cursors` may take to return a page.
 PAGE_TIMEOUT = 5.0
 
-# Sends a request to a broker. Raises NoAnswerError.
+# Sends a request to a broker. Raises NoResponseError.
 Ask = Callable[[str, str, bytes], Awaitable[bytes]]
 StreamPartition = tuple[str, int]  # name of a stream, and partition id
 
@@ -138,9 +138,9 @@ class CursorListing:
         with trio.move_on_after(PAGE_TIMEOUT):
             try:
                 answer = await self._ask(leader, LIST, query.SerializeToString())
-            except LostError as error:
+            except ResponseLostError as error:
                 return internal_pb2.CursorPage(problem=f"{leader}, which leads {where}, is gone: {error}")
-            except NoAnswerError:
+            except NoResponseError:
                 text = f"{leader}, which leads {where}, cannot be reached, or its version is too old"
                 return internal_pb2.CursorPage(problem=text)
             return internal_pb2.CursorPage.FromString(answer)

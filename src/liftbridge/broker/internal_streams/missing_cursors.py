@@ -17,7 +17,7 @@ import trio
 
 from liftbridge.broker.internal_streams.cursor_listing import Ask, StreamPartition
 from liftbridge.broker.internal_streams.cursors import CursorStore, finish_all, partition_of_cursor
-from liftbridge.broker.metadata.forwarding import LostError, NoAnswerError
+from liftbridge.broker.metadata.forwarding import NoResponseError, ResponseLostError
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
@@ -69,9 +69,9 @@ class CursorInitializer:
             with trio.move_on_after(RESPONSE_TIMEOUT) as scope:
                 try:
                     answer = await self._ask(leader, STORE_MISSING, page.SerializeToString())
-                except LostError as error:
+                except ResponseLostError as error:
                     raise rpc_error(StatusCode.UNAVAILABLE, f"{leader} is gone: {error}") from error
-                except NoAnswerError as error:
+                except NoResponseError as error:
                     if copied:  # all servers of a cluster with mirrors support the request
                         raise rpc_error(
                             StatusCode.UNAVAILABLE,

@@ -20,7 +20,7 @@ from dataclasses import dataclass, field
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.partitions.publisher import NatsUnavailableError, Publisher, PublishRefusedError
+from liftbridge.broker.partitions.publisher import NatsPublisher, NatsUnavailableError, PublishRefusedError
 from liftbridge.core.metadata.model import Stream
 from liftbridge.native._wire import CollectingSink, decode_ack_envelope
 from liftbridge.proto import api_pb2
@@ -44,7 +44,7 @@ class _PendingAck:
 class InternalPublisher:
     """The publisher of messages to internal streams. It uses the NATS connection of `publisher`."""
 
-    def __init__(self, publisher: Publisher, namespace: str) -> None:
+    def __init__(self, publisher: NatsPublisher, namespace: str) -> None:
         self._publisher = publisher
         self._prefix = f"{namespace}.ack.{secrets.token_hex(11)}"
         self._sink = CollectingSink(self)

@@ -64,7 +64,7 @@ from liftbridge.core.metadata.features import (
     level_of,
     supported_level,
 )
-from liftbridge.core.metadata.model import NO_MORE, Guarantees, Mirror, Stream, StreamSettings
+from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, Guarantees, Mirror, Stream, StreamSettings
 from liftbridge.core.metadata.operations import (
     CreateStream,
     DeleteStream,
@@ -104,7 +104,7 @@ Decide: TypeAlias = Callable[[ClusterState], Operation | None]
 def no_guarantees(settings: StreamSettings) -> Guarantees:
     """Return the guarantees of streams on a server without a configuration."""
     del settings
-    return NO_MORE
+    return DEFAULT_GUARANTEES
 
 
 class ControllerStartError(Exception):

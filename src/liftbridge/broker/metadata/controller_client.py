@@ -16,8 +16,8 @@ from liftbridge.broker.metadata.forwarding import (
     REGISTER,
     BrokerLinks,
     InvalidResponseError,
-    LostError,
     NotControllerError,
+    ResponseLostError,
     UnreachableError,
     decode_answer,
 )
@@ -58,7 +58,7 @@ async def _index(answer: Awaitable[bytes], *, changes: bool) -> int:
         return decode_answer(await answer)
     except (UnreachableError, NotControllerError):
         raise NotLeadingError from None
-    except LostError:
+    except ResponseLostError:
         raise NotLeadingError(begun=changes) from None
     except InvalidResponseError as error:
         raise MetadataError(MetadataCode.INTERNAL, str(error)) from error

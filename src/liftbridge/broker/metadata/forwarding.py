@@ -58,15 +58,15 @@ _REPEATABLE = (
 )
 
 
-class NoAnswerError(Exception):
+class NoResponseError(Exception):
     """A request to another broker got no response."""
 
 
-class UnreachableError(NoAnswerError):
+class UnreachableError(NoResponseError):
     """The request was not sent, because there is no connection to the broker."""
 
 
-class LostError(NoAnswerError):
+class ResponseLostError(NoResponseError):
     """The connection was lost before the answer arrived. The broker may have carried out the request."""
 
 
@@ -82,10 +82,10 @@ class BrokerLinks(Protocol):
     """The connections to other brokers."""
 
     async def ask(self, node: NodeId, kind: str, payload: bytes) -> bytes:
-        """Send a request to the broker of a Raft node and return its response. Raises NoAnswerError."""
+        """Send a request to the broker of a Raft node and return its response. Raises NoResponseError."""
 
     async def ask_anybody(self, kind: str, payload: bytes) -> bytes:
-        """Send a request to any connected broker and return its response. Raises NoAnswerError."""
+        """Send a request to any connected broker and return its response. Raises NoResponseError."""
 
 
 def repeatable(operation: Operation) -> bool:

@@ -50,7 +50,7 @@ from liftbridge.broker.metadata.journal_format import (
     listed,
     snapshot_path,
 )
-from liftbridge.broker.metadata.journal_recovery import Recovery, read_entries
+from liftbridge.broker.metadata.journal_recovery import JournalRecovery, read_entries
 from liftbridge.core.raft import Entry, HardState, Snapshot, SnapshotMeta
 from liftbridge.util.durable_files import (
     TEMPORARY_SUFFIX,
@@ -171,7 +171,7 @@ class Journal:
         for leftover in directory.glob("*" + TEMPORARY_SUFFIX):
             leftover.unlink()
         hook("leftovers removed")
-        found = Recovery(directory)
+        found = JournalRecovery(directory)
         found.run()
         assert found.cluster_id is not None
         assert found.node_id is not None

@@ -46,7 +46,7 @@ _NO_STATE = HardState()
 
 
 @dataclass
-class Recovery:
+class JournalRecovery:
     """Reads a journal directory. The fields are valid after `run`.
 
     Attributes:

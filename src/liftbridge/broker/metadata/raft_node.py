@@ -39,15 +39,15 @@ from liftbridge.core.raft import (
     Entry,
     EntryKind,
     HardState,
+    MembershipRefusal,
     Message,
     NodeId,
     Options,
     Raft,
     Ready,
-    Refusal,
     Snapshot,
     SnapshotMeta,
-    Stored,
+    StoredRaftState,
 )
 
 logger = logging.getLogger("liftbridge.metadata")
@@ -87,7 +87,7 @@ class TooManyWaitersError(Exception):
 class MembershipChangeError(Exception):
     """Raft refuses a membership change at this time. `refusal` is the reason."""
 
-    def __init__(self, refusal: Refusal) -> None:
+    def __init__(self, refusal: MembershipRefusal) -> None:
         super().__init__(refusal.value)
         self.refusal = refusal
 
@@ -227,7 +227,7 @@ class RaftNode:
                     await self.wait_role_change(self.role)
                 return
 
-    async def change_members(self, change: Callable[[Raft], int | Refusal]) -> None:
+    async def change_members(self, change: Callable[[Raft], int | MembershipRefusal]) -> None:
         """Change the members. `change` proposes the change to the core.
 
         Raises MembershipChangeError when the change is not possible now. Raises NotLeadingError and
@@ -235,7 +235,7 @@ class RaftNode:
         """
         with trio.CancelScope(shield=True):
             index = change(self.core)
-            if isinstance(index, Refusal):
+            if isinstance(index, MembershipRefusal):
                 raise MembershipChangeError(index)
             waiter = self._waiting[index] = _RaftWaiter(self.core.term)
             await self.drain()
@@ -497,7 +497,7 @@ class RaftNode:
         self._fatal_error = self.journal.failed
 
     def _begin(self, recovered: RecoveredJournal) -> Raft:
-        stored = Stored(recovered.hard_state, recovered.snapshot, recovered.entries)
+        stored = StoredRaftState(recovered.hard_state, recovered.snapshot, recovered.entries)
         incarnation, jitter = secrets.randbits(63), secrets.randbits(31)
         return Raft(self.journal.node_id, incarnation, stored, self._options, jitter, applied=self.applied)
 

@@ -27,7 +27,7 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.mirrors.creation import MirrorCreator
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError
-from liftbridge.broker.mirrors.history import DivergedError, History, start_of
+from liftbridge.broker.mirrors.history import HistoryComparison, SourceDivergedError, start_of
 from liftbridge.broker.mirrors.sources import (
     METADATA_POLL_INTERVAL,
     RESPONSE_TIMEOUT,
@@ -37,7 +37,7 @@ from liftbridge.broker.mirrors.sources import (
     end_of,
 )
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter, report
-from liftbridge.broker.partition_health import Cause
+from liftbridge.broker.partition_health import ProblemCause
 from liftbridge.broker.partitions.subscriptions import GAPS
 from liftbridge.client._connections.connection import Call, Connection
 from liftbridge.client.errors import DeadlineExceededError, RpcError, StatusCode, UnavailableError
@@ -73,7 +73,7 @@ class _SourceSubscription:
     call: Call
     stop: int | None
     metadata: SourceMetadata
-    history: History
+    history: HistoryComparison
     unclean_epoch: int
     gap_follows: bool = False
 
@@ -111,7 +111,9 @@ class MessageCopier:
                 except MirrorError as error:  # noqa: PERF203 (a retry loop)
                     await self._fail(error)
                 except (OSError, LogError, MetadataError, DecodeError) as error:
-                    await self._fail(MirrorError(Cause.MIRROR_STOPPED, f"the mirror cannot go on: {error}"))
+                    await self._fail(
+                        MirrorError(ProblemCause.MIRROR_STOPPED, f"the mirror cannot go on: {error}")
+                    )
 
     async def _fail(self, error: MirrorError) -> None:
         self._note_failure(error)
@@ -133,13 +135,13 @@ class MessageCopier:
                 f"source {source.source.name} has lost messages: it continues at offset {end_of(there)}, and "
                 f"the mirror at {target.next_offset}"
             )
-            self._note_failure(MirrorError(Cause.MIRROR_DIVERGED, reason, RECREATE_ADVICE))
+            self._note_failure(MirrorError(ProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE))
             return
         try:
             await self._creation.grow(target.partition.stream, len(metadata.stream.partitions))
         except MetadataError as error:
             reason = f"the new partitions of the source cannot be added to the mirror: {error.text}"
-            self._note_failure(MirrorError(Cause.MIRROR_STOPPED, reason))
+            self._note_failure(MirrorError(ProblemCause.MIRROR_STOPPED, reason))
             return
         target.mirror()
         self._failing_since = None
@@ -174,13 +176,13 @@ class MessageCopier:
             metadata = await source.metadata(connection, self._number, trio.current_time())
             there = metadata.stream.partitions[self._number]
             doubtful = there.uncleanEpoch > target.mirror().check_of(self._number).unclean_epoch
-            history = History(anchor, following, doubtful=doubtful)
+            history = HistoryComparison(anchor, following, doubtful=doubtful)
             history.check_end(end_of(there))
             reading = _SourceSubscription(
                 source, connection, call, stop, metadata, history, there.uncleanEpoch * doubtful
             )
             await self._read(reading, first)
-        except DivergedError as error:
+        except SourceDivergedError as error:
             await target.keep(SourceCheck(self._number, divergence=str(error)))
         finally:
             call.cancel()

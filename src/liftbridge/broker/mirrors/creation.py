@@ -22,8 +22,8 @@ from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.mirrors.errors import MirrorError, source_error
 from liftbridge.broker.mirrors.sources import OPTIONS, SourceRegistry, SourceStream
-from liftbridge.broker.partition_health import Cause
-from liftbridge.broker.partitions.streams import Streams
+from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.stream_state.description import (
     carried_settings,
     definition_of,
@@ -76,7 +76,7 @@ class MirrorCreator:
     """The handler that creates mirrors and adds partitions to them. All methods raise MetadataError."""
 
     def __init__(
-        self, config: Config, controller: Controller, streams: Streams, sources: SourceRegistry
+        self, config: Config, controller: Controller, streams: ReplicaManager, sources: SourceRegistry
     ) -> None:
         self._config, self._controller, self._sources = config, controller, sources
         self._streams = streams
@@ -94,9 +94,9 @@ class MirrorCreator:
             exported = await self._export(source, original)
         except MirrorError as error:
             problem = error.problem
-            if problem.cause is Cause.MIRROR_SOURCE_GONE:
+            if problem.cause is ProblemCause.MIRROR_SOURCE_GONE:
                 raise MetadataError(MetadataCode.NOT_FOUND, problem.reason) from error
-            text = str(problem) if problem.cause is Cause.MIRROR_REFUSED else problem.reason
+            text = str(problem) if problem.cause is ProblemCause.MIRROR_REFUSED else problem.reason
             raise MetadataError(MetadataCode.FAILED_PRECONDITION, f"no mirror was created: {text}") from error
         await self._controller.refresh()
         description = exported.description
@@ -129,7 +129,7 @@ class MirrorCreator:
                 raise source_error(source.name, name, error) from error
             except DecodeError as error:
                 reason = f"source {source.name} does not answer like a Liftbridge server"
-                raise MirrorError(Cause.MIRROR_UNREACHABLE, reason) from error
+                raise MirrorError(ProblemCause.MIRROR_UNREACHABLE, reason) from error
 
     def carried(self, description: backup_pb2.Stream, overrides: StreamSettings) -> StreamSettings:
         """Return the explicit settings that a mirror needs in this cluster to behave like its source."""
@@ -248,7 +248,9 @@ class MirrorCreator:
                     reason = (
                         f"the dead letters of the source cannot be copied, because there is a stream {name!r}"
                     )
-                    raise MirrorError(Cause.MIRROR_REFUSED, reason, "copy it to another name, and delete it")
+                    raise MirrorError(
+                        ProblemCause.MIRROR_REFUSED, reason, "copy it to another name, and delete it"
+                    )
                 _logger.info("the source has replaced stream %s, so its mirror is replaced too", original)
                 await self._controller.delete_stream(name)
             own = (mirror_of(parent).followed or Followed()).own
@@ -262,7 +264,7 @@ class MirrorCreator:
             return await self._create(wanted)
         except MetadataError as error:
             reason = f"the mirror of the dead letters, {name}, cannot be created: {error.text}"
-            raise MirrorError(Cause.MIRROR_STATE_STALE, reason) from error
+            raise MirrorError(ProblemCause.MIRROR_STATE_STALE, reason) from error
 
     async def grow(self, mirror: Stream, count: int) -> None:
         """Give a mirror `count` partitions, if it has fewer."""

@@ -12,12 +12,12 @@ from typing import TypeAlias
 
 import trio
 
-from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.partition_health import Cause
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.partitions.partition import State
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.partitions.partition import ReplicaState
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import PartitionKey, Stream
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.proto import internal_pb2
@@ -34,10 +34,13 @@ class EndOffsetQuery:
     `is_copied` returns whether a partition's copier is still running on this server.
     """
 
-    def __init__(self, parts: Parts, is_copied: Callable[[PartitionKey], bool]) -> None:
-        self._controller, self._ask = parts[Metadata].controller, parts[Metadata].cluster.ask_any
-        self._streams, self._is_copied = parts[Partitions].streams, is_copied
-        parts[Metadata].cluster.answers[ENDS] = self._answer
+    def __init__(self, services: ServiceRegistry, is_copied: Callable[[PartitionKey], bool]) -> None:
+        self._controller, self._ask = (
+            services[MetadataService].controller,
+            services[MetadataService].cluster.ask_any,
+        )
+        self._streams, self._is_copied = services[PartitionService].streams, is_copied
+        services[MetadataService].cluster.answers[ENDS] = self._answer
 
     async def of(self, stream: Stream) -> dict[int, PartitionEnd]:
         """Return the end offsets by partition, omitting paused partitions and leaders that do not respond."""
@@ -53,7 +56,7 @@ class EndOffsetQuery:
                 partitions=led[leader],
                 applied=self._controller.state.applied_index,
             ).SerializeToString()
-            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoAnswerError):  # the caller retries
+            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoResponseError):  # the caller retries
                 answer = await self._ask(leader, ENDS, question)
                 ends.update(
                     (each.partition, each) for each in internal_pb2.MirrorEnds.FromString(answer).ends
@@ -73,7 +76,7 @@ class EndOffsetQuery:
         stopped = stream is not None and stream.mirror is not None and stream.mirror.stopped
         for number in question.partitions:
             partition = self._streams.replica((stream_id, number))
-            if partition is None or partition.state is not State.LEADING or not partition.established:
+            if partition is None or partition.state is not ReplicaState.LEADING or not partition.established:
                 continue
             progress = None if partition.leading is None else partition.leading.mirror
             if progress is not None and not (stopped and self._is_copied((stream_id, number))):
@@ -86,6 +89,6 @@ class EndOffsetQuery:
                     source_end=progress.source_end,
                     complete_ns=progress.complete_ns,
                     state_ns=progress.state_ns,
-                    refused=problem is not None and problem.cause is Cause.MIRROR_REFUSED,
+                    refused=problem is not None and problem.cause is ProblemCause.MIRROR_REFUSED,
                 )
         return answer.SerializeToString()

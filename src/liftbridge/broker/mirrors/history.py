@@ -18,11 +18,11 @@ from collections.abc import Sequence
 from liftbridge.proto import api_pb2
 
 
-class DivergedError(Exception):
+class SourceDivergedError(Exception):
     """The source's log has diverged from the mirror's. The message completes the phrase "the source ..."."""
 
 
-class History:
+class HistoryComparison:
     """The comparison of a mirror's log with its source at the start of one subscription.
 
     `confirmed` becomes true when the mirror may continue.
@@ -41,7 +41,7 @@ class History:
         self._doubtful = doubtful
 
     def check_end(self, source_next: int) -> None:
-        """Compare the end offsets of both logs, before any message arrives. Raises DivergedError.
+        """Compare the end offsets of both logs, before any message arrives. Raises SourceDivergedError.
 
         Without an unclean election, a shorter source log proves nothing, because it may be that of
         a deposed leader.
@@ -49,32 +49,35 @@ class History:
         if self._doubtful and not self.confirmed:
             if 0 < source_next < self._next_offset:
                 lost = f"{source_next} to {self._next_offset - 1}"
-                raise DivergedError(f"has lost the offsets {lost} in an unclean election")
+                raise SourceDivergedError(f"has lost the offsets {lost} in an unclean election")
             # If the anchor is not the mirror's last offset, the source may have different messages after it.
             if self._anchor is None or self._start + 1 < self._next_offset or source_next == 0:
                 self._continue_without_anchor()
 
     def check_messages(self, messages: Sequence[api_pb2.Message]) -> None:
-        """Compare the first message of the subscription with the anchor. Raises DivergedError."""
+        """Compare the first message of the subscription with the anchor. Raises SourceDivergedError."""
         if self.confirmed or not messages:
             return
         first, anchor = messages[0], self._anchor
         if first.offset < self._start:
-            raise DivergedError(f"has lost messages, and gives offset {first.offset} to another one")
+            raise SourceDivergedError(f"has lost messages, and gives offset {first.offset} to another one")
         if anchor is None or first.offset > anchor.offset:
             self._continue_without_anchor()
         elif _content(first) != _content(anchor):
-            raise DivergedError(f"has lost messages, and has another one at offset {anchor.offset}")
+            raise SourceDivergedError(f"has lost messages, and has another one at offset {anchor.offset}")
         self.confirmed = True
 
     def check_gap(self, following: int) -> None:
-        """Handle the report that the source has no more messages below `following`. Raises DivergedError."""
+        """Handle the report that the source has no more messages below `following`. Raises
+        SourceDivergedError."""
         if not self.confirmed and following > self._start:
             self._continue_without_anchor()
 
     def _continue_without_anchor(self) -> None:
         if self._doubtful:
-            raise DivergedError("has had an unclean election, and no message is left to compare both logs")
+            raise SourceDivergedError(
+                "has had an unclean election, and no message is left to compare both logs"
+            )
         self.confirmed = True
 
 

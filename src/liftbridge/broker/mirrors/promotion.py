@@ -24,17 +24,17 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.mirrors.creation import OLDER_SOURCE
 from liftbridge.broker.mirrors.end_offsets import EndOffsetQuery, PartitionEnd
 from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.mirrors.sources import SourceRegistry
 from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, PermanentMirrorError
 from liftbridge.broker.mirrors.target import CopyingStoppedError
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.partitions.pausing import NoRoomError
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.partitions.pausing import PartitionLimitError
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import FOLLOWING_LEVEL
 from liftbridge.core.metadata.mirror_operations import PromoteMirror, StopMirror
 from liftbridge.core.metadata.mirrors import mirror_of
@@ -68,15 +68,18 @@ class MirrorPromoter:
 
     def __init__(
         self,
-        parts: Parts,
+        services: ServiceRegistry,
         sources: SourceRegistry,
         ends: EndOffsetQuery,
         state_copier_of: Callable[[PartitionKey], MirrorStateCopier | None],
     ) -> None:
-        self._controller, self._ask = parts[Metadata].controller, parts[Metadata].cluster.ask_any
-        self._partitions = parts[Partitions]
+        self._controller, self._ask = (
+            services[MetadataService].controller,
+            services[MetadataService].cluster.ask_any,
+        )
+        self._partitions = services[PartitionService]
         self._sources, self._ends, self._state_copier_of = sources, ends, state_copier_of
-        parts[Metadata].cluster.answers[COPY_STATE] = self._answer_copy_state
+        services[MetadataService].cluster.answers[COPY_STATE] = self._answer_copy_state
 
     async def promote(self, request: cluster_pb2.PromoteMirrorRequest) -> cluster_pb2.PromoteMirrorResponse:
         """Promote a mirror, or repeat the result of its earlier promotion. Raises MetadataError."""
@@ -147,7 +150,7 @@ class MirrorPromoter:
             return internal_pb2.MirrorStateResult()
         with trio.move_on_at(max(deadline or 0, trio.current_time() + LAST_STATE_TIMEOUT)):
             while self._current(stream).mirror is not None:
-                with suppress(NoAnswerError):
+                with suppress(NoResponseError):
                     leader = self._current(stream).partitions[0].leader
                     answer = await self._ask(leader, COPY_STATE, stream.stream_id.bytes)
                     result = internal_pb2.MirrorStateResult.FromString(answer)
@@ -263,7 +266,7 @@ class MirrorPromoter:
             if model.paused:
                 try:
                     await self._partitions.pausing.resumed(stream.name, model.id)
-                except NoRoomError as error:
+                except PartitionLimitError as error:
                     raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
 
 

@@ -27,7 +27,7 @@ from liftbridge.broker.config.mirror_sources import KEY, MirrorSource, read_sour
 from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError, source_error
-from liftbridge.broker.partition_health import Cause
+from liftbridge.broker.partition_health import ProblemCause
 from liftbridge.broker.stream_state.state import ExportedStream, export_stream
 from liftbridge.client._client import Client
 from liftbridge.client._connections.connection import Connection
@@ -104,7 +104,9 @@ class SourceRegistry:
             return listed[0]
         if listed:
             names = " and ".join(each.name for each in listed)
-            raise MirrorError(Cause.MIRROR_REFUSED, f"the sources {names} have this address", "name one")
+            raise MirrorError(
+                ProblemCause.MIRROR_REFUSED, f"the sources {names} have this address", "name one"
+            )
         address = wanted if ":" in wanted else "HOST:PORT"
         entry = shown(f"{'NAME' if ':' in wanted else wanted}: {{servers: [{address}]}}")
         advice = f"add {entry} to the file that {KEY} names, on every server"
@@ -112,7 +114,7 @@ class SourceRegistry:
             advice = f"write {entry} to a file, and set {KEY} to its path on every server"
         reason = f"this server has no source {shown(wanted)}"
         raise MirrorError(
-            Cause.MIRROR_REFUSED, f"{reason} ({self.failure})" if self.failure else reason, advice
+            ProblemCause.MIRROR_REFUSED, f"{reason} ({self.failure})" if self.failure else reason, advice
         )
 
     def has(self, source: MirrorSource) -> bool:
@@ -176,7 +178,7 @@ def _login(source: MirrorSource) -> tuple[SSLContext | None, Credentials | None]
     except (OSError, ValueError) as error:
         why = error.strerror if isinstance(error, OSError) and error.strerror else error
         reason = f"{key} of source {source.name} cannot be used: {why}"
-        raise MirrorError(Cause.MIRROR_REFUSED, reason, f"check its entry in {KEY}") from error
+        raise MirrorError(ProblemCause.MIRROR_REFUSED, reason, f"check its entry in {KEY}") from error
 
 
 @dataclass(frozen=True)
@@ -266,7 +268,7 @@ class SourceStream:
             reason = (
                 f"stream {self.name!r} of source {self.source.name} was deleted, and another one has its name"
             )
-            raise MirrorError(Cause.MIRROR_SOURCE_GONE, reason, RECREATE_ADVICE)
+            raise MirrorError(ProblemCause.MIRROR_SOURCE_GONE, reason, RECREATE_ADVICE)
 
     async def ends(self) -> dict[int, int]:
         """Return the end offset of each partition. Raises RpcError and MirrorError.

@@ -36,7 +36,7 @@ from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.mirrors.missed_erasures import absent_ranges
 from liftbridge.broker.mirrors.sources import SourceRegistry, SourceStream
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter
-from liftbridge.broker.partition_health import Cause, Problem, Source
+from liftbridge.broker.partition_health import Problem, ProblemCause, ProblemSource
 from liftbridge.broker.stream_state import state
 from liftbridge.broker.stream_state.description import definition_of, settings_in_effect, subjects_of
 from liftbridge.broker.stream_state.kinds import StateStores, kind_of
@@ -135,10 +135,10 @@ class MirrorStateCopier:
     async def _fail(self, error: MirrorError) -> None:
         self.failure, now = error, trio.current_time()
         self._failing_since = min(self._failing_since, now)
-        if error.problem.cause is Cause.MIRROR_REFUSED:
+        if error.problem.cause is ProblemCause.MIRROR_REFUSED:
             self.failure = error = _permanent(error.problem.reason, error.problem.advice)
         # The copier reports a source that is unreachable or gone.
-        is_own = error.problem.cause is Cause.MIRROR_STATE_STALE
+        is_own = error.problem.cause is ProblemCause.MIRROR_STATE_STALE
         self._report(error.problem if is_own and now >= self._failing_since + PROBLEM_DELAY else None)
         if (followed := self._target.mirror().followed) is not None:
             self._store_at = now
@@ -147,9 +147,9 @@ class MirrorStateCopier:
 
     def _report(self, problem: Problem | None) -> None:
         partition = self._target.partition
-        if problem is not None and partition.data.problems.get(Source.MIRROR_STATE) is None:
+        if problem is not None and partition.data.problems.get(ProblemSource.MIRROR_STATE) is None:
             _logger.warning("mirror %s: %s", partition.stream.name, problem)
-        partition.data.problems.set(Source.MIRROR_STATE, problem)
+        partition.data.problems.set(ProblemSource.MIRROR_STATE, problem)
 
     def _stream(self) -> Stream:
         self._target.mirror()
@@ -320,7 +320,7 @@ class MirrorStateCopier:
         if settings_in_effect(exported.description).encryption and is_plain and not is_chosen:
             reason = f"the source is encrypted, and mirror {stream.name} is stored as plain text"
             advice = "delete the mirror and create it again, with --no-encryption if that is wanted"
-            raise PermanentMirrorError(Cause.MIRROR_STATE_STALE, reason, advice)
+            raise PermanentMirrorError(ProblemCause.MIRROR_STATE_STALE, reason, advice)
 
 
 async def _own_state(stores: StateStores, stream: Stream) -> dict[ItemKey, State]:
@@ -336,10 +336,10 @@ async def _own_state(stores: StateStores, stream: Stream) -> dict[ItemKey, State
 
 
 def _stale(reason: str, advice: str = "") -> MirrorError:
-    return MirrorError(Cause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice)
+    return MirrorError(ProblemCause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice)
 
 
 def _permanent(reason: str, advice: str) -> PermanentMirrorError:
     return PermanentMirrorError(
-        Cause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
+        ProblemCause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
     )

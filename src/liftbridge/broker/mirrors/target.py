@@ -19,7 +19,7 @@ import trio
 
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.partition_health import Problem, Source
+from liftbridge.broker.partition_health import Problem, ProblemSource
 from liftbridge.broker.partitions.appended_copies import append_copies
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.core.metadata.mirror_operations import CheckMirror
@@ -120,12 +120,12 @@ class MirrorWriter:
 
 def report(partition: Partition, problem: Problem | None) -> None:
     """Set or clear the problem of a mirror, and log a change of its cause."""
-    before = partition.data.problems.get(Source.MIRROR)
+    before = partition.data.problems.get(ProblemSource.MIRROR)
     if problem is not None and (before is None or before.cause is not problem.cause):
         _logger.warning("mirror %s does not copy: %s", partition, problem)
     elif problem is None and before is not None:
         _logger.info("mirror %s copies again", partition)
-    partition.data.problems.set(Source.MIRROR, problem)
+    partition.data.problems.set(ProblemSource.MIRROR, problem)
 
 
 def _last_message(log: Log) -> api_pb2.Message | None:

@@ -17,8 +17,8 @@ import trio
 from liftbridge.broker.obs.endpoint_access import EndpointAccess
 from liftbridge.broker.obs.metrics import collect
 from liftbridge.broker.obs.stalls import LoopStallMonitor
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.net.listening import open_listeners
 from liftbridge.net.sockets import BROKEN
 from liftbridge.util.prometheus import CONTENT_TYPE, exposition
@@ -35,7 +35,7 @@ logger = logging.getLogger("liftbridge.http")
 HttpResponse = tuple[int, str, bytes]  # status, content type, body
 
 
-class Endpoint:
+class MonitoringEndpoint:
     """The HTTP endpoint for a server's metrics and health. `broker.app.Server` runs it as its observer.
 
     Arguments:
@@ -46,12 +46,12 @@ class Endpoint:
         pages: the request handlers, by path.
     """
 
-    def __init__(self, parts: Parts, url_file: str | None = None) -> None:
-        self._parts = parts
+    def __init__(self, services: ServiceRegistry, url_file: str | None = None) -> None:
+        self._services = services
         self._url_file = url_file
         self._loop = LoopStallMonitor()
         self._connections = 0
-        self._access = EndpointAccess(parts)
+        self._access = EndpointAccess(services)
         self.pages: dict[str, Callable[[], HttpResponse]] = {
             "/metrics": self._metrics_page,
             "/healthz": lambda: (200, "text/plain; charset=utf-8", b"alive\n"),
@@ -61,7 +61,7 @@ class Endpoint:
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serve until cancelled. Raises OSError if it cannot listen."""
-        listen = self._parts.config.http.listen
+        listen = self._services.config.http.listen
         listeners: list[trio.SocketListener] = []
         if listen is not None:
             listeners = await open_listeners(listen.host, listen.port)
@@ -140,18 +140,18 @@ class Endpoint:
         return page()
 
     def _metrics_page(self) -> HttpResponse:
-        return 200, CONTENT_TYPE, exposition(collect(self._parts, self._loop))
+        return 200, CONTENT_TYPE, exposition(collect(self._services, self._loop))
 
     def _readiness_page(self, *, reasons: bool = True) -> HttpResponse:
-        unready = self._parts.unready()
+        unready = self._services.unready()
         status: dict[str, object] = {"ready": not unready}
         if reasons:
             status |= {"reasons": unready, "problems": self._problems()}
         return 503 if unready else 200, "application/json", json.dumps(status).encode() + b"\n"
 
     def _problems(self) -> list[str]:
-        problems = [str(problem) for problem in self._parts.problems() if not problem.unready]
-        partitions = self._parts[Partitions].streams if Partitions in self._parts else ()
+        problems = [str(problem) for problem in self._services.problems() if not problem.unready]
+        partitions = self._services[PartitionService].streams if PartitionService in self._services else ()
         sick = [(each, problem) for each in partitions if (problem := each.problem) is not None]
         problems += [f"{partition}: {problem}" for partition, problem in sick[:MAX_NAMED]]
         if len(sick) > MAX_NAMED:

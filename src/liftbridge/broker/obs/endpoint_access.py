@@ -14,11 +14,11 @@ import ssl
 import h11
 import trio
 
-from liftbridge.broker.authz.access import Access
+from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.config import ConfigError
 from liftbridge.broker.config.tls import http_ssl_context
-from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode
 from liftbridge.protocol.credentials import HEADER
 
@@ -34,16 +34,16 @@ _HTTP_STATUS = {
 class EndpointAccess:
     """Checks requests and encrypts connections, if this is configured."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
-        self.enabled = parts.config.http.authz_enabled
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._services = services
+        self.enabled = services.config.http.authz_enabled
         self._tls: ssl.SSLContext | None = None
         self._made_for: ssl.SSLContext | None = None  # the gRPC server's context when `_tls` was created
 
     @property
     def scheme(self) -> str:
         """The scheme of the endpoint's URLs."""
-        return "https" if self.enabled and self._parts.config.tls.enabled else "http"
+        return "https" if self.enabled and self._services.config.tls.enabled else "http"
 
     async def secure(self, stream: trio.SocketStream) -> trio.abc.Stream:
         """Wrap a connection in TLS if that is configured. Raises trio.BrokenResourceError."""
@@ -54,10 +54,12 @@ class EndpointAccess:
         return encrypted
 
     async def _context(self) -> ssl.SSLContext:
-        current = self._parts[Connections].rpc.ssl_context if Connections in self._parts else None
+        current = (
+            self._services[ConnectionService].rpc.ssl_context if ConnectionService in self._services else None
+        )
         if self._tls is None or current is not self._made_for:
             try:
-                self._tls = await trio.to_thread.run_sync(http_ssl_context, self._parts.config.tls)
+                self._tls = await trio.to_thread.run_sync(http_ssl_context, self._services.config.tls)
             except ConfigError:
                 if self._tls is None:
                     raise trio.BrokenResourceError("there is no certificate") from None
@@ -67,7 +69,7 @@ class EndpointAccess:
 
     async def refusal(self, request: h11.Request, peer: str) -> tuple[int, str] | None:
         """Return the HTTP status and the reason if a client may not read metrics and problems."""
-        authorizer = self._parts[Access].authorizer
+        authorizer = self._services[AccessControlService].authorizer
         if not self.enabled or authorizer is None:
             return None
         given = _token(request)

@@ -19,39 +19,39 @@ import trio
 
 from liftbridge import __version__
 from liftbridge.broker.obs import stalls
-from liftbridge.broker.parts import Parts
-from liftbridge.util.prometheus import Families, Family
+from liftbridge.broker.services import ServiceRegistry
+from liftbridge.util.prometheus import MetricFamilies, MetricFamily
 
 _STARTED = time.time()
 
 
-def collect(parts: Parts, loop: stalls.LoopStallMonitor) -> list[Family]:
+def collect(services: ServiceRegistry, loop: stalls.LoopStallMonitor) -> list[MetricFamily]:
     """Return all current metrics of the process and of the services that have started."""
-    found = Families()
+    found = MetricFamilies()
     info = found.gauge("build_info", "1; the labels have the versions.")
     info.add(1, version=__version__, python=platform.python_version(), trio=trio.__version__)
-    found.gauge("ready", "1 when the server is ready for clients.", not parts.unready())
+    found.gauge("ready", "1 when the server is ready for clients.", not services.unready())
     text = "How late the event loop woke a sleeping task, seconds."
     delays = found.add("histogram", "loop_delay_seconds", text)
     delays.add_histogram(stalls.BOUNDS, loop.counts, loop.total)
     found.gauge("loop_delay_max_seconds", "The longest event loop delay since the start.", loop.longest)
-    for part in parts:
-        part.add_metrics(found)
+    for service in services:
+        service.add_metrics(found)
     return [*found, *_of_process()]
 
 
-def _of_process() -> list[Family]:
+def _of_process() -> list[MetricFamily]:
     """Return the process metrics: CPU time, memory, descriptors, threads and garbage collections."""
     used = resource.getrusage(resource.RUSAGE_SELF)
     found = []
 
     def gauge(name: str, text: str, value: float | None) -> None:
         if value is not None:
-            family = Family(name, "gauge", text)
+            family = MetricFamily(name, "gauge", text)
             family.add(value)
             found.append(family)
 
-    cpu = Family("process_cpu_seconds_total", "counter", "User and system CPU time, seconds.")
+    cpu = MetricFamily("process_cpu_seconds_total", "counter", "User and system CPU time, seconds.")
     cpu.add(used.ru_utime + used.ru_stime)
     found.append(cpu)
     gauge("process_start_time_seconds", "When the process started, seconds since 1970.", _STARTED)
@@ -60,7 +60,9 @@ def _of_process() -> list[Family]:
     limit = resource.getrlimit(resource.RLIMIT_NOFILE)[0]
     gauge("process_max_fds", "Limit of open file descriptors.", limit)
     gauge("process_threads", "Python threads.", threading.active_count())
-    collections = Family("python_gc_collections_total", "counter", "Garbage collections, by generation.")
+    collections = MetricFamily(
+        "python_gc_collections_total", "counter", "Garbage collections, by generation."
+    )
     for generation, stats in enumerate(gc.get_stats()):
         collections.add(stats["collections"], generation=str(generation))
     found.append(collections)

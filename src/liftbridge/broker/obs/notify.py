@@ -27,7 +27,7 @@ from collections.abc import Callable, MutableMapping
 import trio
 
 from liftbridge.broker.lifecycle import ServerPhase
-from liftbridge.util.launcher import Ready
+from liftbridge.util.launcher import ReadyNotification
 from liftbridge.util.printable import printable
 
 SOCKET, LIMIT, PROCESS = "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"
@@ -72,7 +72,7 @@ class SystemdNotifier:
         elif phase is ServerPhase.STOPPING:
             self._send("STOPPING=1", "STATUS=stopping")
 
-    def announce(self, ready: Ready) -> None:
+    def announce(self, ready: ReadyNotification) -> None:
         """Report where the server accepts requests."""
         self._send(ready.encode())
 
@@ -81,7 +81,7 @@ class SystemdNotifier:
         pause = NOTIFY_INTERVAL if self._watchdog is None else min(NOTIFY_INTERVAL, self._watchdog / 3)
         try:
             while True:
-                self.turn()
+                self.read_cycle()
                 await trio.sleep(pause)
         finally:
             self.close()
@@ -90,7 +90,7 @@ class SystemdNotifier:
         """Close the socket. `run` calls this when it exits."""
         self._manager.close()
 
-    def turn(self) -> None:
+    def read_cycle(self) -> None:
         """Send the periodic messages, unless earlier ones are still queued."""
         self._flush()
         lines = [] if self._watchdog is None else ["WATCHDOG=1"]

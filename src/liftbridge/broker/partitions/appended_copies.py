@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from liftbridge.broker.partitions.leading import LeaderRole
+from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.log import BatchBuilder, Log, LogError
 from liftbridge.native._wire import ttl_of
 from liftbridge.proto import api_pb2

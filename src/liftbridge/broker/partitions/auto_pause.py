@@ -19,7 +19,7 @@ from math import inf
 
 import trio
 
-from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # The delay after a pause attempt, and the minimum check interval while subscribers or a reassignment prevent
@@ -43,7 +43,7 @@ def seconds_until_idle(partition: Partition) -> float:
     The result holds until the partition's role or settings change.
     """
     settings, limit = partition.settings, partition.settings.auto_pause_time / 1e9
-    if not limit or partition.state is not State.LEADING or partition.closing:
+    if not limit or partition.state is not ReplicaState.LEADING or partition.closing:
         return inf
     if partition.stream.mirror is not None:
         return inf  # no publisher would resume it

@@ -44,11 +44,11 @@ from types import MethodType
 
 import trio
 
-from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
 from liftbridge.log import CleaningStoppedError, LogClosedError, LogError, Throttle
 from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 
-_CLEANED = (State.LEADING, State.FOLLOWING)
+_CLEANED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 STEPS_PER_INTERVAL = 100
 """Due times are rounded up to this fraction of the interval, so that many partitions are checked together.
 Waking up costs more than a check."""
@@ -255,8 +255,8 @@ class LogCleaner:
         # Purged messages are already unreadable. This removes the segments that contain nothing else.
         start = min(partition.model.purged, committed)
         now = self._clock()
-        retains = partition.state is State.LEADING and log.needs_retention(now)
-        if partition.state is State.FOLLOWING:
+        retains = partition.state is ReplicaState.LEADING and log.needs_retention(now)
+        if partition.state is ReplicaState.FOLLOWING:
             start = max(start, partition.leader_start)
         if not retains and not log.ends_before(start):
             return

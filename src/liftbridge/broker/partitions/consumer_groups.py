@@ -94,7 +94,7 @@ class MemberHeartbeats:
         return None if first is None else (first[0], first[1] + self.timeout)
 
 
-class ConsumerGroups:
+class ConsumerGroupManager:
     """The handler for consumer group requests, which also expires members that stop sending heartbeats.
 
     Attributes:

@@ -35,7 +35,7 @@ from __future__ import annotations
 
 import secrets
 
-from liftbridge.broker.partitions.copies import NatsCopyQueue
+from liftbridge.broker.partitions.nats_copies import NatsCopyQueue
 from liftbridge.core.metadata.features import MARKS_LEVEL
 from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.state import ClusterState

@@ -29,8 +29,8 @@ from itertools import takewhile
 
 import trio
 
-from liftbridge.broker.partition_health import Cause, Problem
-from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.partition_health import Problem, ProblemCause
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import Erasures
 from liftbridge.log import CleaningStoppedError, Log, LogClosedError, LogError, Throttle
@@ -149,7 +149,7 @@ class LogEraser:
     def _progress(self, partition: Partition) -> _ErasureProgress | None:
         """Return the progress of a partition. None if it has no erasures, or no usable log."""
         data = partition.data
-        ended = partition.closing or partition.state in (State.DELETED, State.MOVED)
+        ended = partition.closing or partition.state in (ReplicaState.DELETED, ReplicaState.MOVED)
         if partition not in self._partitions or ended or not data.is_open or partition.offline is not None:
             return None
         log, progress = data.log, self._partitions[partition]
@@ -197,7 +197,7 @@ class LogEraser:
         if max(progress.confirmed, partition.data.erasures_before) < erasures.forgotten:
             if partition.successors:
                 partition.data.outdated = True
-                partition.take_offline(Problem(Cause.LOG_DAMAGED, OLD_COPY, reads=False))
+                partition.take_offline(Problem(ProblemCause.LOG_DAMAGED, OLD_COPY, reads=False))
             if partition.leading is None:
                 return OLD_COPY
             logger.error("%s: %s; no other replica is in sync, so erase them again", partition, OLD_COPY)

@@ -33,7 +33,7 @@ from liftbridge.core.metadata.groups import Group
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import shown
-from liftbridge.net.rpc import Frames, StatusCode, rpc_error
+from liftbridge.net.rpc import MessageFrames, StatusCode, rpc_error
 from liftbridge.proto import api_pb2
 
 # An epoch that is lower than that of any subscription.
@@ -87,8 +87,8 @@ class ConsumerGroupFencing:
             )
 
     async def hold(
-        self, partition: Partition, consumer: api_pb2.Consumer, batches: AsyncGenerator[Frames, None]
-    ) -> AsyncGenerator[Frames, None]:
+        self, partition: Partition, consumer: api_pb2.Consumer, batches: AsyncGenerator[MessageFrames, None]
+    ) -> AsyncGenerator[MessageFrames, None]:
         """Deliver `batches` until another subscription takes over. An earlier subscription ends now.
 
         Raises the errors of `check` and of `batches`.

@@ -15,9 +15,9 @@ from collections.abc import Awaitable
 
 import trio
 
-from liftbridge.broker.partition_health import Cause, Problem
+from liftbridge.broker.partition_health import Problem, ProblemCause
 from liftbridge.log.flusher import LATENCY_BOUNDS
-from liftbridge.native._wire import Histogram
+from liftbridge.native._wire import DurationHistogram
 from liftbridge.net.nats.connection import MAX_PENDING, NatsConnection
 
 # A read with at least this many messages is part of a flood.
@@ -43,7 +43,7 @@ class IngestConnection:
         self._paused_by: set[object] = set()
         self._released = trio.Event()
         self.acks_awaited = False
-        self.ack_latency = Histogram(LATENCY_BOUNDS)
+        self.ack_latency = DurationHistogram(LATENCY_BOUNDS)
         self._messages = 0
         self._down: Problem | None = None  # created on demand
 
@@ -54,7 +54,7 @@ class IngestConnection:
             self._down = None
         elif self._down is None:
             reason = self.connection.last_error or "connecting"
-            self._down = Problem(Cause.NATS_DOWN, f"the server has no connection to NATS: {reason}")
+            self._down = Problem(ProblemCause.NATS_DOWN, f"the server has no connection to NATS: {reason}")
         return self._down
 
     @property

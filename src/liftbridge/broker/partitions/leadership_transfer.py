@@ -35,10 +35,10 @@ from contextlib import asynccontextmanager, suppress
 import trio
 
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.partitions.leading import LeaderRole
-from liftbridge.broker.partitions.streams import Streams
-from liftbridge.broker.replication.held_messages import HeldMessages
+from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.partitions.leader_role import LeaderRole
+from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.replication.held_messages import HandoverBuffer
 from liftbridge.broker.replication.replica import AskBroker, decode_key, encode_key
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.brokers import BrokerState
@@ -84,8 +84,8 @@ class LeadershipTransfer:
     def __init__(
         self,
         controller: Controller,
-        streams: Streams,
-        held_messages: HeldMessages,
+        streams: ReplicaManager,
+        held_messages: HandoverBuffer,
         published: Callable[[], Awaitable[None]],
         ingest: NatsConnection,
         ask: AskBroker,
@@ -243,7 +243,7 @@ class LeadershipTransfer:
                 await self._block_clients(keys)
 
     async def _notify(self, broker: str, kind: str, request: bytes) -> None:
-        with suppress(NoAnswerError):  # the other server unblocks its publishers after a timeout
+        with suppress(NoResponseError):  # the other server unblocks its publishers after a timeout
             await self._ask(broker, kind, request)
 
     async def _block_clients(self, keys: Iterable[PartitionKey]) -> None:
@@ -282,7 +282,7 @@ class LeadershipTransfer:
                     await self.answer_move(batch.encode())
                 else:
                     await self._ask(leader, MOVE, batch.encode())
-            except NoAnswerError as error:
+            except NoResponseError as error:
                 logger.info("%s does not transfer its leaderships: %s", leader, error)
                 await self._controller.propose(batch)
 

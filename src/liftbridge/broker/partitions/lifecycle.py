@@ -25,20 +25,20 @@ from math import inf
 import trio
 
 from liftbridge.broker.config import Config
-from liftbridge.broker.partition_health import Cause, Problem, log_problem
+from liftbridge.broker.partition_health import Problem, ProblemCause, log_problem
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds_until_idle
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.eraser import LogEraser
-from liftbridge.broker.partitions.following import FollowerRole
-from liftbridge.broker.partitions.leading import LeaderRole
-from liftbridge.broker.partitions.offline import OfflineRole
+from liftbridge.broker.partitions.follower_role import FollowerRole
+from liftbridge.broker.partitions.leader_role import LeaderRole
+from liftbridge.broker.partitions.offline_role import OfflineRole
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.retry_scheduler import ReplicaRetryScheduler
 from liftbridge.broker.partitions.role import ReplicaRole, role_changes
-from liftbridge.broker.partitions.state import ReplicaEvent, State
+from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.replication.replica import key_of
-from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, Pacer
+from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, TaskPacer
 from liftbridge.log import Keyring, delete_log
 from liftbridge.log.encryption_keys import MasterKeyError
 
@@ -72,7 +72,7 @@ class ReplicaLifecycle:
         self._autopause = autopause
         self._power_lost = power_lost
         self._retries = ReplicaRetryScheduler()
-        self._pacer = Pacer()
+        self._pacer = TaskPacer()
         self._opening = trio.Semaphore(PARTITIONS_PER_SLICE)
 
     async def run(self, partition: Partition) -> None:
@@ -113,8 +113,8 @@ class ReplicaLifecycle:
             )
         except Exception as error:  # no error of one log may affect the other partitions
             offline = partition.offline
-            same_disk = offline is not None and offline.problem.cause is Cause.WRITE_FAILED
-            cause = Cause.WRITE_FAILED if same_disk else Cause.LOG_UNREADABLE
+            same_disk = offline is not None and offline.problem.cause is ProblemCause.WRITE_FAILED
+            cause = ProblemCause.WRITE_FAILED if same_disk else ProblemCause.LOG_UNREADABLE
             partition.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
             return False
         partition.checked = True
@@ -165,7 +165,7 @@ class ReplicaLifecycle:
             return
         partition.data.active_at = time.monotonic()
         partition.transition(ReplicaEvent.LEADS)
-        if partition.state is State.LEADING and partition.records:
+        if partition.state is ReplicaState.LEADING and partition.records:
             text, end = "%s leads at offset %d on subject %s", partition.data.log.next_offset
             role_changes.info(text, partition, end, ", ".join(partition.stream.partition_subjects(key[1])))
         self._set_ready(partition)
@@ -218,7 +218,7 @@ class ReplicaLifecycle:
         data, offline = partition.data, partition.offline
         assert offline is not None, f"{partition} is opened again without a failure"
         failure = offline.problem
-        if failure.cause is Cause.KEY_MISSING:
+        if failure.cause is ProblemCause.KEY_MISSING:
             await self._read_keys()
         self._repairer.discard(partition)
         await data.discard_log(partial(self._wait_idle, partition))
@@ -238,7 +238,7 @@ class ReplicaLifecycle:
                     f"its log ends at offset {end} since its disk has failed, and messages up to "
                     f"offset {committed} were committed; another replica has to lead"
                 )
-                partition.take_offline(Problem(Cause.LOG_DAMAGED, reason, reads=False))
+                partition.take_offline(Problem(ProblemCause.LOG_DAMAGED, reason, reads=False))
                 return
             logger.error("%s: the disk has lost messages from offset %d to %d", partition, end, committed)
             data.high_watermark = end - 1
@@ -292,13 +292,13 @@ class ReplicaLifecycle:
         except Exception as error:
             if partition.leading is not None:
                 reason = f"the log could not be closed: {error}"
-                partition.take_offline(log_problem(reason, error, Cause.WRITE_FAILED))
+                partition.take_offline(log_problem(reason, error, ProblemCause.WRITE_FAILED))
             elif partition.offline is None:  # an offline replica has already logged its failure
                 logger.warning("%s: the log could not be closed: %s", partition, error)
         if partition.leading is not None:
-            partition.leading.closed(paused=partition.state is State.PAUSED)
+            partition.leading.closed(paused=partition.state is ReplicaState.PAUSED)
         partition.transition(ReplicaEvent.CLOSED, ReplicaRole())
-        if partition.state is State.PAUSED:
+        if partition.state is ReplicaState.PAUSED:
             partition.data.release()
         partition.closed = True
         partition.set_ready()

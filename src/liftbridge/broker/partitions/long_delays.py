@@ -17,7 +17,7 @@ from liftbridge.broker.config import Config
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.parts import ServerProblem
+from liftbridge.broker.services import ServerProblem
 from liftbridge.native._wire import delay_refusal
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import invalid

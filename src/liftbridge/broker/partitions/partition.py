@@ -34,27 +34,33 @@ import trio
 
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpace
-from liftbridge.broker.partition_health import Cause, Problem, Source, log_problem, metadata_problem
+from liftbridge.broker.partition_health import (
+    Problem,
+    ProblemCause,
+    ProblemSource,
+    log_problem,
+    metadata_problem,
+)
 from liftbridge.broker.partitions.commit_waiters import CommitWaiters
-from liftbridge.broker.partitions.following import FollowerRole
-from liftbridge.broker.partitions.leading import LeaderRole
-from liftbridge.broker.partitions.offline import OfflineRole
+from liftbridge.broker.partitions.follower_role import FollowerRole
+from liftbridge.broker.partitions.leader_role import LeaderRole
+from liftbridge.broker.partitions.offline_role import OfflineRole
 from liftbridge.broker.partitions.problems import PartitionProblems
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies, ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole, role_changes
-from liftbridge.broker.partitions.state import ENDED, ReplicaEvent, State, after
+from liftbridge.broker.partitions.state import ENDED, ReplicaEvent, ReplicaState, after
 from liftbridge.broker.replication.fetcher import Fetcher
 from liftbridge.broker.replication.replica import key_of
-from liftbridge.core.metadata.comparison import Position
+from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.core.metadata.model import Stream
 from liftbridge.log import LogError
-from liftbridge.native._wire import Counts, message_prefix
+from liftbridge.native._wire import ReceiveCounters, message_prefix
 
-__all__ = ["LOST", "Partition", "State"]
+__all__ = ["LOST", "Partition", "ReplicaState"]
 
 # The position of a replica that may have lost messages.
-LOST = Position(0, 0, 0, lost=True)
+LOST = LogEndPosition(0, 0, 0, lost=True)
 NOT_LEADER = "another server leads the partition, or nobody does; publish again"
 
 # All ready replicas share this event, to save memory.
@@ -117,7 +123,7 @@ class Partition:
         replicates_only: bool,
         space: DiskSpace | None,
         changed: Callable[[Partition], None],
-        counts: Counts,
+        counts: ReceiveCounters,
     ) -> None:
         self.stream = stream
         self.model = model
@@ -140,10 +146,12 @@ class Partition:
         )
         self.prefix = message_prefix(stream.name.encode(), model.id)
         self.replicates_only = replicates_only
-        self._state = State.PAUSED if model.paused and not replicates_only else State.OPENING
+        self._state = ReplicaState.PAUSED if model.paused and not replicates_only else ReplicaState.OPENING
         self.subscribers = 0
         self.ready = _READY if model.paused else trio.Event()
-        self.closing = self.closed = self._state is State.PAUSED  # a paused replica has no task and no log
+        self.closing = self.closed = (
+            self._state is ReplicaState.PAUSED
+        )  # a paused replica has no task and no log
         self.checked = False
         self.elected = elected
         self.predecessor = ""
@@ -157,10 +165,10 @@ class Partition:
     # -- properties --------------------------------------------------------------------------------------
 
     @property
-    def state(self) -> State:
+    def state(self) -> ReplicaState:
         """The externally visible state. A replica that is open only for replication appears as paused."""
-        if self.replicates_only and self._state not in (State.DELETED, State.MOVED):
-            return State.PAUSED
+        if self.replicates_only and self._state not in (ReplicaState.DELETED, ReplicaState.MOVED):
+            return ReplicaState.PAUSED
         return self._state
 
     @property
@@ -173,7 +181,7 @@ class Partition:
         return self.data.settings
 
     @property
-    def counts(self) -> Counts:
+    def counts(self) -> ReceiveCounters:
         return self.data.counts
 
     @property
@@ -194,7 +202,7 @@ class Partition:
         return role.fetcher if isinstance(role, FollowerRole) else None
 
     @property
-    def position(self) -> Position | None:
+    def position(self) -> LogEndPosition | None:
         """The end of the log, which the controller compares in a leader election.
 
         None while the log is being opened or is unreadable. In contrast to None, LOST allows an election to
@@ -213,7 +221,7 @@ class Partition:
         own, model = self._broker, self.model
         if own not in model.isr or model.leader in ("", own):
             return True
-        if self._state not in (State.OPENING, State.FOLLOWING):
+        if self._state not in (ReplicaState.OPENING, ReplicaState.FOLLOWING):
             return True  # paused, or offline and about to leave the ISR
         return self._fetcher is not None and self._fetcher.machine.complete
 
@@ -238,8 +246,8 @@ class Partition:
         """Whether this replica can serve clients that allow reading from a follower."""
         if self.replicates_only:
             return False
-        if self._state is not State.FOLLOWING:
-            return self._state is State.LEADING
+        if self._state is not ReplicaState.FOLLOWING:
+            return self._state is ReplicaState.LEADING
         if self._broker not in self.model.isr:
             return False
         if not isinstance(self.data.role, FollowerRole):
@@ -249,12 +257,12 @@ class Partition:
     @property
     def leads(self) -> bool:
         """Whether this replica leads with an open log. That includes a paused partition whose log is open."""
-        return self._state is State.LEADING
+        return self._state is ReplicaState.LEADING
 
     @property
     def is_opening(self) -> bool:
         """Whether the log is being opened. `state` does not show that for a paused partition."""
-        return self._state is State.OPENING
+        return self._state is ReplicaState.OPENING
 
     @property
     def established(self) -> bool:
@@ -275,13 +283,13 @@ class Partition:
         """The failure that the replica's task is retrying to recover from, or None."""
         if self.closing or self._state in ENDED:
             return None
-        return self._problems.get(Source.WRITES) if self.offline is None else self.offline.problem
+        return self._problems.get(ProblemSource.WRITES) if self.offline is None else self.offline.problem
 
     @property
     def subscription_refused(self) -> bool:
         """Whether NATS refuses the subscription to the main subject, so that publishers would
         never get an ack."""
-        return self._problems.get(Source.SUBSCRIPTION) is not None
+        return self._problems.get(ProblemSource.SUBSCRIPTION) is not None
 
     @property
     def reason(self) -> str:
@@ -318,15 +326,17 @@ class Partition:
 
     def damage_changed(self, text: str) -> None:
         """Set the problem that describes known damage to the log, or clear it if `text` is empty."""
-        problem = Problem(Cause.LOG_DAMAGED, text, stores=True) if text else None
-        self._problems.set(Source.DAMAGE, problem)
+        problem = Problem(ProblemCause.LOG_DAMAGED, text, stores=True) if text else None
+        self._problems.set(ProblemSource.DAMAGE, problem)
 
     def differences_changed(self, texts: Sequence[str]) -> None:
         """Set the problem that describes differences between the replicas, or clear it if there are none."""
         more = f"; {len(texts) - 1} more" if len(texts) > 1 else ""
         advice = "compare the replicas with `liftbridge log dump`, and remove the log of the wrong one"
-        problem = Problem(Cause.REPLICAS_DIFFER, texts[0] + more, advice, stores=True) if texts else None
-        self._problems.set(Source.DIFFERENCE, problem)
+        problem = (
+            Problem(ProblemCause.REPLICAS_DIFFER, texts[0] + more, advice, stores=True) if texts else None
+        )
+        self._problems.set(ProblemSource.DIFFERENCE, problem)
 
     def report_damage(self, offset: int, finder: str) -> None:
         """Request the repair of damage at an offset. `finder` names the component that detected it."""
@@ -356,7 +366,9 @@ class Partition:
         self._problem_changed()
 
     def _fail_to_lead(self, error: Exception) -> None:
-        self.take_offline(log_problem(f"the leader epoch cannot begin: {error}", error, Cause.WRITE_FAILED))
+        self.take_offline(
+            log_problem(f"the leader epoch cannot begin: {error}", error, ProblemCause.WRITE_FAILED)
+        )
 
     def withdraw(self, *, lost: bool) -> None:
         """Ask the controller to remove this replica from the ISR. `lost` means that it may have
@@ -377,7 +389,7 @@ class Partition:
     def transition(self, event: ReplicaEvent, role: ReplicaRole | None = None) -> None:
         """Change the state according to `state.py`. A new role replaces the current one, which ends."""
         before, self._state = self._state, after(self._state, event)
-        if before is not self._state and self._state is State.OPENING:
+        if before is not self._state and self._state is ReplicaState.OPENING:
             self._clear_ready()
         self._wake_task()
         if role is not None:
@@ -404,7 +416,7 @@ class Partition:
 
     def reopened(self) -> None:
         """Leave the offline state. Messages are still rejected until the next role subscribes."""
-        if self._state is State.OFFLINE:  # otherwise it was paused, moved or deleted meanwhile
+        if self._state is ReplicaState.OFFLINE:  # otherwise it was paused, moved or deleted meanwhile
             self.transition(ReplicaEvent.REOPENED, ReplicaRole(self.data.role.take_refusals()))
             self._problem_changed()
 
@@ -459,7 +471,7 @@ class Partition:
             self.predecessor = self.model.leader if self._hands_over(self.model.leader, model) else ""
         self._set_metadata(stream, model)
         if affected:
-            self._problems.set(Source.METADATA, metadata_problem(stream, model))
+            self._problems.set(ProblemSource.METADATA, metadata_problem(stream, model))
             if model.paused and not self.replicates_only and self._state not in ENDED:
                 self.transition(ReplicaEvent.PAUSED)
                 self.ready.set()
@@ -487,7 +499,7 @@ class Partition:
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         """Apply changed settings or subjects of the stream, whose metadata was applied already."""
-        self._problems.set(Source.METADATA, metadata_problem(self.stream, self.model))
+        self._problems.set(ProblemSource.METADATA, metadata_problem(self.stream, self.model))
         self.data.apply_settings(settings)
         if self.leading is not None:
             self.leading.apply_settings()
@@ -532,7 +544,7 @@ class Partition:
     def _step_up(self) -> None:
         """Stop following at once: the previous leader must not count this replica as a follower."""
         self.elected = True
-        if self._state is State.FOLLOWING or isinstance(self.data.role, FollowerRole):
+        if self._state is ReplicaState.FOLLOWING or isinstance(self.data.role, FollowerRole):
             self.transition(ReplicaEvent.ELECTED, ReplicaRole())
         elif self.offline is not None and self.broken is not None:
             self._clear_ready()  # until publishers get negative acks
@@ -553,7 +565,7 @@ class Partition:
     def _stop_leading(self, leading: LeaderRole) -> None:
         """Stop storing messages, and hold new ones for the successor if there is one."""
         own, model = self._broker, self.model
-        has_successor = self._state is not State.PAUSED and model.leader not in ("", own)
+        has_successor = self._state is not ReplicaState.PAUSED and model.leader not in ("", own)
         if leading.receives and has_successor and self._hands_over(own, model):
             held = leading.hand_over(NOT_LEADER)
             self._services.held_messages.hold(key_of(self), str(self), *held)

@@ -1,9 +1,9 @@
 """Pauses and resumes partitions, and makes them readonly, at the request of clients and publishers.
 
-These states are part of the metadata, so they hold on every server and after restarts. `Streams` closes and
-opens the partitions when the operation is applied. This module creates the operations from the current
-metadata. So if many publishers find a partition paused, only the first resumes it. It also waits until the
-partitions can be used.
+These states are part of the metadata, so they hold on every server and after restarts. `ReplicaManager`
+closes and opens the partitions when the operation is applied. This module creates the operations from the
+current metadata. So if many publishers find a partition paused, only the first resumes it. It also waits
+until the partitions can be used.
 
 Invariants:
 - Each operation names its partitions, so that applying it does not depend on the settings of the stream.
@@ -21,10 +21,10 @@ import trio
 from liftbridge.broker.metadata.controller import Controller
 from liftbridge.broker.partition_health import leaderless_problem
 from liftbridge.broker.partitions.auto_pause import is_idle
-from liftbridge.broker.partitions.leading import PUBLISH_AGAIN
+from liftbridge.broker.partitions.leader_role import PUBLISH_AGAIN
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.partitions.readiness import Readiness
-from liftbridge.broker.partitions.streams import Streams
+from liftbridge.broker.partitions.readiness import PartitionReadiness
+from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.operations import PauseStream, ResumeStream, SetStreamReadonly
 from liftbridge.core.metadata.pausing import chosen_partitions
@@ -40,7 +40,7 @@ LEADER_READY_TIMEOUT = 5.0
 ELECTION_TIMEOUT = 8.0
 
 
-class NoRoomError(Exception):
+class PartitionLimitError(Exception):
     """Resuming would exceed the maximum number of partitions on this server."""
 
 
@@ -49,7 +49,11 @@ class PauseManager:
     since the epoch."""
 
     def __init__(
-        self, controller: Controller, streams: Streams, readiness: Readiness, clock: Callable[[], int]
+        self,
+        controller: Controller,
+        streams: ReplicaManager,
+        readiness: PartitionReadiness,
+        clock: Callable[[], int],
     ) -> None:
         self._controller = controller
         self._streams = streams
@@ -108,8 +112,8 @@ class PauseManager:
 
         If the stream was paused with `resume_all`, all its paused partitions are resumed.
 
-        This may take as long as opening the log. Raises NoRoomError and MetadataError: NOT_FOUND if the
-        partition does not exist, INTERNAL, UNKNOWN if nobody leads it or NATS refuses the subscription of
+        This may take as long as opening the log. Raises PartitionLimitError and MetadataError: NOT_FOUND if
+        the partition does not exist, INTERNAL, UNKNOWN if nobody leads it or NATS refuses the subscription of
         this server.
         """
         if self._controller.state.stream(name).resume_all:
@@ -175,7 +179,7 @@ class PauseManager:
             if not stream.resume_all:
                 chosen = (partition_id,)
             if lack := self._streams.lack_of_room(len(chosen)):
-                raise NoRoomError(f"stream {stream.name!r} is not resumed: {lack}")
+                raise PartitionLimitError(f"stream {stream.name!r} is not resumed: {lack}")
             return ResumeStream(name, stream.stream_id, chosen, self._clock())
 
         await self._controller.change(operation)

@@ -1,8 +1,8 @@
 """The problems of one partition, and which of them matters most.
 
-Several components can keep a partition from storing messages or from being read. Each `Source` has at most
-one problem at a time. NATS and a full disk affect all partitions, so these problems are looked up and not
-stored here. The problem of an unusable log belongs to the role `OfflineRole` (`offline.py`).
+Several components can keep a partition from storing messages or from being read. Each `ProblemSource` has at
+most one problem at a time. NATS and a full disk affect all partitions, so these problems are looked up and
+not stored here. The problem of an unusable log belongs to the role `OfflineRole` (`offline.py`).
 
 Invariant: a problem keeps the time at which it began, even if its description changes.
 """
@@ -13,12 +13,12 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from liftbridge.broker.datadir.free_space import DiskSpace
-from liftbridge.broker.partition_health import Problem, Source
+from liftbridge.broker.partition_health import Problem, ProblemSource
 from liftbridge.broker.partitions.ingest import IngestConnection
 
 
 class PartitionProblems:
-    """The current health problems of one partition, at most one per `Source`.
+    """The current health problems of one partition, at most one per `ProblemSource`.
 
     Arguments:
         space: the free space of the disk. None if it does not matter for the partition.
@@ -38,12 +38,12 @@ class PartitionProblems:
         self._ingest = ingest
         self._space = space
         self.changed = changed
-        self._found = {} if metadata is None else {Source.METADATA: metadata}
+        self._found = {} if metadata is None else {ProblemSource.METADATA: metadata}
 
-    def get(self, source: Source) -> Problem | None:
+    def get(self, source: ProblemSource) -> Problem | None:
         return self._found.get(source)
 
-    def set(self, source: Source, problem: Problem | None) -> None:
+    def set(self, source: ProblemSource, problem: Problem | None) -> None:
         """Set or clear the problem of a source."""
         before = self._found.get(source)
         if problem is None:
@@ -63,25 +63,25 @@ class PartitionProblems:
         """The most severe of the problems that affect only some messages."""
         found = self._found
         return (
-            found.get(Source.MORE_SUBJECTS)
-            or found.get(Source.DAMAGE)
-            or found.get(Source.DIFFERENCE)
-            or found.get(Source.IDS)
+            found.get(ProblemSource.MORE_SUBJECTS)
+            or found.get(ProblemSource.DAMAGE)
+            or found.get(ProblemSource.DIFFERENCE)
+            or found.get(ProblemSource.IDS)
         )
 
     def worst(self, *, leads: bool) -> Problem | None:
         """Return the most severe problem. Only a leader needs NATS and free space."""
         own = self._found
         if not leads:
-            return own.get(Source.METADATA) or self._flaw
+            return own.get(ProblemSource.METADATA) or self._flaw
         space = None if self._space is None else self._space.problem
         return (
-            own.get(Source.SUBSCRIPTION)
+            own.get(ProblemSource.SUBSCRIPTION)
             or self._ingest.problem
-            or own.get(Source.WRITES)
+            or own.get(ProblemSource.WRITES)
             or space
-            or own.get(Source.METADATA)
-            or own.get(Source.MIRROR)
+            or own.get(ProblemSource.METADATA)
+            or own.get(ProblemSource.MIRROR)
             or self._flaw
-            or own.get(Source.MIRROR_STATE)
+            or own.get(ProblemSource.MIRROR_STATE)
         )

@@ -19,13 +19,13 @@ from typing import Any, TypeVar
 
 import trio
 
-from liftbridge.broker.partitions.copies import NatsCopyQueue
 from liftbridge.broker.partitions.direct_paths import DirectPathRegistry
+from liftbridge.broker.partitions.nats_copies import NatsCopyQueue
 from liftbridge.core.metadata.validation import shown
 from liftbridge.native._wire import AckRouter, PublishCall, RouteTable, encode_publish_envelope
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.connection import NatsUnavailableError as NatsUnavailableError
-from liftbridge.net.sockets import Turn
+from liftbridge.net.sockets import ReadCycle
 from liftbridge.proto import api_pb2
 
 # Clients match the endings of these messages to decide whether the outcome is unknown or they can resend.
@@ -43,7 +43,7 @@ class PublishRefusedError(Exception):
     """A message is too large for NATS."""
 
 
-class Signal:
+class AutoResetEvent:
     """An event that resets itself: `wait` returns once for all `set` calls since its last return."""
 
     def __init__(self) -> None:
@@ -59,7 +59,7 @@ class Signal:
         self._event = trio.Event()
 
 
-class Publisher:
+class NatsPublisher:
     """The publisher that sends this server's messages to NATS and routes their acks back to the calls.
 
     Attributes:
@@ -67,12 +67,12 @@ class Publisher:
         paths, copies: the direct paths to local leaders, and the NATS copies of messages that take them.
     """
 
-    def __init__(self, connection: NatsConnection, namespace: str, turn: Turn) -> None:
-        self._turn = turn
+    def __init__(self, connection: NatsConnection, namespace: str, read_cycle: ReadCycle) -> None:
+        self._read_cycle = read_cycle
         self.connection = connection
         connection.on_lost, connection.on_refused = self._on_lost, self._on_refused
         self._refused: set[str] = set()  # subjects that NATS has refused in this read cycle
-        self.copies = NatsCopyQueue(connection, turn)
+        self.copies = NatsCopyQueue(connection, read_cycle)
         self.routes = RouteTable(self.copies)
         self.paths = DirectPathRegistry(self.routes, self.copies)
         self._sending: set[trio.Event] = set()  # publishes that wait for space in the write buffer
@@ -95,7 +95,7 @@ class Publisher:
     def _on_refused(self, subject: str) -> None:
         self.paths.close(subject)
         self._refused.add(subject)
-        if not self._turn.before_end(self._answer_refused):
+        if not self._read_cycle.before_end(self._answer_refused):
             self._answer_refused()
 
     def _answer_refused(self) -> None:
@@ -115,7 +115,7 @@ class Publisher:
     async def feed(self, call: PublishCall[Any], frames: memoryview, failure: str | None) -> int:
         """Wait for space in the send buffer, then call `PublishCall.feed`."""
         await self.connection.wait_room()
-        with self._turn:
+        with self._read_cycle:
             return call.feed(frames, failure)
 
     async def published(self) -> None:

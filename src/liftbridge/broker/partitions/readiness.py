@@ -16,8 +16,8 @@ from collections.abc import Callable, Iterable
 import trio
 
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.partitions.streams import Streams
+from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.replication.replica import AskBroker
 from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
@@ -30,7 +30,7 @@ PROPAGATION_TIMEOUT = 1.0
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class Readiness:
+class PartitionReadiness:
     """A helper that waits until local and remote partition leaders are ready to receive messages.
 
     Arguments:
@@ -39,7 +39,7 @@ class Readiness:
     """
 
     def __init__(
-        self, controller: Controller, streams: Streams, ask: AskBroker, linked: Callable[[str], bool]
+        self, controller: Controller, streams: ReplicaManager, ask: AskBroker, linked: Callable[[str], bool]
     ) -> None:
         self._controller = controller
         self._streams = streams
@@ -62,7 +62,7 @@ class Readiness:
         """Wait until the given partitions (by default, all) receive messages or have failed.
 
         This also waits briefly until the other servers know the stream, so that the client can use any of
-        them. Returns the leaders' warnings for the user; see `Streams.zero_subject_warnings`.
+        them. Returns the leaders' warnings for the user; see `ReplicaManager.zero_subject_warnings`.
         """
         ids = range(len(stream.partitions)) if partition_ids is None else partition_ids
         elsewhere: dict[str, list[int]] = {}
@@ -98,7 +98,7 @@ class Readiness:
         )
         try:
             response = await self._ask(broker, READY, request.SerializeToString())
-        except NoAnswerError:
+        except NoResponseError:
             # Publishers notice a missing leader, and there is nothing else to wait for.
             logger.info("%s does not confirm that it knows stream %s", broker, stream.name)
             return []

@@ -24,24 +24,24 @@ import trio
 
 from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpace
-from liftbridge.broker.partition_health import Cause, Problem, log_problem
-from liftbridge.broker.partitions.answering_streams import NatsAckStreamIndex
+from liftbridge.broker.partition_health import Problem, ProblemCause, log_problem
 from liftbridge.broker.partitions.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.direct_paths import DirectPathRegistry
 from liftbridge.broker.partitions.ingest import IngestConnection
+from liftbridge.broker.partitions.nats_ack_streams import NatsAckStreamIndex
+from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.plain_subjects import plain_route, private_prefix
 from liftbridge.broker.partitions.problems import PartitionProblems
-from liftbridge.broker.partitions.reception import NatsSubscriptions
 from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
-from liftbridge.broker.replication.held_messages import HeldMessages
+from liftbridge.broker.replication.held_messages import HandoverBuffer
 from liftbridge.broker.replication.repairer import Repairer
 from liftbridge.broker.replication.replicator import Replicator
-from liftbridge.core.metadata.comparison import Position
+from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.core.metadata.model import Stream
 from liftbridge.log import BatchBuilder, Flusher, Keyring, Log, LogClosedError, LogError
-from liftbridge.native._wire import AckRouter, Counts, PartitionSink, ReplicaProgress, copy_mark
+from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaProgress, copy_mark
 from liftbridge.net.nats.connection import NatsConnection
 
 
@@ -67,7 +67,7 @@ class ReplicaDependencies(NamedTuple):
     spawn: Callable[[Callable[[], Awaitable[None]]], None]
     replicator: Replicator
     repairer: Repairer
-    held_messages: HeldMessages
+    held_messages: HandoverBuffer
     writable_subjects: WritableSubjects
     answering: NatsAckStreamIndex
     clock: Callable[[], int] = time.time_ns
@@ -132,7 +132,7 @@ class ReplicaLog(ReplicaProgress):
         services: ReplicaDependencies,
         *,
         space: DiskSpace | None,
-        counts: Counts,
+        counts: ReceiveCounters,
         waiters: CommitWaiters,
         repaired: Callable[[int, str], Awaitable[bool]],
     ) -> None:
@@ -215,13 +215,13 @@ class ReplicaLog(ReplicaProgress):
         return 0 if self._log is None else self._log.writer.unsynced_bytes
 
     @property
-    def position(self) -> Position | None:
+    def position(self) -> LogEndPosition | None:
         """The end of the log, for the election of a leader. None without an open log."""
         log = self._log
         if log is None:
             return None
         damaged = sum(damage.next_offset - damage.first_offset for damage in log.damage)
-        return Position(log.last_epoch, log.next_offset, log.synced_offset, lost=False, damaged=damaged)
+        return LogEndPosition(log.last_epoch, log.next_offset, log.synced_offset, lost=False, damaged=damaged)
 
     async def open_log(self, keyring: Keyring | None, *, power_lost: bool) -> None:
         """Open the log, in a thread. Raises the errors of `Log.open`."""
@@ -301,7 +301,7 @@ class ReplicaLog(ReplicaProgress):
         for times in (self.sync_times, self.commit_times):
             times.continue_at(self.log.next_offset)
 
-    def fail(self, reason: str, cause: Cause = Cause.WRITE_FAILED) -> None:
+    def fail(self, reason: str, cause: ProblemCause = ProblemCause.WRITE_FAILED) -> None:
         """Take the partition offline until its log is open again."""
         failed = None if self._log is None else self._log.failed
         self.take_offline(log_problem(reason, failed or LogError(reason), cause))
@@ -397,7 +397,7 @@ class ReplicaLog(ReplicaProgress):
     def _on_sync_failed(self, error: Exception) -> None:
         """Handle a failed sync. It is final for this open log."""
         reason = f"fsync failed, nothing written since can be trusted: {error}"
-        self.take_offline(log_problem(reason, error, Cause.WRITE_FAILED))
+        self.take_offline(log_problem(reason, error, ProblemCause.WRITE_FAILED))
 
     async def _flushed(self, log: Log) -> None:
         """Wait until the flusher has completed all requests for a log, after which it makes no

@@ -17,14 +17,14 @@ from math import inf
 
 import trio
 
-from liftbridge.broker.partition_health import Cause
+from liftbridge.broker.partition_health import ProblemCause
 from liftbridge.broker.partitions.partition import Partition
 
 FIRST_DELAY = 0.25
 MAX_DELAY = 5.0
 # The maximum delay for failures that only an operator can fix.
 MAX_OPERATOR_DELAY = 30.0
-NEEDS_OPERATOR = (Cause.KEY_MISSING, Cause.LOG_DAMAGED)
+NEEDS_OPERATOR = (ProblemCause.KEY_MISSING, ProblemCause.LOG_DAMAGED)
 # The maximum grows by this much for each failed replica, which limits the retries per second.
 DELAY_PER_REPLICA = 0.01
 # After this long without a retry, the delays of a replica start over.
@@ -40,12 +40,12 @@ class ReplicaRetryScheduler:
 
     def __init__(self) -> None:
         self._last_retry: dict[Partition, tuple[float, float]] = {}  # (delay, time of the retry)
-        self._waiting: dict[trio.CancelScope, Cause] = {}
+        self._waiting: dict[trio.CancelScope, ProblemCause] = {}
         self._limit = trio.Semaphore(MAX_CONCURRENT_RETRIES)
-        self._retried_others_at: dict[Cause, float] = {}
+        self._retried_others_at: dict[ProblemCause, float] = {}
 
     @contextmanager
-    def delay(self, partition: Partition, cause: Cause) -> Iterator[None]:
+    def delay(self, partition: Partition, cause: ProblemCause) -> Iterator[None]:
         """Cancel the block when the next retry of a replica is due."""
         failed = len(self._waiting) + self._limit.statistics().tasks_waiting
         longest = (MAX_OPERATOR_DELAY if cause in NEEDS_OPERATOR else MAX_DELAY) + DELAY_PER_REPLICA * failed
@@ -76,7 +76,7 @@ class ReplicaRetryScheduler:
         """Forget a replica that is closed."""
         self._last_retry.pop(partition, None)
 
-    def _retry_others(self, cause: Cause) -> None:
+    def _retry_others(self, cause: ProblemCause) -> None:
         """Retry all other replicas with the same cause of failure now, since it has probably
         cleared for them too."""
         now = trio.current_time()

@@ -23,7 +23,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from liftbridge.broker.partitions.reception import NatsSubscriptions
+from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.time_slices import BurstLogger
 
 role_changes = BurstLogger(logging.getLogger("liftbridge.partition"))

@@ -24,12 +24,12 @@ import trio
 
 from liftbridge._log import RecordFilter
 from liftbridge.broker.partitions.frame_cache import Read
-from liftbridge.client._subscribe.filters import CONFIRMED, Filter
 from liftbridge.log import LogOptions
-from liftbridge.log.search import Search
+from liftbridge.log.search import FilteredSearch
 from liftbridge.native._wire import TrafficMeter
 from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, Filter
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
 
 REPORT_SECONDS = 1.0
@@ -55,7 +55,7 @@ def _shared_limits() -> _SharedLimits:
         return _limits.get()
 
 
-def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: int) -> Scan | None:
+def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: int) -> FilteredScan | None:
     """Return the scan for a request, or None if it has no filter. Raises RpcFailedError."""
     if not (request.subjects or request.keys or request.headers or request.headerNames or request.newestOnly):
         return None
@@ -66,7 +66,7 @@ def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: 
     except ValueError as error:
         raise rpc_error(StatusCode.INVALID_ARGUMENT, str(error)) from error
     partition = request.partition if partitions > 1 else None
-    scan = Scan(wanted, partition, reports=request.reportSkipped, newest_only=request.newestOnly)
+    scan = FilteredScan(wanted, partition, reports=request.reportSkipped, newest_only=request.newestOnly)
     if request.newestOnly:
         # The result must not depend on whether compaction has run: a deleted key must not return an older
         # value.
@@ -75,7 +75,7 @@ def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: 
     return scan
 
 
-class Scan:
+class FilteredScan:
     """The read state of one subscription that has a filter.
 
     Attributes:
@@ -85,14 +85,14 @@ class Scan:
         newest_only: whether it ends at the first message that passes.
     """
 
-    CONFIRMATION = ((CONFIRMED, "1"),)
+    CONFIRMATION = ((FILTER_CONFIRMED_HEADER, "1"),)
     """The response metadata that confirms to the client that the filter is applied."""
 
     def __init__(
         self, wanted: Filter, partition: int | None = None, *, reports: bool, newest_only: bool = False
     ) -> None:
         self.only = RecordFilter(*wanted.encoded(partition))
-        self.search = Search(self.only, skips=bool(wanted.subjects or wanted.keys))
+        self.search = FilteredSearch(self.only, skips=bool(wanted.subjects or wanted.keys))
         self.slow = self.only.comparisons > _MAX_LOOP_COMPARISONS
         self.newest_only = newest_only
         self._reports = reports

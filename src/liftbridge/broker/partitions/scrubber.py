@@ -21,15 +21,15 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.replication.range_comparison import Difference, RangeComparison
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.replication.range_comparison import RangeComparison, ReplicaDifference
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.log import CleaningStoppedError, CorruptBatchError, LogError, Throttle
 from liftbridge.log.segments import SealedSegment
 
 # How many times per scrub interval to check for segments that are due, but at most once per second.
 POLLS_PER_INTERVAL = 100
-_CHECKED = (State.LEADING, State.FOLLOWING)
+_CHECKED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 
 logger = logging.getLogger("liftbridge.partition")
 
@@ -75,7 +75,7 @@ class LogScrubber:
         # The check times are also kept in memory, for segments that have no index file to store them in.
         self._checked: WeakKeyDictionary[SealedSegment, float] = WeakKeyDictionary()
         self._progress: dict[Partition, ScrubProgress] = {}
-        self._differences: dict[Partition, dict[int, list[Difference]]] = {}
+        self._differences: dict[Partition, dict[int, list[ReplicaDifference]]] = {}
 
     @property
     def progress(self) -> ScrubProgress:
@@ -143,7 +143,7 @@ class LogScrubber:
         if damage:
             self.damaged_segments += 1
             partition.report_damage(segment.base_offset, "scrub")
-        elif partition.state is State.LEADING and len(partition.model.isr) > 1:
+        elif partition.state is ReplicaState.LEADING and len(partition.model.isr) > 1:
             await self._compare(partition, segment)
 
     async def _compare(self, partition: Partition, segment: SealedSegment) -> None:

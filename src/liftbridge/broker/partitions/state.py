@@ -21,7 +21,7 @@ import enum
 from collections.abc import Mapping
 
 
-class State(enum.Enum):
+class ReplicaState(enum.Enum):
     """The state of a replica."""
 
     OPENING = "opening"
@@ -51,45 +51,53 @@ class ReplicaEvent(enum.Enum):
 
 
 _ENDS = {
-    ReplicaEvent.PAUSED: State.PAUSED,
-    ReplicaEvent.DELETED: State.DELETED,
-    ReplicaEvent.MOVED: State.MOVED,
-    ReplicaEvent.CLOSED: State.CLOSED,
+    ReplicaEvent.PAUSED: ReplicaState.PAUSED,
+    ReplicaEvent.DELETED: ReplicaState.DELETED,
+    ReplicaEvent.MOVED: ReplicaState.MOVED,
+    ReplicaEvent.CLOSED: ReplicaState.CLOSED,
 }
 
-TRANSITIONS: Mapping[State, Mapping[ReplicaEvent, State]] = {
-    State.OPENING: {
-        ReplicaEvent.BEGINS: State.OPENING,
-        ReplicaEvent.DEPOSED: State.OPENING,
-        ReplicaEvent.LEADS: State.LEADING,
-        ReplicaEvent.FOLLOWS: State.FOLLOWING,
-        ReplicaEvent.FAILED: State.OFFLINE,
+TRANSITIONS: Mapping[ReplicaState, Mapping[ReplicaEvent, ReplicaState]] = {
+    ReplicaState.OPENING: {
+        ReplicaEvent.BEGINS: ReplicaState.OPENING,
+        ReplicaEvent.DEPOSED: ReplicaState.OPENING,
+        ReplicaEvent.LEADS: ReplicaState.LEADING,
+        ReplicaEvent.FOLLOWS: ReplicaState.FOLLOWING,
+        ReplicaEvent.FAILED: ReplicaState.OFFLINE,
         **_ENDS,
     },
-    State.LEADING: {ReplicaEvent.DEPOSED: State.FOLLOWING, ReplicaEvent.FAILED: State.OFFLINE, **_ENDS},
-    State.FOLLOWING: {
-        ReplicaEvent.FOLLOWS: State.FOLLOWING,
-        ReplicaEvent.ELECTED: State.OPENING,
-        ReplicaEvent.FAILED: State.OFFLINE,
+    ReplicaState.LEADING: {
+        ReplicaEvent.DEPOSED: ReplicaState.FOLLOWING,
+        ReplicaEvent.FAILED: ReplicaState.OFFLINE,
         **_ENDS,
     },
-    State.OFFLINE: {ReplicaEvent.REOPENED: State.OPENING, ReplicaEvent.FAILED: State.OFFLINE, **_ENDS},
+    ReplicaState.FOLLOWING: {
+        ReplicaEvent.FOLLOWS: ReplicaState.FOLLOWING,
+        ReplicaEvent.ELECTED: ReplicaState.OPENING,
+        ReplicaEvent.FAILED: ReplicaState.OFFLINE,
+        **_ENDS,
+    },
+    ReplicaState.OFFLINE: {
+        ReplicaEvent.REOPENED: ReplicaState.OPENING,
+        ReplicaEvent.FAILED: ReplicaState.OFFLINE,
+        **_ENDS,
+    },
     # The final states survive the CLOSED event, so that the reason for closing stays visible.
-    State.PAUSED: {
-        ReplicaEvent.BEGINS: State.PAUSED,
-        ReplicaEvent.LEADS: State.PAUSED,
-        ReplicaEvent.FOLLOWS: State.PAUSED,
-        ReplicaEvent.ELECTED: State.PAUSED,
-        ReplicaEvent.DEPOSED: State.PAUSED,
-        ReplicaEvent.FAILED: State.PAUSED,
-        ReplicaEvent.CLOSED: State.PAUSED,
-        ReplicaEvent.DELETED: State.DELETED,
-        ReplicaEvent.MOVED: State.MOVED,
+    ReplicaState.PAUSED: {
+        ReplicaEvent.BEGINS: ReplicaState.PAUSED,
+        ReplicaEvent.LEADS: ReplicaState.PAUSED,
+        ReplicaEvent.FOLLOWS: ReplicaState.PAUSED,
+        ReplicaEvent.ELECTED: ReplicaState.PAUSED,
+        ReplicaEvent.DEPOSED: ReplicaState.PAUSED,
+        ReplicaEvent.FAILED: ReplicaState.PAUSED,
+        ReplicaEvent.CLOSED: ReplicaState.PAUSED,
+        ReplicaEvent.DELETED: ReplicaState.DELETED,
+        ReplicaEvent.MOVED: ReplicaState.MOVED,
     },
-    State.MOVED: {ReplicaEvent.CLOSED: State.MOVED, ReplicaEvent.DELETED: State.DELETED},
-    State.DELETED: {ReplicaEvent.CLOSED: State.DELETED},
+    ReplicaState.MOVED: {ReplicaEvent.CLOSED: ReplicaState.MOVED, ReplicaEvent.DELETED: ReplicaState.DELETED},
+    ReplicaState.DELETED: {ReplicaEvent.CLOSED: ReplicaState.DELETED},
     # The metadata may change while the server stops.
-    State.CLOSED: {ReplicaEvent.DELETED: State.DELETED, ReplicaEvent.MOVED: State.MOVED},
+    ReplicaState.CLOSED: {ReplicaEvent.DELETED: ReplicaState.DELETED, ReplicaEvent.MOVED: ReplicaState.MOVED},
 }
 
 
@@ -102,7 +110,7 @@ class ImpossibleTransitionError(Exception):
     the server."""
 
 
-def after(state: State, event: ReplicaEvent) -> State:
+def after(state: ReplicaState, event: ReplicaEvent) -> ReplicaState:
     """Return the state after an event. Raises ImpossibleTransitionError."""
     following = TRANSITIONS[state].get(event)
     if following is None:

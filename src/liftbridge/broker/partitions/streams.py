@@ -43,24 +43,24 @@ import trio
 
 from liftbridge.broker.config import Config
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
-from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.datadir.part import Storage
+from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.replica_files import ReplicaFiles, held_elsewhere
-from liftbridge.broker.partitions.answering_streams import NatsAckStreamIndex
+from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.ingest import IngestConnection
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
-from liftbridge.broker.partitions.partition import LOST, Partition, State
+from liftbridge.broker.partitions.nats_ack_streams import NatsAckStreamIndex
+from liftbridge.broker.partitions.partition import LOST, Partition, ReplicaState
 from liftbridge.broker.partitions.plain_subjects import plain_route
-from liftbridge.broker.partitions.publisher import Publisher
+from liftbridge.broker.partitions.publisher import NatsPublisher
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
-from liftbridge.broker.replication.part import Replication
+from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBroker
-from liftbridge.core.metadata.comparison import Position
+from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.core.metadata.model import PartitionKey, Stream
@@ -69,7 +69,7 @@ from liftbridge.core.metadata.replicas import Changed
 from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.log.open_files import open_files
-from liftbridge.native._wire import Counts, StreamRoute
+from liftbridge.native._wire import ReceiveCounters, StreamRoute
 from liftbridge.net.nats.connection import NatsUnavailableError
 
 # The share of open files that logs may use. The rest is for connections and for reads of old segments.
@@ -158,7 +158,7 @@ class _PublisherBlock:
     over: trio.Event = field(default_factory=trio.Event)
 
 
-class Streams:
+class ReplicaManager:
     """The manager of all partition replicas on this server.
 
     Arguments:
@@ -176,10 +176,10 @@ class Streams:
         *,
         broker: str,
         registered: Callable[[], bool],
-        connections: Connections,
-        storage: Storage,
-        replication: Replication,
-        publisher: Publisher,
+        connections: ConnectionService,
+        storage: StorageService,
+        replication: ReplicationService,
+        publisher: NatsPublisher,
         cleaner: LogCleaner,
         eraser: LogEraser,
         autopause: IdlePartitionPauser,
@@ -226,7 +226,7 @@ class Streams:
         open_files.capacity = _max_open_logs()
         self._logger = logging.getLogger("liftbridge.streams")
         self.routes = publisher.routes
-        self.counts = Counts()
+        self.counts = ReceiveCounters()
 
     def partition(self, stream: str, partition_id: int) -> Partition | None:
         """Return the local replica of a partition, or None."""
@@ -322,7 +322,7 @@ class Streams:
         if local is not None:
             await local.complete.wait()
 
-    def positions(self, replicas: Collection[PartitionKey]) -> dict[PartitionKey, Position]:
+    def positions(self, replicas: Collection[PartitionKey]) -> dict[PartitionKey, LogEndPosition]:
         """Return the ends of the logs of local replicas. Replicas whose position is unknown are left out."""
         found = {}
         for stream_id, partition_id in replicas:
@@ -346,7 +346,7 @@ class Streams:
         """Wait until paused partitions have released their resources."""
         chosen = [self.replica((stream.stream_id, partition_id)) for partition_id in partition_ids]
         for each in chosen:
-            if each is not None and each.state is State.PAUSED and not each.replicates_only:
+            if each is not None and each.state is ReplicaState.PAUSED and not each.replicates_only:
                 await each.wait_closed()
 
     # -- changes of the metadata -------------------------------------------------------------------------
@@ -478,10 +478,10 @@ class Streams:
             if self._broker not in model.replicas:
                 if partition is not None:
                     self._move_away(local, partition, stream, model)
-            elif partition is None or (partition.state is State.PAUSED and not model.paused):
+            elif partition is None or (partition.state is ReplicaState.PAUSED and not model.paused):
                 self._start_replica(local, stream, model, settings)
             else:
-                was_paused = partition.state is State.PAUSED
+                was_paused = partition.state is ReplicaState.PAUSED
                 before, purged = partition.stream, partition.model.purged
                 partition.apply_metadata(stream, model, self._leads(model) or partition.leads_alone(model))
                 if stream.settings != before.settings or stream.partition_subjects(
@@ -492,7 +492,7 @@ class Streams:
                 if model.purged != purged:
                     self._cleaner.hasten(partition)
                 self._eraser.add(partition)
-                if not was_paused and partition.state is State.PAUSED:
+                if not was_paused and partition.state is ReplicaState.PAUSED:
                     pausing.append(partition)
                 self._adjust_paused(local, partition)
             running = local.running.get(model.id)
@@ -531,7 +531,7 @@ class Streams:
             # Internal streams are small, and reads need them while the disk is nearly full.
             space=None if stream.name in RESERVED_NAMES else self._space,
             changed=self._on_replica_changed,
-            counts=Counts(self.counts) if previous is None else previous.counts,
+            counts=ReceiveCounters(self.counts) if previous is None else previous.counts,
         )
         if previous is not None:
             partition.data.received = previous.data.received
@@ -624,7 +624,7 @@ class Streams:
         local = self._local[key[0]]
         self._paused_readers[key] += 1
         try:
-            while (current := self.replica(key)) is not None and current.state is State.PAUSED:
+            while (current := self.replica(key)) is not None and current.state is ReplicaState.PAUSED:
                 if not current.replicates_only:
                     await current.wait_closed()  # messages from before the pause may still arrive
                 if current.closing:
@@ -679,7 +679,7 @@ class Streams:
         if partition is not None and self._leads(model):
             # If NATS refuses the subscription, send publishers to `PauseManager.ready`, which returns an
             # error.
-            waiting = waiting or partition.state is State.PAUSED or partition.subscription_refused
+            waiting = waiting or partition.state is ReplicaState.PAUSED or partition.subscription_refused
             waiting = waiting or not partition.ready.is_set()
         route.mark(model.id, readonly=model.readonly, waiting=waiting)
 

@@ -8,8 +8,8 @@ Retention or a purge may remove messages before a subscriber gets them. The subs
 oldest message. A client that sends the metadata `liftbridge-gaps` is notified by an empty message, followed
 by a message that contains only the offset where the subscription continues.
 
-A subscription with a filter has a `Scan` (`scans.py`). Its reads return only the messages that pass, and are
-not shared.
+A subscription with a filter has a `FilteredScan` (`scans.py`). Its reads return only the messages that pass,
+and are not shared.
 
 All errors in a request are found before the handshake is sent. So a subscription that has sent the handshake
 is valid.
@@ -34,10 +34,10 @@ import trio
 
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.partitions.frame_cache import FrameCache, Read
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.partitions.scans import Scan, scan_of
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.scans import FilteredScan, scan_of
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
-from liftbridge.net.rpc import Frames, Outlet, RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import MessageFrames, ResponseOutlet, RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.reasons import Reason
@@ -45,7 +45,7 @@ from liftbridge.protocol.reasons import Reason
 # The request metadata key with which a client asks to be notified of messages that it has missed.
 GAPS = "liftbridge-gaps"
 # An empty message, as a gRPC frame. It tells the client that the subscription is active.
-HANDSHAKE = Frames(EMPTY_MESSAGE)
+HANDSHAKE = MessageFrames(EMPTY_MESSAGE)
 READ_BYTES = 262144
 # The maximum size that a commit sends to one subscriber directly. The task sends larger amounts, so that
 # commits stay short.
@@ -68,7 +68,7 @@ class DeliveryPosition:
 
 
 @dataclass(frozen=True)
-class Range:
+class SubscriptionRange:
     """The offsets that a subscription delivers.
 
     Attributes:
@@ -88,13 +88,13 @@ class Range:
     readonly: bool = False
     replica: bool = False
     due: int | None = None
-    scan: Scan | None = None
+    scan: FilteredScan | None = None
     sent: DeliveryPosition = field(default_factory=DeliveryPosition, compare=False)
 
 
 async def resolve(
     partition: Partition, request: api_pb2.SubscribeRequest, *, report_gaps: bool = False
-) -> Range:
+) -> SubscriptionRange:
     """Return the range for a request. Raises RpcFailedError."""
     replica = request.readISRReplica
     scan = scan_of(request, partition.settings.log, len(partition.stream.partitions))
@@ -104,7 +104,7 @@ async def resolve(
             raise ended(partition)
         stop = await _stop(partition, request)
     except (OSError, LogError) as error:  # a search for a timestamp reads the log
-        if partition.state not in (State.LEADING, State.FOLLOWING):
+        if partition.state not in (ReplicaState.LEADING, ReplicaState.FOLLOWING):
             raise ended(partition) from error
         raise _unreadable(partition, "to find a timestamp", error) from error
     if request.newestOnly:
@@ -119,7 +119,7 @@ async def resolve(
         return replace(_reversed(partition, start, stop), replica=replica, scan=scan)
     if readonly_end:
         stop = partition.data.newest_offset
-        return Range(
+        return SubscriptionRange(
             start, stop, reverse=False, ended=start > stop, readonly=True, replica=replica, due=due, scan=scan
         )
     if stop is not None and stop < start:
@@ -128,7 +128,7 @@ async def resolve(
             f"the subscription would stop at {stop}, before it starts at {start}",
             Reason.EMPTY_RANGE,
         )
-    return Range(start, stop, reverse=False, replica=replica, due=due, scan=scan)
+    return SubscriptionRange(start, stop, reverse=False, replica=replica, due=due, scan=scan)
 
 
 async def _committed(partition: Partition, offset: int, *, replica: bool) -> None:
@@ -206,7 +206,7 @@ async def _search(partition: Partition, search: _TimestampSearch, timestamp: int
                 return await trio.to_thread.run_sync(search, timestamp)
 
 
-def _reversed(partition: Partition, start: int, stop: int | None) -> Range:
+def _reversed(partition: Partition, start: int, stop: int | None) -> SubscriptionRange:
     start = min(start, partition.data.high_watermark)
     if stop is not None and stop > start:
         raise rpc_error(
@@ -214,18 +214,20 @@ def _reversed(partition: Partition, start: int, stop: int | None) -> Range:
             f"a reverse subscription would stop at {stop}, before it reaches its start at {start}",
         )
     floor = max(partition.data.oldest_offset, 0 if stop is None else stop)
-    return Range(start, floor, reverse=True, ended=start < floor or partition.data.oldest_offset == -1)
+    return SubscriptionRange(
+        start, floor, reverse=True, ended=start < floor or partition.data.oldest_offset == -1
+    )
 
 
-async def refuse_paused(partition: Partition) -> AsyncIterator[Frames]:
+async def refuse_paused(partition: Partition) -> AsyncIterator[MessageFrames]:
     """Refuse a subscription to a paused partition, after the handshake."""
     yield HANDSHAKE
     raise interrupted(partition)
 
 
 async def deliver(
-    partition: Partition, wanted: Range, shared: FrameCache, outlet: Outlet
-) -> AsyncGenerator[Frames, None]:
+    partition: Partition, wanted: SubscriptionRange, shared: FrameCache, outlet: ResponseOutlet
+) -> AsyncGenerator[MessageFrames, None]:
     """Yield the handshake and then the messages of a range. Always end with an RpcFailedError.
 
     Arguments:
@@ -248,15 +250,15 @@ async def deliver(
         raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the stop position is reached", Reason.STOP_REACHED)
     except RpcFailedError:
         if wanted.scan is not None and (report := wanted.scan.report()):
-            yield Frames(report)
+            yield MessageFrames(report)
         raise
     finally:
         partition.subscribers -= 1
 
 
 async def _forward(
-    partition: Partition, wanted: Range, shared: FrameCache, outlet: Outlet
-) -> AsyncIterator[Frames]:
+    partition: Partition, wanted: SubscriptionRange, shared: FrameCache, outlet: ResponseOutlet
+) -> AsyncIterator[MessageFrames]:
     offset = wanted.start if wanted.due is None else wanted.due
     scan = wanted.scan
     tail = None
@@ -265,7 +267,7 @@ async def _forward(
     while True:
         wanted.sent.noted = offset
         if scan is not None and scan.deadline <= trio.current_time():
-            yield Frames(scan.report())
+            yield MessageFrames(scan.report())
         if wanted.stop is not None and offset > wanted.stop:
             return
         _check_running(partition, wanted)
@@ -305,10 +307,12 @@ async def _forward(
         elif data:
             partition.data.sent.add(offset - first, len(data), time.monotonic())
         if data:
-            yield Frames(data)
+            yield MessageFrames(data)
 
 
-async def _wait_filtered(partition: Partition, scan: Scan, tail: _TailSender | None, offset: int) -> int:
+async def _wait_filtered(
+    partition: Partition, scan: FilteredScan, tail: _TailSender | None, offset: int
+) -> int:
     """Wait at the end of a partition, at most until a report is due. Returns the offset to continue at."""
     with trio.move_on_at(scan.deadline):
         await (partition.waiters.wait() if tail is None else tail.follow(offset))
@@ -320,13 +324,13 @@ def _begin(partition: Partition) -> int:
     return max(partition.data.log.start_offset, partition.data.model.purged)
 
 
-def _gap(following: int, scan: Scan | None) -> Frames:
+def _gap(following: int, scan: FilteredScan | None) -> MessageFrames:
     """Return the frames that report a gap from the client's position up to offset `following`."""
     gap = EMPTY_MESSAGE + message_frame(api_pb2.Message(offset=following).SerializeToString())
-    return Frames(gap if scan is None else scan.report() + gap)
+    return MessageFrames(gap if scan is None else scan.report() + gap)
 
 
-def _first_read(frames: bytes, following: int, scan: Scan | None) -> int:
+def _first_read(frames: bytes, following: int, scan: FilteredScan | None) -> int:
     """Return the first offset that a read encountered, even if it was filtered out, or
     `following` if none."""
     if scan is not None and scan.only.first >= 0:
@@ -346,7 +350,9 @@ class _TailSender:
 
     __slots__ = ("_outlet", "_partition", "_replica", "_scan", "_shared", "offset")
 
-    def __init__(self, partition: Partition, shared: FrameCache, outlet: Outlet, wanted: Range) -> None:
+    def __init__(
+        self, partition: Partition, shared: FrameCache, outlet: ResponseOutlet, wanted: SubscriptionRange
+    ) -> None:
         self._partition = partition
         self._replica = wanted.replica
         self._scan = wanted.scan
@@ -392,7 +398,7 @@ class _TailSender:
         self.offset = following
         return following >= limit
 
-    def _serve_filtered(self, scan: Scan, read: Callable[..., Read], limit: int) -> bool:
+    def _serve_filtered(self, scan: FilteredScan, read: Callable[..., Read], limit: int) -> bool:
         scan.only.reset()
         data, following = read(only=scan.only)
         if data and not self._outlet.send_at_once(data):
@@ -410,7 +416,7 @@ def _shareable(partition: Partition, offset: int) -> bool:
     return partition.subscribers > 1 and offset >= data.start_offset and not data.log.may_expire
 
 
-async def _backward(partition: Partition, wanted: Range) -> AsyncIterator[Frames]:
+async def _backward(partition: Partition, wanted: SubscriptionRange) -> AsyncIterator[MessageFrames]:
     offset, scan = wanted.start, wanted.scan
     floor = wanted.stop
     assert floor is not None, "a reverse range always has an end"
@@ -422,7 +428,7 @@ async def _backward(partition: Partition, wanted: Range) -> AsyncIterator[Frames
         if scan is not None and scan.newest_only and data:
             if not scan.only.deleted:
                 partition.data.sent.add(1, len(data), time.monotonic())
-                yield Frames(data)
+                yield MessageFrames(data)
             scan.report()  # discard the pending report, whose position is before the message
             return
         if scan is not None:
@@ -432,11 +438,11 @@ async def _backward(partition: Partition, wanted: Range) -> AsyncIterator[Frames
         elif data:
             partition.data.sent.add(last - offset, len(data), time.monotonic())
         if data:
-            yield Frames(data)
+            yield MessageFrames(data)
 
 
 async def read_batch(
-    partition: Partition, offset: int, bound: int, scan: Scan | None, *, reverse: bool
+    partition: Partition, offset: int, bound: int, scan: FilteredScan | None, *, reverse: bool
 ) -> Read:
     """Read one batch, in a worker thread if it is not in memory. Wait for the repair of damage."""
     while True:
@@ -463,7 +469,7 @@ async def read_batch(
 
 def _unreadable(partition: Partition, where: str, error: Exception) -> RpcFailedError:
     """Return the status for a failed read."""
-    if partition.state not in (State.LEADING, State.FOLLOWING):
+    if partition.state not in (ReplicaState.LEADING, ReplicaState.FOLLOWING):
         return interrupted(partition)
     if isinstance(error, LogClosedError):  # the server is stopping
         return rpc_error(StatusCode.UNAVAILABLE, f"partition {partition} is closing; try again")
@@ -477,7 +483,7 @@ def _readonly_end() -> RpcFailedError:
     return rpc_error(StatusCode.RESOURCE_EXHAUSTED, "End of readonly partition", Reason.END_OF_READONLY)
 
 
-def _check_running(partition: Partition, wanted: Range) -> None:
+def _check_running(partition: Partition, wanted: SubscriptionRange) -> None:
     """Raise the status that ends a running subscription if the partition may not be read here any more."""
     if not _may_be_read(partition, replica=wanted.replica):
         raise interrupted(partition)
@@ -490,18 +496,18 @@ def _may_be_read(partition: Partition, *, replica: bool) -> bool:
 def ended(partition: Partition) -> RpcFailedError:
     """Return the status for clients of a partition that does not lead here."""
     name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
-    if partition.state is State.DELETED:
+    if partition.state is ReplicaState.DELETED:
         return rpc_error(
             StatusCode.NOT_FOUND, f"stream {partition.stream.name!r} was deleted", Reason.STREAM_DELETED
         )
     leader = partition.model.leader
-    if partition.state in (State.FOLLOWING, State.MOVED) or (
-        partition.state is State.OFFLINE and leader in partition.successors
+    if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
+        partition.state is ReplicaState.OFFLINE and leader in partition.successors
     ):
         return led_elsewhere(leader, name)
-    if partition.state is State.PAUSED:
+    if partition.state is ReplicaState.PAUSED:
         return rpc_error(StatusCode.FAILED_PRECONDITION, f"{name} is paused", Reason.PARTITION_PAUSED)
-    if partition.state is State.OFFLINE:
+    if partition.state is ReplicaState.OFFLINE:
         return rpc_error(StatusCode.INTERNAL, f"{name} is offline: {partition.reason}")
     return rpc_error(StatusCode.UNAVAILABLE, f"{name} is {partition.state.value}; try again")
 
@@ -509,8 +515,8 @@ def ended(partition: Partition) -> RpcFailedError:
 def interrupted(partition: Partition) -> RpcFailedError:
     """Return the status that ends a running subscription. It is UNAVAILABLE if the client should resubscribe
     on another server."""
-    if partition.state in (State.FOLLOWING, State.MOVED) or (
-        partition.state is State.OFFLINE and partition.successors
+    if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
+        partition.state is ReplicaState.OFFLINE and partition.successors
     ):
         name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
         return rpc_error(StatusCode.UNAVAILABLE, f"{name} has another leader now; subscribe again")

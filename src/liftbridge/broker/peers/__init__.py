@@ -10,19 +10,27 @@ a call the same interface, and `link_connection.py` makes the connections of thi
 all limits and timeouts.
 """
 
-from .data import FollowLink, LeadLink
-from .model import AddressBook, HandshakeError, LinkError, Purpose, Reason, ServerIdentity, UnansweredError
-from .peers import Peers
+from .data import LinkToFollower, LinkToLeader
+from .model import (
+    AddressBook,
+    HandshakeError,
+    LinkError,
+    LinkPurpose,
+    LinkRefusalReason,
+    RequestDeclinedError,
+    ServerIdentity,
+)
+from .peers import PeerLinkManager
 
 __all__ = [
-    "FollowLink",
+    "LinkToLeader",
     "HandshakeError",
-    "LeadLink",
+    "LinkToFollower",
     "LinkError",
     "ServerIdentity",
-    "Peers",
-    "Purpose",
-    "Reason",
-    "UnansweredError",
+    "PeerLinkManager",
+    "LinkPurpose",
+    "LinkRefusalReason",
+    "RequestDeclinedError",
     "AddressBook",
 ]

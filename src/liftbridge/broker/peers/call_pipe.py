@@ -18,12 +18,12 @@ from liftbridge.client._connections.connection import Call, Connection
 from liftbridge.client.errors import RpcError, StatusCode, TlsError
 from liftbridge.client.options import Options
 from liftbridge.net.rpc import RawCall, RpcFailedError
-from liftbridge.net.sockets import Turn
+from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.grpc_messages import message_frame
 
 from . import link_limits
 from .link_connection import connect
-from .model import HandshakeError, LinkError, Purpose, Reason
+from .model import HandshakeError, LinkError, LinkPurpose, LinkRefusalReason
 
 SERVICE = "liftbridge.Peers"
 
@@ -167,29 +167,29 @@ class DialedCall:
 # The HTTP/2 keepalive is effectively disabled, because links send their own heartbeats.
 _options = partial(Options, connect_timeout=link_limits.CONNECT_SECONDS, keepalive_interval=3600)
 _OPTIONS = {
-    Purpose.CONTROL: _options(
+    LinkPurpose.CONTROL: _options(
         max_message_bytes=link_limits.MAX_PIECE + 1, write_buffer=4 * link_limits.MAX_PIECE
     ),
-    Purpose.DATA: _options(
+    LinkPurpose.DATA: _options(
         max_message_bytes=link_limits.MAX_PAYLOAD_BYTES, stream_window=4 * link_limits.MIB
     ),
-    Purpose.CLUSTER: _options(max_message_bytes=link_limits.MAX_HANDSHAKE_BYTES),
+    LinkPurpose.CLUSTER: _options(max_message_bytes=link_limits.MAX_HANDSHAKE_BYTES),
 }
 
 
 async def dial(
     address: tuple[str, int],
     tls: ssl.SSLContext | None,
-    purpose: Purpose,
+    purpose: LinkPurpose,
     work: Callable[[DialedCall], Awaitable[None]],
-    turn: Turn,
+    read_cycle: ReadCycle,
 ) -> None:
     """Connect, open a call, and run `work`. The connection is closed afterwards.
 
     Raises LinkError and HandshakeError, including those from `work`.
     """
     with _link_errors():
-        connection = await connect(*address, tls, _OPTIONS[purpose], turn)
+        connection = await connect(*address, tls, _OPTIONS[purpose], read_cycle)
     failed: Exception | None = None
     async with trio.open_nursery() as nursery:
         nursery.start_soon(connection.run)
@@ -215,6 +215,6 @@ def _link_errors() -> Iterator[None]:
         yield
     except TlsError as error:
         remedy = "check tls.cert and clustering.tls.ca of both servers, and the hosts in their certificates"
-        raise HandshakeError(Reason.CERTIFICATE, f"{error.message}; {remedy}") from error
+        raise HandshakeError(LinkRefusalReason.CERTIFICATE, f"{error.message}; {remedy}") from error
     except RpcError as error:
         raise LinkError(error.message) from error

@@ -14,14 +14,14 @@ from typing import TypeAlias
 
 import trio
 
-from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
+from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
 from liftbridge.core.raft import Append, CodecError, Message, SnapshotChunk, decode_message, encode_message
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE
 
 from . import link_limits
 from .call_pipe import HandshakeMessages
 from .link import PeerLink
-from .model import LinkError, ServerIdentity, UnansweredError
+from .model import LinkError, RequestDeclinedError, ServerIdentity
 from .priority_queues import MessagePriority, MessageReassembler, PrioritySendQueues
 
 logger = logging.getLogger("liftbridge.peers")
@@ -85,7 +85,7 @@ class ControlLink(PeerLink):
         return self.lost is None and self._out.put(priority, b"\x01" + encode_message(message))
 
     async def ask(self, kind: str, payload: bytes) -> bytes:
-        """Send a request and return the answer. Raises NoAnswerError."""
+        """Send a request and return the answer. Raises NoResponseError."""
         name = kind.encode()
         assert 0 < len(name) <= link_limits.MAX_KIND_BYTES, kind
         if self.lost is not None:
@@ -212,7 +212,7 @@ class ControlLink(PeerLink):
         try:
             with scope:
                 answered = await self._answer(self.other.server_id, kind, payload)
-        except UnansweredError as error:
+        except RequestDeclinedError as error:
             failure = bytes((_NOT_HANDLED,)) + str(error).encode()[:1024]
         except Exception as error:
             logger.exception("a question of server %s of kind %s failed", self.other.server_id, kind)
@@ -239,7 +239,9 @@ class ControlLink(PeerLink):
         text = message[_FAILED_HEAD.size :].decode("utf-8", "replace")[:1024]
         text = f"server {self.other.server_id}: {text}"
         code = message[_FAILED_HEAD.size - 1]
-        self._take_answer(number, b"", UnreachableError(text) if code == _NOT_HANDLED else LostError(text))
+        self._take_answer(
+            number, b"", UnreachableError(text) if code == _NOT_HANDLED else ResponseLostError(text)
+        )
 
     def _put(self, message: bytes) -> None:
         """Queue a message that the other server relies on, and close the link if the queue is full."""
@@ -249,5 +251,7 @@ class ControlLink(PeerLink):
     def _ended(self) -> None:
         asked, self._asked = self._asked, {}
         for waiting in asked.values():
-            waiting.error = LostError(f"the link to server {self.other.server_id} was lost: {self.lost}")
+            waiting.error = ResponseLostError(
+                f"the link to server {self.other.server_id} was lost: {self.lost}"
+            )
             waiting.answered.set()

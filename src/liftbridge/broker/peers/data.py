@@ -27,8 +27,8 @@ from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.replication import credit
 from liftbridge.core.replication.codec import MAX_ALIASES, CodecError, FollowerCodec, LeaderCodec
-from liftbridge.core.replication.messages import NEVER, Answer, Data, FetchPosition, ToFollower
-from liftbridge.net.sockets import Turn
+from liftbridge.core.replication.messages import NEVER, Data, FetchPosition, FetchResponse, ToFollower
+from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, message_frame, message_prefix
 
 from . import link_limits
@@ -55,7 +55,7 @@ def _joined(records: list[bytes]) -> bytes:
     return b"".join(messages)
 
 
-class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
+class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
     """The follower's end of a replication link.
 
     Attributes:
@@ -65,16 +65,21 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
     """
 
     def __init__(
-        self, messages: HandshakeMessages, own: ServerIdentity, other: ServerIdentity, window: int, turn: Turn
+        self,
+        messages: HandshakeMessages,
+        own: ServerIdentity,
+        other: ServerIdentity,
+        window: int,
+        read_cycle: ReadCycle,
     ) -> None:
-        super().__init__(messages, other, turn)
+        super().__init__(messages, other, read_cycle)
         self._clock: float | None = None  # the leader's clock value, to be returned
         self.leader = other.server_id
         self.on_batch: Callable[[PartitionKey, Data, bytes], None] | None = None
         self._own = own.server_id
         self._window = window
         self._codec = FollowerCodec(own.server_id)
-        self._receipts = credit.Receipts(window)
+        self._receipts = credit.CreditReturner(window)
         self._outstanding = 0  # received bytes whose credit was not renewed
         self._fetches: dict[PartitionKey, FetchPosition] = {}
         self._forgotten: list[PartitionKey] = []
@@ -94,7 +99,7 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         """Send the fetch position of a partition. It replaces an earlier one that still waits."""
         assert fetch.broker == self._own, fetch
         self._fetches[key] = fetch
-        if not self.turn.before_end(self._send_before_end):
+        if not self.read_cycle.before_end(self._send_before_end):
             self._due.set()
 
     def forget(self, key: PartitionKey) -> None:
@@ -147,7 +152,7 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
             found = self._codec.decode_batch(description, size)
             if found is not None:
                 self._outstanding += size
-                self.turn.linger()  # busy-wait briefly for the next batch
+                self.read_cycle.linger()  # busy-wait briefly for the next batch
                 self.on_batch(found[0], found[1], payload)
                 self.dealt_with(size)
                 return True
@@ -166,7 +171,7 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
     def _send_soon(self) -> None:
         """Schedule pending records to be sent at the end of the read cycle or, outside one, by
         the writer task."""
-        if not self.turn.before_end(self._send_before_end):
+        if not self.read_cycle.before_end(self._send_before_end):
             self._due.set()
 
     def _send_in_turn(self) -> None:
@@ -263,7 +268,7 @@ class FollowLink(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._inbox.append((key, said, payload))
 
 
-class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
+class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
     """The leader's end of a replication link.
 
     `receive` returns the latest fetch position of each partition that has sent one. The list is empty if the
@@ -284,22 +289,22 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         other: ServerIdentity,
         window: int,
         quantum: int,
-        turn: Turn,
+        read_cycle: ReadCycle,
         level: int = LEVEL,
     ) -> None:
-        super().__init__(messages, other, turn)
+        super().__init__(messages, other, read_cycle)
         self.followed_at = NEVER
         self.on_position: Callable[[PartitionKey, FetchPosition], None] | None = None
         self._sends_clock = level >= 1
         self._sent_clock = NEVER
         self.broker = other.server_id
         self.incarnation: uuid.UUID = other.incarnation
-        self.turns: credit.Link[PartitionKey] = credit.Link(window, quantum)
+        self.turns: credit.CreditScheduler[PartitionKey] = credit.CreditScheduler(window, quantum)
         self._in_flight = 0  # sent bytes whose credit was not renewed
         self._codec = LeaderCodec(other.server_id)
         self._fetches: dict[PartitionKey, FetchPosition] = {}
         self._forgotten: list[PartitionKey] = []
-        self._answers: dict[PartitionKey, Answer] = {}
+        self._answers: dict[PartitionKey, FetchResponse] = {}
         self._has_updates = False
         self._due = trio.Event()
         self._sending = trio.Lock()
@@ -315,7 +320,7 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         ):
             found = self._codec.decode_move(messages[0])
             if found is not None:
-                self.turn.linger()  # busy-wait briefly for other followers or the next publish
+                self.read_cycle.linger()  # busy-wait briefly for other followers or the next publish
                 self.on_position(*found)
                 return True
         return super()._on_messages(messages)
@@ -336,7 +341,7 @@ class LeadLink(DataLink[tuple[PartitionKey, FetchPosition]]):
         forgotten, self._forgotten = self._forgotten, []
         return forgotten
 
-    def send(self, key: PartitionKey, answer: Answer) -> None:
+    def send(self, key: PartitionKey, answer: FetchResponse) -> None:
         """Answer a fetch position. The answer replaces an earlier one that still waits. It is dropped if the
         follower has forgotten the partition."""
         if self._codec.knows(key):

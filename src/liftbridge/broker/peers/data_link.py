@@ -18,7 +18,7 @@ from typing import Generic, TypeVar
 import trio
 
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE
-from liftbridge.net.sockets import Turn
+from liftbridge.net.sockets import ReadCycle
 
 from . import link_limits
 from .call_pipe import HandshakeMessages
@@ -37,9 +37,9 @@ class DataLink(PeerLink, Generic[Received]):
         on_received: called within the read cycle with the items that `receive` would otherwise return.
     """
 
-    def __init__(self, messages: HandshakeMessages, other: ServerIdentity, turn: Turn) -> None:
+    def __init__(self, messages: HandshakeMessages, other: ServerIdentity, read_cycle: ReadCycle) -> None:
         super().__init__(messages, other)
-        self.turn = turn
+        self.read_cycle = read_cycle
         self.on_received: Callable[[list[Received]], None] | None = None
         self._arrived = trio.Event()
         self._receiving = False  # a task is waiting in `receive` and has not been woken

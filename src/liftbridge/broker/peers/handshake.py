@@ -29,12 +29,12 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from liftbridge.broker.datadir.identity import DataDirectoryError, check_server_id
-from liftbridge.broker.datadir.revision import Revisions
+from liftbridge.broker.datadir.revision import RevisionStore
 from liftbridge.proto import internal_pb2
 
 from . import link_limits
 from .call_pipe import HandshakeMessages
-from .model import LEVEL, HandshakeError, Purpose, Reason, ServerIdentity
+from .model import LEVEL, HandshakeError, LinkPurpose, LinkRefusalReason, ServerIdentity
 
 VERSION = 1
 """The version of the handshake and of the basic protocol. Other versions are refused. Additions change the
@@ -46,7 +46,7 @@ _CONNECTS, _ANSWERS = b"connects", b"answers"
 M = TypeVar("M", bound=Message)
 
 
-class Handshake:
+class LinkHandshake:
     """Either side of the handshake that authenticates a link between two servers.
 
     Arguments:
@@ -59,13 +59,13 @@ class Handshake:
     def __init__(
         self,
         messages: HandshakeMessages,
-        purpose: Purpose,
+        purpose: LinkPurpose,
         own: ServerIdentity | None,
         secret: bytes,
         level: int = LEVEL,
-        revisions: Revisions | None = None,
+        revisions: RevisionStore | None = None,
     ) -> None:
-        assert own is not None or purpose is Purpose.CLUSTER, "this link needs a cluster"
+        assert own is not None or purpose is LinkPurpose.CLUSTER, "this link needs a cluster"
         self._messages = messages
         self._purpose = purpose
         self._own = own
@@ -131,14 +131,16 @@ class Handshake:
     def _check_claim(self, other: ServerIdentity | None, wanted: str) -> None:
         """Check the unverified identity of the other server, to abort early. Raises HandshakeError."""
         if other is None:
-            if self._purpose is not Purpose.CLUSTER:
-                raise HandshakeError(Reason.NO_CLUSTER, f"server {wanted} belongs to no cluster yet")
+            if self._purpose is not LinkPurpose.CLUSTER:
+                raise HandshakeError(
+                    LinkRefusalReason.NO_CLUSTER, f"server {wanted} belongs to no cluster yet"
+                )
             return
-        if self._own is not None and self._purpose is not Purpose.CLUSTER:
+        if self._own is not None and self._purpose is not LinkPurpose.CLUSTER:
             check_identity(self._own, other)
         if other.server_id != wanted:
             raise HandshakeError(
-                Reason.SERVER, f"server {other.server_id} answers where {wanted} is thought to be"
+                LinkRefusalReason.SERVER, f"server {other.server_id} answers where {wanted} is thought to be"
             )
 
     async def answer(self) -> ServerIdentity | None:
@@ -152,8 +154,8 @@ class Handshake:
         hello = _read(internal_pb2.PeerHello, received)
         _check_form(hello.version, hello.nonce)
         other = _identity(hello.own) if hello.HasField("own") else None
-        if other is None and self._purpose is not Purpose.CLUSTER:
-            raise HandshakeError(Reason.MALFORMED, "a server has to identify itself")
+        if other is None and self._purpose is not LinkPurpose.CLUSTER:
+            raise HandshakeError(LinkRefusalReason.MALFORMED, "a server has to identify itself")
         self.window = hello.window
         self.level = min(self._level, hello.level)
         challenge = internal_pb2.PeerChallenge(
@@ -169,7 +171,9 @@ class Handshake:
         self._bind(received, sent)
         await self._check(_CONNECTS, "the one that connects" if other is None else other.server_id)
         if self._own is not None and hello.wanted != self._own.server_id:
-            raise HandshakeError(Reason.SERVER, f"this is server {self._own.server_id}, not {hello.wanted}")
+            raise HandshakeError(
+                LinkRefusalReason.SERVER, f"this is server {self._own.server_id}, not {hello.wanted}"
+            )
         self._compare(other, hello.revision, hello.known_revision)
         return other
 
@@ -182,11 +186,11 @@ class Handshake:
         if revisions is None:
             return
         revisions.compare(known)
-        if self._purpose is Purpose.CLUSTER or self._own is None or other is None:
+        if self._purpose is LinkPurpose.CLUSTER or self._own is None or other is None:
             return
         if revisions.newer:
             raise HandshakeError(
-                Reason.OLD_COPY,
+                LinkRefusalReason.OLD_COPY,
                 f"server {other.server_id} knows a newer revision of the data directory of this server",
             )
         if other.cluster_id == self._own.cluster_id:
@@ -217,29 +221,29 @@ class Handshake:
             else:
                 has = "another secret" if message.proof else "no secret of the cluster"
             text = f"{server_id} has {has}: give all servers the same clustering.secret"
-            raise HandshakeError(Reason.SECRET, text)
+            raise HandshakeError(LinkRefusalReason.SECRET, text)
 
 
 def check_identity(own: ServerIdentity, other: ServerIdentity) -> None:
     """Check whether this server may have a link to another one. Raises HandshakeError."""
     if other.incarnation == own.incarnation:
-        raise HandshakeError(Reason.ITSELF, f"server {own.server_id} has connected to itself")
+        raise HandshakeError(LinkRefusalReason.ITSELF, f"server {own.server_id} has connected to itself")
     if other.cluster_id != own.cluster_id:
         raise HandshakeError(
-            Reason.CLUSTER,
+            LinkRefusalReason.CLUSTER,
             f"server {other.server_id} belongs to cluster {other.cluster_id} and server {own.server_id} to "
             f"{own.cluster_id}: servers of different clusters are not linked; give each cluster its own "
             "namespace",
         )
     if other.server_id == own.server_id:
         raise HandshakeError(
-            Reason.DUPLICATE,
+            LinkRefusalReason.DUPLICATE,
             f"two running servers have the id {own.server_id}: stop one, or give it another "
             "clustering.server.id and an empty data directory",
         )
     if other.node_id == own.node_id:
         raise HandshakeError(
-            Reason.DUPLICATE,
+            LinkRefusalReason.DUPLICATE,
             f"servers {own.server_id} and {other.server_id} run with copies of one data directory: stop one, "
             "and start it with an empty directory of its own",
         )
@@ -254,7 +258,7 @@ def check_certificate(
     """
     if certificate is None:
         raise HandshakeError(
-            Reason.CERTIFICATE,
+            LinkRefusalReason.CERTIFICATE,
             f"server {server_id} cannot prove its identity: set clustering.secret on all servers, or switch "
             "on client certificates (tls.client.auth.enabled)",
         )
@@ -262,7 +266,7 @@ def check_certificate(
     if not any(_covers(name, host) for host, _ in addresses for name in names):
         hosts = ", ".join(host for host, _ in addresses) or "an address that is not known yet"
         raise HandshakeError(
-            Reason.CERTIFICATE,
+            LinkRefusalReason.CERTIFICATE,
             f"the other side claims to be server {server_id}, but has a certificate for "
             f"{', '.join(names) or 'no host'}, and that server is at {hosts}: issue it a certificate for "
             "its host, or set clustering.secret",
@@ -290,9 +294,9 @@ def _identity(read: internal_pb2.PeerIdentity) -> ServerIdentity:
     try:
         check_server_id(read.server_id)
     except DataDirectoryError as error:
-        raise HandshakeError(Reason.MALFORMED, str(error)) from error
+        raise HandshakeError(LinkRefusalReason.MALFORMED, str(error)) from error
     if not read.node_id or len(read.cluster_id) != 16 or len(read.incarnation) != 16:
-        raise HandshakeError(Reason.MALFORMED, f"server {read.server_id} has no valid identity")
+        raise HandshakeError(LinkRefusalReason.MALFORMED, f"server {read.server_id} has no valid identity")
     return ServerIdentity(
         read.server_id,
         read.node_id,
@@ -304,17 +308,19 @@ def _identity(read: internal_pb2.PeerIdentity) -> ServerIdentity:
 
 def _read(kind: type[M], data: bytes) -> M:
     if len(data) > link_limits.MAX_HANDSHAKE_BYTES:
-        raise HandshakeError(Reason.MALFORMED, f"a handshake message has {len(data)} bytes")
+        raise HandshakeError(LinkRefusalReason.MALFORMED, f"a handshake message has {len(data)} bytes")
     try:
         return kind.FromString(data)
     except DecodeError as error:
-        raise HandshakeError(Reason.MALFORMED, f"a handshake message is not readable: {error}") from error
+        raise HandshakeError(
+            LinkRefusalReason.MALFORMED, f"a handshake message is not readable: {error}"
+        ) from error
 
 
 def _check_form(version: int, nonce: bytes) -> None:
     if version != VERSION:
         raise HandshakeError(
-            Reason.VERSION, f"the other server has protocol version {version}, this one {VERSION}"
+            LinkRefusalReason.VERSION, f"the other server has protocol version {version}, this one {VERSION}"
         )
     if len(nonce) != _NONCE_BYTES:
-        raise HandshakeError(Reason.MALFORMED, f"the handshake has a nonce of {len(nonce)} bytes")
+        raise HandshakeError(LinkRefusalReason.MALFORMED, f"the handshake has a nonce of {len(nonce)} bytes")

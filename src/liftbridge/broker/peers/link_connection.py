@@ -12,7 +12,7 @@ from liftbridge.client._connections.connection import Connection, scheme_of
 from liftbridge.client._connections.socket_errors import is_tls, words
 from liftbridge.client.errors import StatusCode, TlsError, UnavailableError
 from liftbridge.client.options import Options
-from liftbridge.net.sockets import SocketConnection, Turn
+from liftbridge.net.sockets import ReadCycle, SocketConnection
 
 
 class _SocketTransport:
@@ -43,13 +43,13 @@ class _SocketTransport:
 
 
 async def connect(
-    host: str, port: int, tls: ssl.SSLContext | None, options: Options, turn: Turn
+    host: str, port: int, tls: ssl.SSLContext | None, options: Options, read_cycle: ReadCycle
 ) -> Connection:
     """Connect to a server; the caller then runs `Connection.run`. Raises UnavailableError or TlsError."""
     address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     try:
         with trio.fail_after(options.connect_timeout), ExitStack() as on_failure:
-            connection = await SocketConnection.connect(host, port, turn)
+            connection = await SocketConnection.connect(host, port, read_cycle)
             on_failure.callback(connection.close)
             if tls is not None:
                 session = await connection.start_tls(tls, host)

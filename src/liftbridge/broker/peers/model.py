@@ -49,11 +49,11 @@ LEVEL = 1
 """
 
 
-class UnansweredError(Exception):
+class RequestDeclinedError(Exception):
     """The handler declined a request from another server without acting on it."""
 
 
-class Purpose(Enum):
+class LinkPurpose(Enum):
     """The kind of a link, which is also the name of its gRPC method."""
 
     CONTROL = "Control"
@@ -61,7 +61,7 @@ class Purpose(Enum):
     CLUSTER = "Cluster"
 
 
-class Reason(Enum):
+class LinkRefusalReason(Enum):
     """The reason why a link between servers was refused."""
 
     MALFORMED = "its handshake is invalid"
@@ -81,7 +81,7 @@ class Reason(Enum):
 class HandshakeError(Exception):
     """A link handshake failed. The message names the server, the reason and the remedy."""
 
-    def __init__(self, reason: Reason, text: str) -> None:
+    def __init__(self, reason: LinkRefusalReason, text: str) -> None:
         super().__init__(text)
         self.reason = reason
 

@@ -21,21 +21,29 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.datadir.revision import Revisions
+from liftbridge.broker.datadir.revision import RevisionStore
 from liftbridge.broker.metadata.forwarding import UnreachableError
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.raft import Message
 from liftbridge.net.rpc import RawCall, RawService, StatusCode, rpc_error
-from liftbridge.net.sockets import Turn
+from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.backoff import Backoff
 
 from . import link_limits
 from .call_pipe import SERVICE, AcceptedCall, DialedCall, HandshakeMessages, dial
 from .control import ControlLink, RequestHandler
-from .data import FollowLink, LeadLink
-from .handshake import Handshake, check_certificate, check_identity
+from .data import LinkToFollower, LinkToLeader
+from .handshake import LinkHandshake, check_certificate, check_identity
 from .link import PeerLink
-from .model import LEVEL, AddressBook, HandshakeError, LinkError, Purpose, Reason, ServerIdentity
+from .model import (
+    LEVEL,
+    AddressBook,
+    HandshakeError,
+    LinkError,
+    LinkPurpose,
+    LinkRefusalReason,
+    ServerIdentity,
+)
 from .reachability import ReachabilityCheck
 from .registry import LinkRegistry
 
@@ -44,18 +52,18 @@ logger = logging.getLogger("liftbridge.peers")
 _FAILURE_LOG_INTERVAL = 30.0
 # These failures mean that the wrong server responded. That is normal for some of a server's addresses, such
 # as `localhost` in a container.
-_WRONG_SERVER = (Reason.ITSELF, Reason.SERVER)
+_WRONG_SERVER = (LinkRefusalReason.ITSELF, LinkRefusalReason.SERVER)
 _STATUS = {
-    Reason.SECRET: StatusCode.UNAUTHENTICATED,
-    Reason.CERTIFICATE: StatusCode.UNAUTHENTICATED,
-    Reason.MALFORMED: StatusCode.INVALID_ARGUMENT,
-    Reason.NO_CLUSTER: StatusCode.UNAVAILABLE,
-    Reason.DUPLICATE: StatusCode.ALREADY_EXISTS,
-    Reason.TOO_MANY: StatusCode.RESOURCE_EXHAUSTED,
+    LinkRefusalReason.SECRET: StatusCode.UNAUTHENTICATED,
+    LinkRefusalReason.CERTIFICATE: StatusCode.UNAUTHENTICATED,
+    LinkRefusalReason.MALFORMED: StatusCode.INVALID_ARGUMENT,
+    LinkRefusalReason.NO_CLUSTER: StatusCode.UNAVAILABLE,
+    LinkRefusalReason.DUPLICATE: StatusCode.ALREADY_EXISTS,
+    LinkRefusalReason.TOO_MANY: StatusCode.RESOURCE_EXHAUSTED,
 }
 
 
-class Peers:
+class PeerLinkManager:
     """The manager of all control and data links between this server and the others.
 
     Arguments:
@@ -67,8 +75,8 @@ class Peers:
         whereabouts: finds the addresses of other servers.
         deliver: processes Raft messages for this server.
         answer: handles a request, given the sender's id, the request kind and the payload. It raises
-            UnansweredError if it did nothing. After any other error, the sender must assume that the request
-            may have had an effect.
+            RequestDeclinedError if it did nothing. After any other error, the sender must assume that the
+            request may have had an effect.
         window: the credit in bytes that this server grants as a follower.
         level: the protocol level. Tests use a lower one for mixed versions.
         turn: pass this to share read cycles with other connections.
@@ -92,13 +100,13 @@ class Peers:
         answer: RequestHandler,
         window: int = link_limits.WINDOW,
         level: int = LEVEL,
-        turn: Turn | None = None,
-        revisions: Revisions | None = None,
+        read_cycle: ReadCycle | None = None,
+        revisions: RevisionStore | None = None,
         timeouts: Timeouts | None = None,
     ) -> None:
         assert link_limits.MIN_WINDOW <= window <= link_limits.MAX_WINDOW, window
         self.dropped = 0
-        self.refusals: Counter[Reason] = Counter()
+        self.refusals: Counter[LinkRefusalReason] = Counter()
         self._own = own
         self._secret = secret
         self._address_book = whereabouts
@@ -106,10 +114,10 @@ class Peers:
         self._answer = answer
         self._window = window
         self._level = level
-        self.turn = turn or Turn()
+        self.read_cycle = read_cycle or ReadCycle()
         self._revisions = revisions
         self._timeouts = timeouts or Timeouts()
-        self._accept: Callable[[LeadLink], Awaitable[None]] | None = None
+        self._accept: Callable[[LinkToFollower], Awaitable[None]] | None = None
         self._links = LinkRegistry()
         self._reach = ReachabilityCheck(whereabouts, self._links, self._try_to_reach)
         self._handshakes: Counter[str] = Counter()  # running handshakes by address
@@ -126,7 +134,7 @@ class Peers:
         """The gRPC service for `RpcServer`."""
         return RawService(
             SERVICE,
-            {purpose.value: partial(self._answer_call, purpose) for purpose in Purpose},
+            {purpose.value: partial(self._answer_call, purpose) for purpose in LinkPurpose},
             link_limits.MAX_PIECE + 1,
         )
 
@@ -201,7 +209,7 @@ class Peers:
 
     async def _control(self, own: ServerIdentity, server_id: str, pipe: DialedCall) -> None:
         """Open a control link, and run it until it is lost."""
-        messages, other = await self._shake_hands(own, server_id, pipe, Purpose.CONTROL)
+        messages, other = await self._shake_hands(own, server_id, pipe, LinkPurpose.CONTROL)
         link = ControlLink(messages, own, other, self._deliver, self._answer)
         link.dialed = pipe.address
         await self._run(link, answered=False)
@@ -226,7 +234,7 @@ class Peers:
         """Send a request to the server that runs a Raft node, waiting briefly for a link, and
         return the response.
 
-        Raises UnreachableError if the request had no effect, LostError if it may have had one.
+        Raises UnreachableError if the request had no effect, ResponseLostError if it may have had one.
         """
         with trio.move_on_after(link_limits.LINK_WAIT_TIMEOUT):
             while (link := self._links.control(node)) is None:
@@ -282,11 +290,13 @@ class Peers:
         found: list[ServerIdentity] = []
 
         async def ask(server_id: str, pipe: DialedCall) -> None:
-            handshake = Handshake(HandshakeMessages(pipe), Purpose.CLUSTER, self._own(), b"", self._level)
+            handshake = LinkHandshake(
+                HandshakeMessages(pipe), LinkPurpose.CLUSTER, self._own(), b"", self._level
+            )
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
                 found.append(_member(await handshake.ask_claim(server_id)))
 
-        await self._dial(server_id, addresses, ask, Purpose.CLUSTER)
+        await self._dial(server_id, addresses, ask, LinkPurpose.CLUSTER)
         return found[0].cluster_id if found else None
 
     async def _try_to_reach(self, server_id: str) -> str:
@@ -302,16 +312,16 @@ class Peers:
 
         async def ask(server_id: str, pipe: DialedCall) -> None:
             nonlocal answers
-            _, other = await self._handshake_with(self._own(), server_id, pipe, Purpose.CLUSTER)
+            _, other = await self._handshake_with(self._own(), server_id, pipe, LinkPurpose.CLUSTER)
             answers += 1
             found.append(_member(other))
 
-        reason = await self._dial(server_id, addresses, ask, Purpose.CLUSTER)
+        reason = await self._dial(server_id, addresses, ask, LinkPurpose.CLUSTER)
         return found[0] if found else None, "" if answers else reason
 
     # Data links
 
-    async def follow(self, leader: str, session: Callable[[FollowLink], Awaitable[None]]) -> None:
+    async def follow(self, leader: str, session: Callable[[LinkToLeader], Awaitable[None]]) -> None:
         """Keep a data link to the broker of leaders until cancelled.
 
         `session` runs for each link and is cancelled when the link is lost. When it returns, the link is
@@ -323,23 +333,23 @@ class Peers:
             own = self._own()
             if own is not None:
                 work = partial(self._follow, own, session)
-                if not await self._dial(leader, addresses, work, Purpose.DATA):
+                if not await self._dial(leader, addresses, work, LinkPurpose.DATA):
                     backoff.reset()
             await self._wait_to_redial(backoff, leader, addresses)
 
     async def _follow(
         self,
         own: ServerIdentity,
-        session: Callable[[FollowLink], Awaitable[None]],
+        session: Callable[[LinkToLeader], Awaitable[None]],
         leader: str,
         pipe: DialedCall,
     ) -> None:
-        messages, other = await self._shake_hands(own, leader, pipe, Purpose.DATA)
-        link = FollowLink(messages, own, other, self._window, self.turn)
+        messages, other = await self._shake_hands(own, leader, pipe, LinkPurpose.DATA)
+        link = LinkToLeader(messages, own, other, self._window, self.read_cycle)
         link.dialed = pipe.address
         await self._run(link, partial(session, link), answered=False)
 
-    def lead(self, accept: Callable[[LeadLink], Awaitable[None]]) -> None:
+    def lead(self, accept: Callable[[LinkToFollower], Awaitable[None]]) -> None:
         """Set the handler for the data links of followers. It runs in its own task for each link, and is
         cancelled when the link is lost. When it returns, the link is closed."""
         self._accept = accept
@@ -351,7 +361,7 @@ class Peers:
         server_id: str,
         addresses: Sequence[tuple[str, int]],
         work: Callable[[str, DialedCall], Awaitable[None]],
-        purpose: Purpose = Purpose.CONTROL,
+        purpose: LinkPurpose = LinkPurpose.CONTROL,
     ) -> str:
         """Try a server's addresses until one accepts a link, and run `work` on it.
 
@@ -361,7 +371,7 @@ class Peers:
         reasons = []
         for address in addresses:
             try:
-                await dial(address, self._tls, purpose, partial(work, server_id), self.turn)
+                await dial(address, self._tls, purpose, partial(work, server_id), self.read_cycle)
             except LinkError as error:  # noqa: PERF203
                 logger.debug("no link to server %s at %s:%d: %s", server_id, *address, error)
                 reasons.append(str(error) or type(error).__name__)
@@ -376,7 +386,7 @@ class Peers:
         return reasons[0] if reasons else "its address is not known"
 
     async def _shake_hands(
-        self, own: ServerIdentity, server_id: str, pipe: DialedCall, purpose: Purpose
+        self, own: ServerIdentity, server_id: str, pipe: DialedCall, purpose: LinkPurpose
     ) -> tuple[HandshakeMessages, ServerIdentity]:
         messages, other = await self._handshake_with(own, server_id, pipe, purpose)
         assert other is not None, "the handshake has checked it"
@@ -385,7 +395,7 @@ class Peers:
         return messages, other
 
     async def _handshake_with(
-        self, own: ServerIdentity | None, server_id: str, pipe: DialedCall, purpose: Purpose
+        self, own: ServerIdentity | None, server_id: str, pipe: DialedCall, purpose: LinkPurpose
     ) -> tuple[HandshakeMessages, ServerIdentity | None]:
         messages = HandshakeMessages(pipe)
         with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
@@ -394,19 +404,19 @@ class Peers:
                 other = await handshake.connect(server_id, self._window)
             except LinkError as error:
                 if error.refused:
-                    raise HandshakeError(Reason.REFUSED, str(error)) from error
+                    raise HandshakeError(LinkRefusalReason.REFUSED, str(error)) from error
                 raise
             return messages, other
         raise LinkError(f"server {server_id} does not answer the handshake")
 
     def _handshake(
-        self, messages: HandshakeMessages, purpose: Purpose, own: ServerIdentity | None
-    ) -> Handshake:
-        return Handshake(messages, purpose, own, self._secret, self._level, self._revisions)
+        self, messages: HandshakeMessages, purpose: LinkPurpose, own: ServerIdentity | None
+    ) -> LinkHandshake:
+        return LinkHandshake(messages, purpose, own, self._secret, self._level, self._revisions)
 
     # Incoming connections
 
-    async def _answer_call(self, purpose: Purpose, call: RawCall) -> None:
+    async def _answer_call(self, purpose: LinkPurpose, call: RawCall) -> None:
         """Process a call from another server, or from a client that claims to be one."""
         address = call.context.peer.rpartition(":")[0]
         self._handshakes[address] += 1
@@ -427,7 +437,7 @@ class Peers:
                 del self._handshakes[address]
         call.uncount()
         work = None
-        if isinstance(link, LeadLink):
+        if isinstance(link, LinkToFollower):
             assert self._accept is not None, "`_accept_link` refuses data links without a handler"
             work = partial(self._accept, link)
         await self._run(link, work, answered=True)
@@ -439,32 +449,33 @@ class Peers:
         all_of_them, same = self._handshakes.total(), self._handshakes[address]
         if all_of_them > link_limits.MAX_HANDSHAKES or same > link_limits.MAX_HANDSHAKES_PER_ADDRESS:
             raise HandshakeError(
-                Reason.TOO_MANY, f"{all_of_them - 1} handshakes are in progress, {same - 1} of {address}"
+                LinkRefusalReason.TOO_MANY,
+                f"{all_of_them - 1} handshakes are in progress, {same - 1} of {address}",
             )
 
-    async def _accept_link(self, purpose: Purpose, call: RawCall) -> PeerLink | None:
+    async def _accept_link(self, purpose: LinkPurpose, call: RawCall) -> PeerLink | None:
         """Perform the handshake. Returns the link, or None if the call needs none. Raises HandshakeError."""
         own = self._own()
-        if purpose is not Purpose.CLUSTER and own is None:
-            raise HandshakeError(Reason.NO_CLUSTER, "this server belongs to no cluster yet")
-        if purpose is Purpose.DATA and self._accept is None:
-            raise HandshakeError(Reason.NO_CLUSTER, "this server leads no partitions yet")
+        if purpose is not LinkPurpose.CLUSTER and own is None:
+            raise HandshakeError(LinkRefusalReason.NO_CLUSTER, "this server belongs to no cluster yet")
+        if purpose is LinkPurpose.DATA and self._accept is None:
+            raise HandshakeError(LinkRefusalReason.NO_CLUSTER, "this server leads no partitions yet")
         messages = HandshakeMessages(AcceptedCall(call))
         handshake = self._handshake(messages, purpose, own)
         with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
             other = await handshake.answer()
-            if purpose is Purpose.CLUSTER:
+            if purpose is LinkPurpose.CLUSTER:
                 await handshake.welcome()
                 return None
             assert own is not None, purpose
             assert other is not None, purpose
             self._check(own, other, call)
             link: PeerLink
-            if purpose is Purpose.DATA:
+            if purpose is LinkPurpose.DATA:
                 if not link_limits.MIN_WINDOW <= handshake.window <= link_limits.MAX_WINDOW:
-                    raise HandshakeError(Reason.MALFORMED, f"a window of {handshake.window} bytes")
-                link = LeadLink(
-                    messages, other, handshake.window, link_limits.QUANTUM, self.turn, handshake.level
+                    raise HandshakeError(LinkRefusalReason.MALFORMED, f"a window of {handshake.window} bytes")
+                link = LinkToFollower(
+                    messages, other, handshake.window, link_limits.QUANTUM, self.read_cycle, handshake.level
                 )
             else:
                 link = ControlLink(messages, own, other, self._deliver, self._answer)
@@ -472,7 +483,7 @@ class Peers:
             await handshake.welcome()
             return link
         raise HandshakeError(
-            Reason.MALFORMED, f"no handshake within {link_limits.HANDSHAKE_SECONDS:g} seconds"
+            LinkRefusalReason.MALFORMED, f"no handshake within {link_limits.HANDSHAKE_SECONDS:g} seconds"
         )
 
     def _check(self, own: ServerIdentity, other: ServerIdentity, call: RawCall) -> None:
@@ -503,12 +514,12 @@ class Peers:
         now = trio.current_time()
         # Key on the message, because several servers may share an address. The message of TOO_MANY is
         # unsuitable, since it contains changing numbers.
-        key = who, error.reason.value if error.reason is Reason.TOO_MANY else str(error)
+        key = who, error.reason.value if error.reason is LinkRefusalReason.TOO_MANY else str(error)
         self._logged = {key: at for key, at in self._logged.items() if at + _FAILURE_LOG_INTERVAL > now}
         if key not in self._logged:
             if len(self._logged) >= link_limits.MAX_LOGGED:
                 return
-            quiet = error.reason is Reason.NO_CLUSTER
+            quiet = error.reason is LinkRefusalReason.NO_CLUSTER
             logger.log(logging.INFO if quiet else logging.WARNING, "no link with %s: %s", who, error)
         self._logged[key] = now
 

@@ -5,7 +5,7 @@ do not know. A server with a wrong address therefore looks healthy until clients
 this early, each server periodically connects to the advertised addresses of servers to which it has no
 outgoing link.
 
-Tests: tests/cli/test_cli_health.py.
+Tests: tests/cli/clusters/test_cli_health.py.
 """
 
 from __future__ import annotations

@@ -17,9 +17,9 @@ import trio
 
 from . import link_limits
 from .control import ControlLink
-from .data import LeadLink
+from .data import LinkToFollower
 from .link import PeerLink
-from .model import HandshakeError, Reason, ServerIdentity
+from .model import HandshakeError, LinkRefusalReason, ServerIdentity
 
 _Key = TypeVar("_Key", str, int)
 _Link = TypeVar("_Link", bound=PeerLink)
@@ -83,12 +83,12 @@ class LinkRegistry:
         self.check(link.other)
         opened = self._answered.get(link.other.server_id, ())
         same = [each for each in opened if type(each) is type(link) and each.lost is None]
-        most = 1 if isinstance(link, LeadLink) else link_limits.MAX_CONTROL_LINKS
+        most = 1 if isinstance(link, LinkToFollower) else link_limits.MAX_CONTROL_LINKS
         if len(same) >= most:
             same[0].lose("the other server has opened another")
         if self.count >= link_limits.MAX_LINKS:
             raise HandshakeError(
-                Reason.TOO_MANY,
+                LinkRefusalReason.TOO_MANY,
                 f"{self.count} links of other servers are open, of at most {link_limits.MAX_LINKS}",
             )
 
@@ -125,7 +125,7 @@ def _remove(links: dict[_Key, list[_Link]], key: _Key, link: _Link) -> None:
 
 def _duplicate_error(other: ServerIdentity, what: str, incarnation: uuid.UUID) -> HandshakeError:
     return HandshakeError(
-        Reason.DUPLICATE,
+        LinkRefusalReason.DUPLICATE,
         f"two running processes have {what}, {incarnation} and now {other.incarnation}: stop one, or give it "
         "a data directory and a clustering.server.id of its own",
     )

@@ -16,7 +16,7 @@ from typing import Any
 import trio
 from google.protobuf.message import Message
 
-from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
 from liftbridge.broker.queues.commands import change_job, seek
 from liftbridge.broker.queues.description import describe, open_jobs
 from liftbridge.broker.queues.leaders import Answer, error_status
@@ -117,7 +117,7 @@ class QueueAdmin:
         This is read-only: it neither resumes a paused partition nor loads the copied queue of a mirror.
         """
         partition = self._leaders.streams.partition(name.stream, name.partition)
-        if partition is None or partition.state is not State.PAUSED:
+        if partition is None or partition.state is not ReplicaState.PAUSED:
             queue = await self._queues.get((name.stream, name.partition, name.group), create=False)
             if queue is not None:
                 queue.tick()

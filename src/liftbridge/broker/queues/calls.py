@@ -2,7 +2,7 @@
 
 A response is normally sent inline, in the read cycle that caused it. The call's task sends it only if the
 worker's flow-control window is full. Until then the worker gets no more jobs, and status updates
-(confirmations and lost jobs) accumulate in its `Call`.
+(confirmations and lost jobs) accumulate in its `WorkerCall`.
 
 Jobs never wait for a read quota, because their leases are running. Instead, a worker that has exceeded its
 quota gets no further jobs for a while, but still gets status updates.
@@ -14,10 +14,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from liftbridge.broker.partitions.publisher import Signal
-from liftbridge.broker.quotas.reading import PacedReader
-from liftbridge.core.queues.state import Call
-from liftbridge.net.rpc import Frames, Request, RpcFailedError
+from liftbridge.broker.partitions.publisher import AutoResetEvent
+from liftbridge.broker.quotas.reading import ReadThrottle
+from liftbridge.core.queues.state import WorkerCall
+from liftbridge.net.rpc import MessageFrames, Request, RpcFailedError
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import message_frame
 
@@ -31,7 +31,9 @@ class WorkResponseSender:
         above_quota: whether the worker must wait for its read quota before it gets more jobs.
     """
 
-    def __init__(self, call: Call, request: Request, opened: pb.Opened, reader: PacedReader | None) -> None:
+    def __init__(
+        self, call: WorkerCall, request: Request, opened: pb.Opened, reader: ReadThrottle | None
+    ) -> None:
         self.call = call
         self.opened: pb.Opened | None = opened
         self.limit: str | None = None
@@ -39,9 +41,9 @@ class WorkResponseSender:
         self._request = request
         self._waiting: list[bytes] = []
         self._error: RpcFailedError | None = None
-        self._wakeup = Signal()
+        self._wakeup = AutoResetEvent()
         self._reader = reader
-        self._spent = Signal()
+        self._spent = AutoResetEvent()
         self.above_quota = False
         self._charge(0)
 
@@ -123,7 +125,7 @@ class WorkResponseSender:
         """Send buffered responses until the call ends. Raises the error that was passed to `fail`."""
         while self._error is None:
             if self._waiting:
-                await self._request.send(Frames(self._waiting[0]))
+                await self._request.send(MessageFrames(self._waiting[0]))
                 del self._waiting[0]
                 if not self._waiting:
                     drained()

@@ -24,10 +24,10 @@ import trio
 
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.partitions.publisher import Signal
+from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
 from liftbridge.core.metadata.validation import shown
-from liftbridge.core.queues.core import MAX_READ_GAP, Queue
+from liftbridge.core.queues.core import MAX_READ_GAP, QueueStateMachine
 from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.net.rpc.errors import status_of
 from liftbridge.proto import api_pb2, queue_pb2
@@ -47,7 +47,7 @@ class OwningQueue(Protocol):
 
     name: pb.Name
     partition: Partition
-    core: Queue
+    core: QueueStateMachine
 
     @property
     def runs(self) -> bool: ...
@@ -74,7 +74,7 @@ class DeadJobManager:
 
     def __init__(self, queue: OwningQueue, dead_letters: DeadLetterStore) -> None:
         self.problem = ""
-        self.wakeup = Signal()
+        self.wakeup = AutoResetEvent()
         self._queue, self._core, self._partition = queue, queue.core, queue.partition
         self._dead_letters = dead_letters
         self._id = queue_id(queue.partition, queue.name.group, queue.core.state.letters)

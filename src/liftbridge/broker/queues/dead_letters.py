@@ -26,7 +26,7 @@ from liftbridge._log import RecordFilter
 from liftbridge.broker.config import Config
 from liftbridge.broker.config.partition_settings import in_effect, partition_settings
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.partitions.leading import LeaderRole
+from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.queues.leaders import PartitionLeaderClient, append, committed, scan
 from liftbridge.core.metadata.model import Stream, StreamSettings, is_unfinished

@@ -18,7 +18,7 @@ from liftbridge.core.queues.delays import SECOND
 from liftbridge.core.queues.state import MILLISECOND, QueueState
 from liftbridge.log.counting import count_messages
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 
 OPEN_JOBS_SHOWN = 20
 
@@ -112,7 +112,7 @@ def open_jobs(state: QueueState) -> list[pb.OpenJob]:
 
 
 def add_metrics(
-    found: Families, described: Mapping[tuple[str, int, str], pb.QueuePartition], max_labelled: int
+    found: MetricFamilies, described: Mapping[tuple[str, int, str], pb.QueuePartition], max_labelled: int
 ) -> None:
     """Add the metrics of queues, by stream, partition and group if there are not too many."""
     wall = time.time_ns()

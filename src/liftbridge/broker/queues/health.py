@@ -14,11 +14,11 @@ from liftbridge.broker.partitions.long_delays import (
     delay_beyond_retention,
     problems_of_delays,
 )
-from liftbridge.broker.partitions.streams import Streams
-from liftbridge.broker.parts import ServerProblem
+from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.description import longest_delay
 from liftbridge.broker.queues.running import RunningQueue
-from liftbridge.util.prometheus import Families
+from liftbridge.broker.services import ServerProblem
+from liftbridge.util.prometheus import MetricFamilies
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 BLOCKED, LOST = "queue_blocked", "jobs_lost"
@@ -35,7 +35,7 @@ _METRICS = {
 }
 
 
-def by_cause(streams: Streams, queues: Iterable[RunningQueue]) -> dict[str, list[ServerProblem]]:
+def by_cause(streams: ReplicaManager, queues: Iterable[RunningQueue]) -> dict[str, list[ServerProblem]]:
     """Return the problems of this server's queues and delayed jobs by cause, without duplicates."""
     found = [problem for queue in queues for problem in _problems_of(queue)]
     if streams.counts.has_delays:
@@ -43,7 +43,7 @@ def by_cause(streams: Streams, queues: Iterable[RunningQueue]) -> dict[str, list
     return {cause: [each for each in dict.fromkeys(found) if each.cause == cause] for cause in _METRICS}
 
 
-def add_problem_metrics(found: Families, problems: Mapping[str, list[ServerProblem]]) -> None:
+def add_problem_metrics(found: MetricFamilies, problems: Mapping[str, list[ServerProblem]]) -> None:
     """Add a gauge for each cause in the result of `by_cause`."""
     for cause, (name, text) in _METRICS.items():
         found.gauge(name, text, len(problems[cause]))

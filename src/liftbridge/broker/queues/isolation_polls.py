@@ -2,7 +2,7 @@
 
 `core/queues/isolation.py` has the rules. Each server gets one poll for all the partitions that it leads.
 
-Tests: tests/client/test_client_queue_isolation.py.
+Tests: tests/client/queues/test_client_queue_isolation.py.
 """
 
 from __future__ import annotations

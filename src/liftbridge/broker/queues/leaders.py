@@ -16,15 +16,15 @@ import trio
 from google.protobuf.message import Message
 
 from liftbridge._log import RecordFilter
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.internal_streams.creation import messages_in
-from liftbridge.broker.metadata.forwarding import NoAnswerError
-from liftbridge.broker.partitions.leading import LeaderRole
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.partitions.pausing import NoRoomError
+from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.partitions.leader_role import LeaderRole
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.pausing import PartitionLimitError
+from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError
 from liftbridge.net.rpc import RpcFailedError, Status, StatusCode, rpc_error
@@ -57,12 +57,12 @@ def is_temporary(error: RpcFailedError) -> bool:
 class PartitionLeaderClient:
     """Request routing to partition leaders, with retries. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, parts: Parts) -> None:
-        self.controller = parts[Metadata].controller
+    def __init__(self, services: ServiceRegistry) -> None:
+        self.controller = services[MetadataService].controller
         self.state = self.controller.state
-        self.streams = parts[Partitions].streams
-        self._cluster = parts[Metadata].cluster
-        self._pausing = parts[Partitions].pausing
+        self.streams = services[PartitionService].streams
+        self._cluster = services[MetadataService].cluster
+        self._pausing = services[PartitionService].pausing
         self._handlers: dict[str, Handler] = {}
 
     def serve(self, kind: str, request_type: type[Message], handler: Handler) -> None:
@@ -114,7 +114,7 @@ class PartitionLeaderClient:
             return answer
         try:
             payload = await self._cluster.ask_broker(leader, kind, request.SerializeToString())
-        except NoAnswerError as error:
+        except NoResponseError as error:
             raise rpc_error(StatusCode.UNAVAILABLE, f"{leader} cannot be reached: {error}") from error
         envelope = pb.Envelope.FromString(payload)
         if envelope.code:
@@ -126,21 +126,21 @@ class PartitionLeaderClient:
         if name not in self.state.streams or number >= len(self.state.streams[name].partitions):
             await self.refresh()  # the partition may have just been created
         partition = self.streams.partition(name, number)
-        if partition is None or partition.state is not State.LEADING:
+        if partition is None or partition.state is not ReplicaState.LEADING:
             self.state.partition(name, number)
             try:
                 await self._pausing.resumed(name, number)
-            except NoRoomError as error:
+            except PartitionLimitError as error:
                 raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, str(error)) from error
             partition = self.streams.partition(name, number)
         if partition is None:
             leader = self.state.partition(name, number).leader
             raise led_elsewhere(leader, f"partition {number} of stream {name!r}")
-        while partition.state is State.LEADING and not partition.established:
+        while partition.state is ReplicaState.LEADING and not partition.established:
             await partition.waiters.wait()
-        if partition.state in (State.FOLLOWING, State.MOVED, State.DELETED):
+        if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED, ReplicaState.DELETED):
             raise ended(partition)
-        if partition.state is not State.LEADING or partition.leading is None:
+        if partition.state is not ReplicaState.LEADING or partition.leading is None:
             raise rpc_error(StatusCode.UNAVAILABLE, ended(partition).status.status_message)
         return partition, partition.leading
 

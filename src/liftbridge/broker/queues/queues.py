@@ -17,8 +17,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.parts import Parts
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
 from liftbridge.broker.queues.dead_letters import DeadLetterStore, extend_retention
 from liftbridge.broker.queues.description import add_metrics, count_unread, describe
 from liftbridge.broker.queues.isolation_polls import IsolationPoller
@@ -26,6 +25,7 @@ from liftbridge.broker.queues.leaders import PartitionLeaderClient, deposed
 from liftbridge.broker.queues.loading import BackgroundLoader
 from liftbridge.broker.queues.running import QueueDependencies, RunningQueue, now
 from liftbridge.broker.queues.store import Erase, QueueStore
+from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import QUEUES_LEVEL
@@ -33,7 +33,7 @@ from liftbridge.core.metadata.model import is_unfinished
 from liftbridge.core.metadata.operations import DeleteStream
 from liftbridge.core.metadata.stream_operations import EraseMessages
 from liftbridge.core.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESERVED_NAMES, shown
-from liftbridge.core.queues.core import Queue
+from liftbridge.core.queues.core import QueueStateMachine
 from liftbridge.core.queues.delays import SECOND
 from liftbridge.core.queues.state import QueueState
 from liftbridge.core.queues.stored import HEAD, decode
@@ -43,7 +43,7 @@ from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 REFRESH_INTERVAL = 10.0
@@ -59,15 +59,15 @@ logger = logging.getLogger("liftbridge.queues")
 class QueueManager:
     """The manager of the locally led work queues. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, parts: Parts, tasks: trio.Nursery, erase: Erase) -> None:
-        self.leaders = PartitionLeaderClient(parts)
+    def __init__(self, services: ServiceRegistry, tasks: trio.Nursery, erase: Erase) -> None:
+        self.leaders = PartitionLeaderClient(services)
         self.store = QueueStore(self.leaders, tasks, erase)
-        self.max_open = parts.config.queues.max_open_jobs
-        self.dead_letters = DeadLetterStore(parts.config, self.leaders)
+        self.max_open = services.config.queues.max_open_jobs
+        self.dead_letters = DeadLetterStore(services.config, self.leaders)
         polls = IsolationPoller(self.leaders, self._reserve_workers)
         self._services = QueueDependencies(self.leaders.state, self.store, self.dead_letters, polls)
-        self._config = parts.config
-        self._max_metrics = parts.config.http.metrics_max_partitions
+        self._config = services.config
+        self._max_metrics = services.config.http.metrics_max_partitions
         self._tasks = tasks
         self._running: dict[QueueKey, RunningQueue] = {}
         self._loads = BackgroundLoader(tasks)
@@ -116,7 +116,7 @@ class QueueManager:
         if answer.outcome == Answer.TOO_MANY:
             text = f"{partition} has {MAX_GROUPS} queues; delete those that are not needed"
             raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, text)
-        if answer.outcome == Answer.FENCED or leading.ended or partition.state is not State.LEADING:
+        if answer.outcome == Answer.FENCED or leading.ended or partition.state is not ReplicaState.LEADING:
             raise deposed(partition)
         if HEAD in answer.parts:
             overlap = 0 if leading.followers is None else int(Timeouts.lease * SECOND)
@@ -128,9 +128,12 @@ class QueueManager:
             return
         if self._stopping:
             raise _stopping()
-        if leading.ended or partition.state is not State.LEADING:
+        if leading.ended or partition.state is not ReplicaState.LEADING:
             raise deposed(partition)
-        core, log = Queue(state, self.max_open, partition.data.high_watermark + 1, now()), partition.data.log
+        core, log = (
+            QueueStateMachine(state, self.max_open, partition.data.high_watermark + 1, now()),
+            partition.data.log,
+        )
         if HEAD not in answer.parts:
             core.changed = True
         elif core.check_log(log.epochs, log.next_offset):
@@ -208,7 +211,7 @@ class QueueManager:
         """
         number = self.store.partition_of(stream)
         partition = self.leaders.streams.partition(CURSORS_STREAM, number)
-        if partition is not None and partition.state is State.LEADING:
+        if partition is not None and partition.state is ReplicaState.LEADING:
             with suppress(RpcFailedError, MetadataError):
                 await self.store.names(number, stream)
 
@@ -239,7 +242,7 @@ class QueueManager:
                 continue
             for name in self._names[model.id]:
                 partition = self.leaders.streams.partition(name.stream, name.partition)
-                if partition is not None and partition.state is State.LEADING:
+                if partition is not None and partition.state is ReplicaState.LEADING:
                     await self.get((name.stream, name.partition, name.group), create=False)
 
     def loaded(self) -> Iterator[RunningQueue]:
@@ -249,7 +252,7 @@ class QueueManager:
                 queue.tick()
                 yield queue
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         """Add the queue metrics from the last refresh."""
         add_metrics(found, self._described, self._max_metrics)
 

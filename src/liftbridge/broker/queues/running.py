@@ -26,9 +26,9 @@ from typing import NamedTuple
 import trio
 
 from liftbridge.broker.internal_streams.creation import messages_in
-from liftbridge.broker.partitions.leading import LeaderRole
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.partitions.publisher import Signal
+from liftbridge.broker.partitions.leader_role import LeaderRole
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, read_batch
 from liftbridge.broker.queues.calls import WorkResponseSender
 from liftbridge.broker.queues.dead_jobs import RETRY_DELAY, DeadJobManager, DeadLettersUnavailableError
@@ -38,10 +38,10 @@ from liftbridge.broker.queues.leaders import deposed
 from liftbridge.broker.queues.store import QueueStore
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import shown
-from liftbridge.core.queues.core import MAX_DELAYED, Queue
+from liftbridge.core.queues.core import MAX_DELAYED, QueueStateMachine
 from liftbridge.core.queues.delays import SECOND, due_time
 from liftbridge.core.queues.jobs import NO_LETTER, between
-from liftbridge.core.queues.state import Call, Time
+from liftbridge.core.queues.state import ClockReading, WorkerCall
 from liftbridge.core.queues.stored import FORMAT_LEVEL
 from liftbridge.core.queues.table import Answer, Request
 from liftbridge.log import LogError
@@ -62,8 +62,8 @@ READS_PER_STEP = 4
 logger = logging.getLogger("liftbridge.queues")
 
 
-def now() -> Time:
-    return Time(time.monotonic_ns(), time.time_ns())
+def now() -> ClockReading:
+    return ClockReading(time.monotonic_ns(), time.time_ns())
 
 
 class QueueDependencies(NamedTuple):
@@ -106,7 +106,7 @@ class RunningQueue:
         partition: Partition,
         leading: LeaderRole,
         fence: pb.Fence,
-        core: Queue,
+        core: QueueStateMachine,
         services: QueueDependencies,
     ) -> None:
         self.name = fence.name
@@ -119,9 +119,14 @@ class RunningQueue:
         self._services = services
         self.dead_jobs = DeadJobManager(self, services.dead_letters)
         core.isolation.partition = fence.name.partition
-        self._senders: dict[Call, WorkResponseSender] = {}
+        self._senders: dict[WorkerCall, WorkResponseSender] = {}
         self._scope = trio.CancelScope()
-        self._to_read, self._to_write, self._to_poll, self._to_tick = Signal(), Signal(), Signal(), Signal()
+        self._to_read, self._to_write, self._to_poll, self._to_tick = (
+            AutoResetEvent(),
+            AutoResetEvent(),
+            AutoResetEvent(),
+            AutoResetEvent(),
+        )
         self._reading = False
         # The next wakeup times of the write and tick tasks. `_tick_at` is wall-clock time.
         self._write_at = self._tick_at = math.inf
@@ -162,10 +167,10 @@ class RunningQueue:
     @property
     def runs(self) -> bool:
         """Whether the queue has not stopped and this server still leads its partition."""
-        return self.error is None and not self._leading.ended and self.partition.state is State.LEADING
+        return self.error is None and not self._leading.ended and self.partition.state is ReplicaState.LEADING
 
     def _why_ended(self) -> RpcFailedError:
-        if self.partition.state is State.DELETED:
+        if self.partition.state is ReplicaState.DELETED:
             return rpc_error(
                 StatusCode.NOT_FOUND,
                 f"stream {self.partition.stream.name!r} was deleted",
@@ -204,7 +209,7 @@ class RunningQueue:
         self.partition.subscribers -= 1
         self.core.disconnect(sender.call)
 
-    def drained(self, call: Call) -> None:
+    def drained(self, call: WorkerCall) -> None:
         """Resume deliveries to a worker that has read its buffered responses or is back within its quota."""
         sender = self._senders[call]
         self.core.block(call, blocked=sender.above_quota or not sender.has_room)

@@ -20,7 +20,7 @@ import trio
 
 from liftbridge._log import RecordFilter
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
-from liftbridge.broker.partitions.leading import LeaderRole
+from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import Partition
 from liftbridge.broker.queues.leaders import REQUEST_TIMEOUT, PartitionLeaderClient, append, committed, scan
 from liftbridge.broker.queues.loading import BackgroundLoader

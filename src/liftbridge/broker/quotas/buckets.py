@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.native._wire import BURST_SECONDS, Buckets
+from liftbridge.native._wire import BURST_SECONDS, QuotaBuckets
 
 # Batches are charged in slices worth this much time, so that calls alternate and messages flow evenly.
 SLICE_SECONDS = 0.02
@@ -36,17 +36,18 @@ class _SenderQueue:
 
 @dataclass(slots=True)
 class _BucketWaiters:
-    """The calls that are waiting for one token bucket. The first call of each sender competes for `turn`."""
+    """The calls that are waiting for one token bucket. The first call of each sender competes for
+    `read_cycle`."""
 
     delayed_at: float
     lines: dict[str, _SenderQueue] = field(default_factory=dict)
-    turn: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
+    read_cycle: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
 
     def is_slowed(self, now: float) -> bool:
         return bool(self.lines) or now - self.delayed_at < RECENT_SECONDS
 
 
-class Quota(Buckets):
+class Quota(QuotaBuckets):
     """A rate limit that applies separately to each owner, which is a client or a stream.
 
     A quota with rate 0 is disabled and must not be used.
@@ -92,7 +93,7 @@ class Quota(Buckets):
         bucket.waiting += 1
         self.delays += 1
         try:
-            async with line.lock, queue.turn:
+            async with line.lock, queue.read_cycle:
                 # The previous call may still take the rest of its slice.
                 while trio.current_time() < bucket.spent_until:  # noqa: ASYNC110
                     await trio.sleep_until(bucket.spent_until)

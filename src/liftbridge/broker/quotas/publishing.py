@@ -26,7 +26,7 @@ import trio
 
 from liftbridge.broker.config import Config
 from liftbridge.broker.quotas.buckets import Quota
-from liftbridge.native._wire import Meter
+from liftbridge.native._wire import QuotaMeter
 from liftbridge.net.rpc import CallContext, Request, RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
@@ -67,9 +67,9 @@ class PublishQuotas:
         self._held: Counter[str] = Counter()  # bytes of the unary calls that wait, by client
         self._all_held = 0
 
-    def meter(self, context: CallContext) -> Meter:
+    def meter(self, context: CallContext) -> QuotaMeter:
         """Return the step of the publish pipeline that charges the messages of a call."""
-        return Meter(self.active, self._client_of(context), trio.current_time)
+        return QuotaMeter(self.active, self._client_of(context), trio.current_time)
 
     async def wait(self, context: CallContext, size: int, streams: Collection[str], count: int = 1) -> None:
         """Wait until an admitted unary call may publish `count` messages to some streams.
@@ -125,7 +125,7 @@ def _explain(charge: Charge) -> str:
     return f"{kind} {owner!r} is above its quota of {quota.rate} per second ({quota.key})"
 
 
-class PacedCall:
+class PublishThrottle:
     """The throttle for one `PublishAsync` call.
 
     On request, it notifies the client of delays, so that the client does not mistake late acks for lost ones.

@@ -14,21 +14,21 @@ from contextlib import aclosing
 
 from liftbridge.broker.quotas.buckets import Quota
 from liftbridge.native._wire import whole_messages
-from liftbridge.net.rpc import Frames, Outlet, Request
+from liftbridge.net.rpc import MessageFrames, Request, ResponseOutlet
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 
 _LARGEST_MESSAGE = (1 << 32) - 1
 
 
-class PacedReader:
-    """The read throttle of one call. It wraps the call's `Outlet`, and delays the batches that
+class ReadThrottle:
+    """The read throttle of one call. It wraps the call's `ResponseOutlet`, and delays the batches that
     its task sends."""
 
     def __init__(self, quota: Quota, client: str, request: Request) -> None:
         self._quota = quota
         self._client = client
         self._peer = request.context.peer
-        self._outlet: Outlet = request.outlet
+        self._outlet: ResponseOutlet = request.outlet
 
     @property
     def room(self) -> int:
@@ -51,7 +51,9 @@ class PacedReader:
         """Wait until the task may send this number of bytes."""
         await self._quota.take(self._client, size, self._peer)
 
-    async def paced(self, batches: AsyncGenerator[Frames, None]) -> AsyncGenerator[Frames, None]:
+    async def paced(
+        self, batches: AsyncGenerator[MessageFrames, None]
+    ) -> AsyncGenerator[MessageFrames, None]:
         """Yield a subscription's batches in slices, at the rate of the quota.
 
         The handshake is not delayed, because clients apply a timeout to it.
@@ -64,5 +66,5 @@ class PacedReader:
                     end, _, length = whole_messages(rest[: self._quota.slice + PREFIX_SIZE], _LARGEST_MESSAGE)
                     end = end or PREFIX_SIZE + length
                     await self.wait(end)
-                    yield Frames(rest[:end])
+                    yield MessageFrames(rest[:end])
                     rest = rest[end:]

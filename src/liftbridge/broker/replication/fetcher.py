@@ -15,11 +15,19 @@ from typing import Protocol
 
 import trio
 
-from liftbridge.broker.partition_health import Cause
-from liftbridge.broker.peers import FollowLink
+from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.peers import LinkToLeader
 from liftbridge.broker.replication.replica import ReplicaLog, isolated, key_of
 from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.replication.follower import Append, Damaged, Follower, Refetch, Restart, Truncate, Wait
+from liftbridge.core.replication.follower import (
+    AppendBatches,
+    CommittedDataLost,
+    Follower,
+    ResetLog,
+    RestartSession,
+    TruncateLog,
+    WaitForMetadata,
+)
 from liftbridge.core.replication.leader_progress import LeaderStallTimer
 from liftbridge.core.replication.messages import Data, ToFollower
 from liftbridge.log import LogError, ReceivedBatches
@@ -68,7 +76,7 @@ class Fetcher:
         self.machine = machine
         self.leader = leader
         self.key = key_of(partition)
-        self.link: FollowLink | None = None
+        self.link: LinkToLeader | None = None
         self.asked = trio.current_time()  # when the last session was started
         self._watch = LeaderStallTimer(self.asked)
         self._stopped = False
@@ -90,7 +98,7 @@ class Fetcher:
             self._rejected = True
             logger.warning("%s: data of the leader was rejected: %s", self.partition, reason)
 
-    def connected(self, link: FollowLink | None) -> None:
+    def connected(self, link: LinkToLeader | None) -> None:
         """Handle a new link to the leader, or None for a lost one."""
         self.link = link
         self.begin()
@@ -137,20 +145,20 @@ class Fetcher:
     def receive(self, message: ToFollower, payload: bytes) -> None:
         """Handle a message of the leader."""
         action = self.machine.receive(message)
-        if isinstance(action, Append):
+        if isinstance(action, AppendBatches):
             assert isinstance(message, Data), message
             self._append(message, action.count, payload)
-        elif isinstance(action, Truncate | Restart):
+        elif isinstance(action, TruncateLog | ResetLog):
             self._idle = trio.Event()
             self._spawn(partial(self._truncate, action))
-        elif isinstance(action, Refetch):
+        elif isinstance(action, RestartSession):
             if action.reason is not None:
                 self.note_rejected(action.reason.value)
             self.begin()
-        elif isinstance(action, Wait):
+        elif isinstance(action, WaitForMetadata):
             if action.retry:
                 self._spawn(self._begin_later)
-        elif isinstance(action, Damaged):
+        elif isinstance(action, CommittedDataLost):
             self._damaged(action)
         self.partition.role.advanced()
 
@@ -187,11 +195,11 @@ class Fetcher:
         await trio.sleep(RETRY_DELAY)
         self.begin()
 
-    async def _truncate(self, action: Truncate | Restart) -> None:
+    async def _truncate(self, action: TruncateLog | ResetLog) -> None:
         """Remove the records that the leader does not have, in a worker thread."""
         assert self._idle is not None
         log = self.partition.log
-        cut = log.maintenance.truncate if isinstance(action, Truncate) else log.maintenance.begin_at
+        cut = log.maintenance.truncate if isinstance(action, TruncateLog) else log.maintenance.begin_at
         logger.info(
             "%s: truncating the log at offset %d; it ended at %d",
             self.partition,
@@ -219,11 +227,11 @@ class Fetcher:
         while self._idle is not None:
             await self._idle.wait()
 
-    def _damaged(self, action: Damaged) -> None:
+    def _damaged(self, action: CommittedDataLost) -> None:
         self.partition.fail(
             f"the leader's log ends at offset {action.offset}, but messages up to offset "
             f"{action.high_watermark} were committed here: one of the two has lost committed messages",
-            Cause.LOG_DAMAGED,
+            ProblemCause.LOG_DAMAGED,
         )
 
     def end(self) -> None:

@@ -21,7 +21,7 @@ from itertools import takewhile
 import trio
 
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.peers import LeadLink
+from liftbridge.broker.peers import LinkToFollower
 from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.brokers import BrokerState
@@ -30,20 +30,20 @@ from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.replica_operations import AlterIsr, IsrChange
 from liftbridge.core.metadata.replicas import Changed
 from liftbridge.core.replication.acks import AckLimits
-from liftbridge.core.replication.isr import Unknown
+from liftbridge.core.replication.isr import UnknownOutcome
 from liftbridge.core.replication.leader import Leader, SendPosition
 from liftbridge.core.replication.lease import Lease
 from liftbridge.core.replication.messages import (
-    Accepted,
-    Batch,
+    BatchInfo,
     Data,
-    Fence,
-    Fenced,
+    FenceReason,
+    FetchAccepted,
+    FetchFenced,
     FetchPosition,
     LogStartAhead,
 )
 from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogError, ReceivedBatches
-from liftbridge.net.sockets import Turn
+from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # The maximum number of ISR changes in one operation, which brokers apply without yielding to other tasks.
@@ -70,7 +70,7 @@ class FollowerLink:
         held_back: partitions that are throttled because their replica there is not in sync.
     """
 
-    def __init__(self, link: LeadLink, send_in_turn: Callable[[], None]) -> None:
+    def __init__(self, link: LinkToFollower, send_in_turn: Callable[[], None]) -> None:
         self.link = link
         self.wake = trio.Event()
         self.wake.set()
@@ -80,7 +80,7 @@ class FollowerLink:
 
     def send_soon(self) -> None:
         """Send the queued partitions at the end of this read cycle, or else wake the link's task."""
-        if not self.link.turn.before_end(self._send_in_turn):
+        if not self.link.read_cycle.before_end(self._send_in_turn):
             self.wake.set()
 
 
@@ -107,24 +107,26 @@ class LedPartitions:
         turn: the read cycle, which batches the writes to followers.
     """
 
-    def __init__(self, controller: Controller, lease: Lease, max_lag: float, turn: Turn) -> None:
+    def __init__(self, controller: Controller, lease: Lease, max_lag: float, read_cycle: ReadCycle) -> None:
         self.lease = lease
-        self.partitions: dict[PartitionKey, Followers] = {}
-        self.links: dict[LeadLink, FollowerLink] = {}
+        self.partitions: dict[PartitionKey, PartitionFollowers] = {}
+        self.links: dict[LinkToFollower, FollowerLink] = {}
         self._controller = controller
         self._max_lag = max_lag
-        self.turn = turn
+        self.read_cycle = read_cycle
         self.now = trio.lowlevel.current_clock().current_time  # faster than `trio.current_time`
         self._isr_to_check: dict[PartitionKey, None] = {}
         self._isr_changed = trio.Event()
-        self._awaiting_lease: dict[Followers, None] = {}  # partitions whose acks may be waiting for the lease
+        self._awaiting_lease: dict[
+            PartitionFollowers, None
+        ] = {}  # partitions whose acks may be waiting for the lease
         # Partitions whose new high watermark has not been sent yet, and since when, oldest first.
-        self.unsent_watermarks: dict[Followers, float] = {}
+        self.unsent_watermarks: dict[PartitionFollowers, float] = {}
         self._timer = trio.CancelScope()  # wakes `send_delayed_watermarks`
         self._timer_due = math.inf
         self._committed_sent = -math.inf  # when a high watermark was last sent without delay
 
-    def begin(self, partition: ReplicaLog) -> Followers:
+    def begin(self, partition: ReplicaLog) -> PartitionFollowers:
         """Start to lead a partition. Its log must contain the start of the leader epoch."""
         machine = Leader(
             self._controller.broker,
@@ -137,11 +139,11 @@ class LedPartitions:
             max_lag=self._max_lag,
             now=trio.current_time(),
         )
-        followers = Followers(self, partition, machine)
+        followers = PartitionFollowers(self, partition, machine)
         self.partitions[followers.key] = followers
         return followers
 
-    def forget(self, followers: Followers) -> None:
+    def forget(self, followers: PartitionFollowers) -> None:
         """Remove a partition that this server no longer leads."""
         if self.partitions.get(followers.key) is followers:
             del self.partitions[followers.key]
@@ -154,7 +156,9 @@ class LedPartitions:
                 session = followers.end_session(follower)
                 if session is not None and continued:
                     # Pausing or resuming reopens the log in the same epoch. Make the follower fetch again.
-                    link.send(followers.key, Fenced(followers.machine.epoch, session, Fence.OLD_SESSION))
+                    link.send(
+                        followers.key, FetchFenced(followers.machine.epoch, session, FenceReason.OLD_SESSION)
+                    )
 
     def lost(self, follower: FollowerLink) -> None:
         """Remove a link, and its sessions."""
@@ -167,7 +171,7 @@ class LedPartitions:
         brokers = self._controller.state.brokers.values()
         return {broker.id: broker.epoch for broker in brokers if broker.state is BrokerState.ACTIVE}
 
-    def schedule_watermark(self, followers: Followers, now: float) -> None:
+    def schedule_watermark(self, followers: PartitionFollowers, now: float) -> None:
         """Schedule a new high watermark to be sent to the followers.
 
         After an idle period it is sent at once, otherwise with the next batch or within WATERMARK_DELAY.
@@ -198,20 +202,20 @@ class LedPartitions:
         for first in range(0, len(due), PARTITIONS_PER_SLICE):
             if first:
                 await trio.lowlevel.checkpoint()
-            with self.turn:
+            with self.read_cycle:
                 for followers in due[first : first + PARTITIONS_PER_SLICE]:
                     if self.unsent_watermarks.pop(followers, None) is not None:
                         followers.offer()
 
-    def await_lease(self, followers: Followers) -> None:
+    def await_lease(self, followers: PartitionFollowers) -> None:
         """Remember to retry a partition's acks, which are waiting for the lease."""
         self._awaiting_lease[followers] = None
 
-    def lacks_lease(self, followers: Followers, now: float) -> bool:
+    def lacks_lease(self, followers: PartitionFollowers, now: float) -> bool:
         """Whether the lease has expired, or the partition's acks are still held from when it had."""
         return now >= self.lease.until or followers in self._awaiting_lease
 
-    def check_isr(self, followers: Followers) -> None:
+    def check_isr(self, followers: PartitionFollowers) -> None:
         """Check soon whether the ISR of a partition has to change."""
         machine = followers.machine
         if len(machine.isr.committed) != len(followers.partition.model.replicas):
@@ -229,7 +233,7 @@ class LedPartitions:
             now = trio.current_time()
             if now - since >= self._max_lag / 5:
                 since = now
-                candidates: Iterable[Followers] = self.partitions.values()
+                candidates: Iterable[PartitionFollowers] = self.partitions.values()
             else:
                 candidates = [self.partitions[key] for key in self._isr_to_check if key in self.partitions]
             self._isr_to_check.clear()
@@ -252,7 +256,7 @@ class LedPartitions:
                 with isolated(followers.partition):
                     followers.partition.role.advanced()
 
-    async def _alter(self, proposals: list[tuple[Followers, IsrChange]]) -> None:
+    async def _alter(self, proposals: list[tuple[PartitionFollowers, IsrChange]]) -> None:
         try:
             outcome = await self._controller.propose(AlterIsr(tuple(change for _, change in proposals)))
         except MetadataError as error:
@@ -264,7 +268,7 @@ class LedPartitions:
         now = trio.current_time()
         for number, (followers, change) in enumerate(proposals):
             with isolated(followers.partition):
-                result = Unknown.UNKNOWN if results is None else results[number]
+                result = UnknownOutcome.UNKNOWN if results is None else results[number]
                 followers.machine.resolve(change, result, now)
                 followers.partition.role.advanced()
                 followers.offer()
@@ -278,7 +282,7 @@ class LedPartitions:
                     followers.metadata(followers.partition.model)
 
 
-class Followers:
+class PartitionFollowers:
     """The followers of one partition, in one leader epoch. `committed_at` is the time of the last commit."""
 
     __slots__ = ("_led", "_repairing", "_sessions", "committed_at", "key", "machine", "partition")
@@ -299,10 +303,10 @@ class Followers:
 
     def appended(self, size: int) -> None:
         """Send newly appended batches of `size` bytes to the followers without waiting for the local sync."""
-        if size > MAX_INLINE_BYTES or not self._led.turn.before_end(self._send_appended):
+        if size > MAX_INLINE_BYTES or not self._led.read_cycle.before_end(self._send_appended):
             self.offer(much=size > MAX_INLINE_BYTES)
         else:
-            self._led.turn.linger()  # the followers will report their positions shortly
+            self._led.read_cycle.linger()  # the followers will report their positions shortly
 
     def _send_appended(self) -> None:
         """Send the last batch directly to caught-up followers, and queue the partition for the others."""
@@ -396,9 +400,9 @@ class Followers:
         answer = machine.handle_fetch(fetch, now)
         if begins:
             self._sessions[follower] = _FetchSession(key, fetch.session)
-        if begins or not isinstance(answer, Accepted):
+        if begins or not isinstance(answer, FetchAccepted):
             follower.link.send(key, answer)
-        if isinstance(answer, Accepted):
+        if isinstance(answer, FetchAccepted):
             if begins or machine.has_more(fetch.broker):
                 follower.link.turns.offer(self.key)
                 follower.send_soon()
@@ -467,7 +471,9 @@ class Followers:
 
         Returns None if the session has ended or the message would tell the follower nothing new.
         """
-        data = self.machine.data(follower.link.broker, place.session, [Batch(*each) for each in described])
+        data = self.machine.data(
+            follower.link.broker, place.session, [BatchInfo(*each) for each in described]
+        )
         if data is None:
             return None
         session, last_sent = self._sessions.get(follower), (data.high_watermark, data.log_start)
@@ -502,7 +508,7 @@ class Followers:
         self._led.forget(self)
 
 
-def _last_batch(log: Log) -> tuple[Batch, bytes] | None:
+def _last_batch(log: Log) -> tuple[BatchInfo, bytes] | None:
     """Return the batch that was just appended, read from the page cache.
 
     Returns None if the caller must use `read_batches`, which also decrypts and handles errors.
@@ -519,4 +525,4 @@ def _last_batch(log: Log) -> tuple[Batch, bytes] | None:
         return None
     if not 0 <= first < active.next_offset:
         return None
-    return Batch(first, active.next_offset, active.last_epoch, size), payload
+    return BatchInfo(first, active.next_offset, active.last_epoch, size), payload

@@ -32,7 +32,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import NoAnswerError
+from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.replication.replica import AskBroker, decode_key, encode_key
 from liftbridge.broker.timeouts import Timeouts
 from liftbridge.core.metadata.model import PartitionKey
@@ -102,7 +102,7 @@ class _RequestBatcher:
         return mine.answer.get(key)
 
 
-class HeldMessages:
+class HandoverBuffer:
     """Exchanges held messages with other brokers, while `run` runs.
 
     Arguments:
@@ -300,7 +300,7 @@ class HeldMessages:
         with trio.move_on_after(self.timeouts.handover_response) as timeout:
             try:
                 answer.ParseFromString(await self._ask(broker, kind, question.SerializeToString()))
-            except (NoAnswerError, DecodeError) as error:
+            except (NoResponseError, DecodeError) as error:
                 logger.warning(
                     "%s does not send the held messages of %d partitions: %s", broker, len(keys), error
                 )

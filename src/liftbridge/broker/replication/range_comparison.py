@@ -17,12 +17,12 @@ from functools import partial
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
+from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
 from liftbridge.broker.replication.range_transfer import RangeRefusedError, asked_replica
 from liftbridge.broker.replication.replica import AskBroker, Replica, encode_key, key_of
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_message
-from liftbridge.log import CorruptBatchError, Log, LogError, differing, xxh64
+from liftbridge.log import CorruptBatchError, Log, LogError, differing_digests, xxh64
 from liftbridge.proto import internal_pb2
 
 COMPARE_RANGE = "replicas.compare_range"
@@ -37,7 +37,7 @@ Spend = Callable[[int], None]
 
 
 @dataclass
-class Difference:
+class ReplicaDifference:
     """A range of offsets whose messages differ between replicas. The replicas in each group agree."""
 
     first: int
@@ -109,12 +109,12 @@ class RangeComparison:
             size += len(digests)
         return b"".join(parts), place
 
-    async def compare(self, replica: Replica, first: int, following: int) -> list[Difference]:
+    async def compare(self, replica: Replica, first: int, following: int) -> list[ReplicaDifference]:
         """Compare a range with all in-sync replicas. Returns the differences.
 
         Replicas that do not respond are skipped. Raises OSError, LogError.
         """
-        differences: list[Difference] = []
+        differences: list[ReplicaDifference] = []
         following = min(following, replica.data.high_watermark + 1)
         while first < following:
             digests, reached, read = await trio.to_thread.run_sync(
@@ -152,7 +152,7 @@ class RangeComparison:
         try:
             with trio.fail_after(REQUEST_TIMEOUT):
                 answer.ParseFromString(await self._ask(broker, COMPARE_RANGE, question.SerializeToString()))
-        except (UnreachableError, LostError, DecodeError, trio.TooSlowError):
+        except (UnreachableError, ResponseLostError, DecodeError, trio.TooSlowError):
             found.silent.add(broker)
             return following
         if answer.refusal:
@@ -161,7 +161,7 @@ class RangeComparison:
         if answer.equal:
             return following
         found.answers[broker] = answer.digests
-        for offset, own, other in differing(digests, answer.digests):
+        for offset, own, other in differing_digests(digests, answer.digests):
             found.own[offset] = own
             found.others[offset][broker] = other
         return min(following, answer.next) if answer.next > first else following
@@ -182,7 +182,7 @@ class _ComparisonResults:
     others: defaultdict[int, dict[str, int]] = field(default_factory=lambda: defaultdict(dict))
     silent: set[str] = field(default_factory=set)
 
-    def add_to(self, differences: list[Difference], brokers: list[str], following: int) -> None:
+    def add_to(self, differences: list[ReplicaDifference], brokers: list[str], following: int) -> None:
         """Append the differences below the offset `following`, merging adjacent ones."""
         answering = [each for each in brokers if each not in self.silent]
         for offset in sorted(each for each in self.own if each < following):
@@ -191,17 +191,17 @@ class _ComparisonResults:
             if last is not None and (last.last + 1, last.groups) == (offset, groups):
                 last.last = offset
             else:
-                differences.append(Difference(offset, offset, groups))
+                differences.append(ReplicaDifference(offset, offset, groups))
 
     def _groups(
-        self, offset: int, answering: list[str], differing: Mapping[str, int]
+        self, offset: int, answering: list[str], differing_digests: Mapping[str, int]
     ) -> tuple[tuple[str, ...], ...]:
         """Return the replicas that agree at an offset, the largest group first."""
         groups: defaultdict[int, list[str]] = defaultdict(list)
         groups[self.own[offset]].append(self.leader)
         for broker in answering:
             if broker not in self.answers or _has(self.answers[broker], offset):
-                groups[differing.get(broker, self.own[offset])].append(broker)
+                groups[differing_digests.get(broker, self.own[offset])].append(broker)
         return tuple(sorted((tuple(group) for group in groups.values()), key=len, reverse=True))
 
 

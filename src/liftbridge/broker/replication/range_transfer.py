@@ -18,7 +18,7 @@ from google.protobuf.message import DecodeError
 from liftbridge.broker.replication.replica import AskBroker, Replica, decode_key, encode_key, key_of
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_message
-from liftbridge.log import LogError, Piece, read_range
+from liftbridge.log import LogError, RangePiece, read_range
 from liftbridge.proto import internal_pb2
 
 READ_RANGE = "replicas.read_range"
@@ -94,7 +94,7 @@ def _refusal(reason: str) -> bytes:
     return internal_pb2.RangeAnswer(refusal=reason).SerializeToString()
 
 
-def _encode(pieces: list[Piece], skip: int) -> bytes:
+def _encode(pieces: list[RangePiece], skip: int) -> bytes:
     answer = internal_pb2.RangeAnswer()
     first = pieces[0]
     if len(first.batches) > 2 * RESPONSE_BYTES:
@@ -109,10 +109,12 @@ def _encode(pieces: list[Piece], skip: int) -> bytes:
     return answer.SerializeToString()
 
 
-async def ask_range(ask: AskBroker, broker: str, replica: Replica, first: int, following: int) -> list[Piece]:
+async def ask_range(
+    ask: AskBroker, broker: str, replica: Replica, first: int, following: int
+) -> list[RangePiece]:
     """Request the offsets from `first` up to `following` from a broker. The result may be only a prefix.
 
-    Raises RangeRefusedError, UnreachableError, LostError.
+    Raises RangeRefusedError, UnreachableError, ResponseLostError.
     """
     question = internal_pb2.ReadRange(
         partition=encode_key(key_of(replica)),
@@ -130,18 +132,18 @@ async def ask_range(ask: AskBroker, broker: str, replica: Replica, first: int, f
             raise RangeRefusedError(f"the answer of {broker} is unreadable: {error}") from error
         if answer.refusal:
             raise RangeRefusedError(answer.refusal)
-        pieces = [Piece(each.first, each.next, each.batches, each.damaged) for each in answer.pieces]
+        pieces = [RangePiece(each.first, each.next, each.batches, each.damaged) for each in answer.pieces]
         _check(broker, pieces, first, following)
         if not answer.size:
             return pieces
         begun += pieces[0].batches
         if len(begun) >= answer.size:
-            return [Piece(first, pieces[0].next_offset, begun)]
+            return [RangePiece(first, pieces[0].next_offset, begun)]
         if not pieces[0].batches:
             raise RangeRefusedError(f"the answer of {broker} ends after {len(begun)} of {answer.size} bytes")
 
 
-def _check(broker: str, pieces: list[Piece], first: int, following: int) -> None:
+def _check(broker: str, pieces: list[RangePiece], first: int, following: int) -> None:
     """Raise RangeRefusedError unless the pieces are the beginning of the range."""
     place = first
     for piece in pieces:

@@ -24,10 +24,10 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.metadata.forwarding import LostError, UnreachableError
+from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
 from liftbridge.broker.replication.range_transfer import RangeRefusedError, ask_range
 from liftbridge.broker.replication.replica import AskBroker, Replica
-from liftbridge.log import Copied, Damage, LogClosedError, LogError, ReceivedBatches
+from liftbridge.log import CopiedRange, Damage, LogClosedError, LogError, ReceivedBatches
 from liftbridge.util.backoff import Backoff
 
 # How long a reader waits for a repair. It allows for all servers of the cluster having just started.
@@ -110,7 +110,7 @@ class _FetchedRanges:
         unanswered: the replicas that may have more, and why they have not answered.
     """
 
-    copied: list[Copied] = field(default_factory=list)
+    copied: list[CopiedRange] = field(default_factory=list)
     sources: dict[str, None] = field(default_factory=dict)
     unanswered: dict[str, str] = field(default_factory=dict)
     size: int = 0
@@ -326,10 +326,16 @@ class Repairer:
                         missing.append((piece.first, piece.next_offset))
                         continue
                     batches = ReceivedBatches(piece.batches, piece.first) if piece.batches else None
-                    fetched.copied.append(Copied(piece.first, piece.next_offset, batches))
+                    fetched.copied.append(CopiedRange(piece.first, piece.next_offset, batches))
                     fetched.sources[source] = None
                     fetched.size += len(piece.batches)
-            except (RangeRefusedError, UnreachableError, LostError, ValueError, trio.TooSlowError) as error:
+            except (
+                RangeRefusedError,
+                UnreachableError,
+                ResponseLostError,
+                ValueError,
+                trio.TooSlowError,
+            ) as error:
                 fetched.unanswered[source] = str(error) or f"no answer within {REQUEST_TIMEOUT:g} seconds"
                 return [*missing, (place, following)]
             place = pieces[-1].next_offset

@@ -8,7 +8,7 @@ from typing import Protocol
 
 import trio
 
-from liftbridge.broker.partition_health import Cause
+from liftbridge.broker.partition_health import ProblemCause
 from liftbridge.broker.peers import LinkError
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.core.metadata.model import PartitionKey, Stream
@@ -16,7 +16,7 @@ from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.log import Log
 from liftbridge.proto import internal_pb2
 
-# Sends a request of a kind to a broker, and returns the answer. Raises UnreachableError, LostError.
+# Sends a request of a kind to a broker, and returns the answer. Raises UnreachableError, ResponseLostError.
 AskBroker = Callable[[str, str, bytes], Awaitable[bytes]]
 
 logger = logging.getLogger("liftbridge.replication")
@@ -59,7 +59,7 @@ class ReplicaLog(Protocol):
     def repaired(self) -> Callable[[int, str], Awaitable[bool]]:
         """A function that reports (damaged offset, finder) and returns whether the repair succeeded."""
 
-    def fail(self, reason: str, cause: Cause = Cause.WRITE_FAILED) -> None:
+    def fail(self, reason: str, cause: ProblemCause = ProblemCause.WRITE_FAILED) -> None:
         """Take the partition offline, because its log is unusable."""
 
 

@@ -29,10 +29,10 @@ import trio
 
 from liftbridge.broker.datadir.replica_files import held_elsewhere
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.peers import FollowLink, LeadLink, Peers
+from liftbridge.broker.peers import LinkToFollower, LinkToLeader, PeerLinkManager
 from liftbridge.broker.replication.fetcher import Fetcher
 from liftbridge.broker.replication.fill_rate import CatchUpThrottle
-from liftbridge.broker.replication.followers import FollowerLink, Followers, LedPartitions
+from liftbridge.broker.replication.followers import FollowerLink, LedPartitions, PartitionFollowers
 from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.broker_operations import BrokerOperation, WithdrawReplicas
@@ -42,7 +42,7 @@ from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.replication.follower import Follower, sessions_of
 from liftbridge.core.replication.lease import Lease
-from liftbridge.core.replication.messages import Data, Fence, Fenced, FetchPosition, ToFollower
+from liftbridge.core.replication.messages import Data, FenceReason, FetchFenced, FetchPosition, ToFollower
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # The maximum number of bytes that a partition sends per round-robin turn. A larger batch is sent alone.
@@ -61,7 +61,7 @@ class _UpstreamBroker:
 
     def __init__(self) -> None:
         self.fetchers: dict[PartitionKey, Fetcher] = {}
-        self.link: FollowLink | None = None
+        self.link: LinkToLeader | None = None
         self.scope = trio.CancelScope()
 
     def receive_batch(self, key: PartitionKey, data: Data, payload: bytes) -> None:
@@ -81,7 +81,7 @@ class Replicator:
     def __init__(
         self,
         controller: Controller,
-        peers: Peers,
+        peers: PeerLinkManager,
         lease: Lease,
         *,
         max_lag: float,
@@ -104,7 +104,7 @@ class Replicator:
             max_lag * IDLE_REPORT_FRACTION, max(max_idle, MIN_IDLE_REPORT_INTERVAL)
         )
         self.lease = lease
-        self._led = LedPartitions(controller, lease, max_lag, peers.turn)
+        self._led = LedPartitions(controller, lease, max_lag, peers.read_cycle)
         self._upstreams: dict[str, _UpstreamBroker] = {}
         self._sessions_epoch = 0
         self._sessions: Iterator[int] = iter(())
@@ -112,7 +112,7 @@ class Replicator:
 
     # -- leading and following
 
-    def lead(self, partition: ReplicaLog) -> Followers:
+    def lead(self, partition: ReplicaLog) -> PartitionFollowers:
         """Start to lead a partition. Its log must contain the start of the leader epoch."""
         followers = self._led.begin(partition)
         if any(followers.key in follower.early_fetches for follower in self._led.links.values()):
@@ -196,7 +196,7 @@ class Replicator:
         with upstream.scope:
             await self._peers.follow(leader, partial(self._run_follow_link, upstream))
 
-    async def _run_follow_link(self, upstream: _UpstreamBroker, link: FollowLink) -> None:
+    async def _run_follow_link(self, upstream: _UpstreamBroker, link: LinkToLeader) -> None:
         upstream.link = link
         try:
             async for fetcher in in_slices(upstream.fetchers.values()):
@@ -217,7 +217,7 @@ class Replicator:
     def _receive(
         self,
         upstream: _UpstreamBroker,
-        link: FollowLink,
+        link: LinkToLeader,
         received: list[tuple[PartitionKey, ToFollower, bytes]],
     ) -> None:
         for key, message, payload in received:
@@ -236,7 +236,7 @@ class Replicator:
                     with isolated(fetcher.partition):
                         fetcher.send_position()
 
-    async def _accept(self, link: LeadLink) -> None:
+    async def _accept(self, link: LinkToFollower) -> None:
         """Serve a following broker until its link is lost."""
         follower = FollowerLink(link, link.guarded(partial(self._send_in_turn, link)))
         self._led.links[link] = follower
@@ -255,7 +255,9 @@ class Replicator:
             link.on_received = link.on_position = None
             self._led.lost(follower)
 
-    def _handle_fetches(self, link: LeadLink, fetches: list[tuple[PartitionKey, FetchPosition]]) -> None:
+    def _handle_fetches(
+        self, link: LinkToFollower, fetches: list[tuple[PartitionKey, FetchPosition]]
+    ) -> None:
         follower = self._led.links[link]
         for key in link.take_forgotten():
             if (followers := self._led.partitions.get(key)) is not None:
@@ -283,7 +285,7 @@ class Replicator:
             # The follower knows the new leader epoch before this broker does.
             follower.early_fetches[key] = fetch
         else:
-            follower.link.send(key, Fenced(epoch, fetch.session, Fence.NOT_LEADING))
+            follower.link.send(key, FetchFenced(epoch, fetch.session, FenceReason.NOT_LEADING))
 
     async def _handle_early_fetches(self, key: PartitionKey) -> None:
         """Handle the fetch positions that arrived before this broker led."""
@@ -295,12 +297,12 @@ class Replicator:
     async def _send(self, follower: FollowerLink) -> None:
         link = follower.link
         while True:
-            turn = link.turns.next()
-            if turn is None:
+            read_cycle = link.turns.next()
+            if read_cycle is None:
                 follower.wake = trio.Event()
                 await follower.wake.wait()
                 continue
-            key, size = turn
+            key, size = read_cycle
             followers = self._led.partitions.get(key)
             if followers is None:
                 link.turns.remove(key)
@@ -316,15 +318,15 @@ class Replicator:
                 self._fill_rate.sent(sent, trio.current_time())
             await trio.lowlevel.checkpoint()
 
-    def _send_in_turn(self, link: LeadLink) -> None:
+    def _send_in_turn(self, link: LinkToFollower) -> None:
         """Send small amounts of queued data inline, and wake the link's task for the rest."""
         follower = self._led.links.get(link)
         if follower is None:
             return  # the link was lost during this read cycle
         for _ in range(PARTITIONS_PER_SLICE):
-            if follower.wake.is_set() or (turn := link.turns.next()) is None:
+            if follower.wake.is_set() or (read_cycle := link.turns.next()) is None:
                 return
-            key, size = turn
+            key, size = read_cycle
             followers = self._led.partitions.get(key)
             if followers is None:
                 link.turns.remove(key)

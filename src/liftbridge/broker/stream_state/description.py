@@ -7,7 +7,7 @@ The dead letters of a stream's queues are in a separate stream, which is copied 
 
 Invariant: the copy of an encrypted stream is encrypted, unless an override says otherwise.
 
-Tests: tests/cli/test_cli_backup_state.py.
+Tests: tests/cli/transfer/test_cli_backup_state.py.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ Invariants:
   following offsets, and no consumer may treat them as already handled.
 - In a mirror, `write` does not replace what the mirror's own consumers have stored.
 
-Tests: tests/cli/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
+Tests: tests/cli/transfer/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations

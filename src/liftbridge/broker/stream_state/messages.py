@@ -1,6 +1,6 @@
 """The form of a message in a backup, and when it expires.
 
-Tests: tests/cli/test_cli_backup.py.
+Tests: tests/cli/transfer/test_cli_backup.py.
 """
 
 from __future__ import annotations

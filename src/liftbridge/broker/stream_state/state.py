@@ -3,7 +3,7 @@
 A server responds to `ExportStream` with `read_page`, and `export_stream` collects these pages for a backup or
 a mirror. `import_state` stores items, for `RestoreState` or for a mirror.
 
-Tests: tests/cli/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
+Tests: tests/cli/transfer/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
 """
 
 from __future__ import annotations

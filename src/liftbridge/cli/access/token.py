@@ -20,7 +20,7 @@ from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument
 from liftbridge.cli.common.session import add_json, completes, run_local
 from liftbridge.protocol import token_file as tokens
-from liftbridge.protocol.token_file import NEVER, Entry, TokenFileError, shown_time
+from liftbridge.protocol.token_file import NEVER, TokenEntry, TokenFileError, shown_time
 from liftbridge.util.formatting import counted
 
 FILE_VARIABLE = "LIFTBRIDGE_TLS_CLIENT_AUTHZ_TOKENS"
@@ -114,7 +114,7 @@ def _password() -> str:
     return password
 
 
-def _document(entry: Entry) -> dict[str, object]:
+def _document(entry: TokenEntry) -> dict[str, object]:
     return {
         "client": entry.name,
         "id": entry.id,
@@ -141,9 +141,9 @@ def _list(options: argparse.Namespace, path: Path, output: CommandOutput) -> Non
 
 
 def _revoke(options: argparse.Namespace, path: Path, output: CommandOutput) -> None:
-    removed: list[Entry] = []
+    removed: list[TokenEntry] = []
 
-    def edit(entries: tuple[Entry, ...]) -> tuple[Entry, ...]:
+    def edit(entries: tuple[TokenEntry, ...]) -> tuple[TokenEntry, ...]:
         removed.extend(
             entry for entry in entries if entry.name == options.name and options.id in (None, entry.id)
         )

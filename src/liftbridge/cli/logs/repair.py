@@ -13,7 +13,7 @@ from pathlib import Path
 from liftbridge.admin.logs.files import repair_partition
 from liftbridge.cli.logs.dump import finding_as_text
 from liftbridge.log import Damage
-from liftbridge.log.accept_loss import Repaired
+from liftbridge.log.accept_loss import RepairedSegment
 from liftbridge.log.inspect import Finding, LogInspector
 
 
@@ -45,7 +45,7 @@ def _print_damage(partition: Path, damage: Sequence[Finding], as_json: bool) -> 
         print(f"  {finding_as_text(each, partition)}")
 
 
-def _print_repaired(partition: Path, repaired: Sequence[Repaired], as_json: bool) -> None:
+def _print_repaired(partition: Path, repaired: Sequence[RepairedSegment], as_json: bool) -> None:
     if as_json:
         document = {
             "type": "repaired",

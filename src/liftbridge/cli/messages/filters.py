@@ -42,7 +42,7 @@ def check_filter(
     subjects: list[str] | None, keys: list[bytes] | None, headers: dict[str, bytes | None] | None
 ) -> None:
     """Raise CommandError if the client would refuse a filter."""
-    from liftbridge.client._subscribe.filters import Filter
+    from liftbridge.protocol.filters import Filter
 
     try:
         Filter.of(subjects, keys, headers)

@@ -26,7 +26,7 @@ from liftbridge.cli.common.parsing import CommandParser
 
 if TYPE_CHECKING:
     from liftbridge.admin.dev.supervisor import ServerProcess
-    from liftbridge.broker.app import Addresses
+    from liftbridge.broker.app import ServerAddresses
 
 
 def parser() -> argparse.ArgumentParser:
@@ -94,7 +94,7 @@ def _run(options: argparse.Namespace) -> int:
     if options.nodes > 1:
         return _run_cluster(options, settings)
 
-    def started(addresses: Addresses) -> None:
+    def started(addresses: ServerAddresses) -> None:
         _start_console(options, [f"{addresses.grpc_host}:{addresses.grpc_port}"])
         print(welcome(addresses, options), flush=True)
 
@@ -106,7 +106,7 @@ def _run(options: argparse.Namespace) -> int:
     )
 
 
-def welcome(addresses: Addresses, options: argparse.Namespace) -> str:
+def welcome(addresses: ServerAddresses, options: argparse.Namespace) -> str:
     """Return the text that is printed once a single server is ready."""
     from liftbridge.util.printable import hide_users
 

@@ -19,7 +19,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from liftbridge.admin.errors import Exit
-from liftbridge.broker.app import Addresses, Server, run_until_signal
+from liftbridge.broker.app import Server, ServerAddresses, run_until_signal
 from liftbridge.broker.cluster.bootstrap import NotAcceptedError
 from liftbridge.broker.config import Config, ConfigError
 from liftbridge.broker.config.written_values import suspicions
@@ -29,10 +29,10 @@ from liftbridge.broker.lifecycle import Lifecycle
 from liftbridge.broker.metadata.controller import ControllerStartError
 from liftbridge.broker.metadata.initial_journal import BootstrapError
 from liftbridge.broker.obs import logs, notify
-from liftbridge.broker.obs.endpoint import Endpoint
-from liftbridge.broker.parts import Parts, ServerStartError, background
+from liftbridge.broker.obs.endpoint import MonitoringEndpoint
+from liftbridge.broker.services import ServerStartError, ServiceRegistry, background
 from liftbridge.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
-from liftbridge.util.launcher import Ready
+from liftbridge.util.launcher import ReadyNotification
 from liftbridge.util.printable import hide_users, printable
 
 if sys.version_info < (3, 11):
@@ -56,7 +56,7 @@ def run_server(
     *,
     embedded_host: str | None = None,
     embedded_port: int | None = None,
-    started: Callable[[Addresses], None] = lambda addresses: None,
+    started: Callable[[ServerAddresses], None] = lambda addresses: None,
 ) -> int:
     """Run a server in the foreground until a signal stops it, and return the exit status."""
 
@@ -73,10 +73,10 @@ def run_server(
             logging.getLogger("liftbridge").warning("%s", warning)
         notifier = notify.from_environment(os.environ)
 
-        def observe(parts: Parts) -> Callable[..., Awaitable[None]]:
+        def observe(services: ServiceRegistry) -> Callable[..., Awaitable[None]]:
             if notifier is not None:
-                notifier.reasons = parts.unready
-            return Endpoint(parts, os.environ.get("LIFTBRIDGE_READY_URL_FILE")).run
+                notifier.reasons = services.unready
+            return MonitoringEndpoint(services, os.environ.get("LIFTBRIDGE_READY_URL_FILE")).run
 
         server = Server(
             config,
@@ -86,13 +86,13 @@ def run_server(
             lifecycle=Lifecycle(None if notifier is None else notifier.enter),
         )
 
-        def up(addresses: Addresses) -> None:
+        def up(addresses: ServerAddresses) -> None:
             # Objects created during startup live until exit, so exclude them from future collections.
             gc.collect()
             gc.freeze()
             if notifier is not None:
                 nats = tuple(map(hide_users, addresses.nats))
-                notifier.announce(Ready(addresses.grpc_host, addresses.grpc_port, nats))
+                notifier.announce(ReadyNotification(addresses.grpc_host, addresses.grpc_port, nats))
             started(addresses)
 
         async def serve() -> None:

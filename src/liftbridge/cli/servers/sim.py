@@ -17,7 +17,7 @@ from liftbridge.cli.common.parsing import CommandParser, integer
 from liftbridge.cli.common.session import add_json
 
 if TYPE_CHECKING:
-    from liftbridge.sim.results import Result
+    from liftbridge.sim.results import SimulationResult
 
 _DESCRIPTION = """Simulate clusters in virtual time under injected faults: lost, delayed and duplicated
 messages, crashes, power failures, disk damage and membership changes. `consensus` runs the Raft core, and
@@ -70,13 +70,13 @@ def parser() -> argparse.ArgumentParser:
 
 
 def _run(parser: CommandParser, options: argparse.Namespace) -> int:
-    from liftbridge.sim.seeds import Sum, runs
+    from liftbridge.sim.seeds import SimulationTotals, runs
 
     if options.profile not in (None, *KINDS[options.kind]):
         parser.error(
             f"there is no profile {options.profile} of {options.kind}: {', '.join(KINDS[options.kind])}"
         )
-    total = Sum()
+    total = SimulationTotals()
     began = time.process_time()
     try:
         for result in runs(options.kind, options.seed, options.seeds, options.profile, trace=options.trace):
@@ -99,7 +99,7 @@ def _run(parser: CommandParser, options: argparse.Namespace) -> int:
     return Exit.FAILED if total.problems else Exit.OK
 
 
-def _as_json(result: Result) -> dict[str, object]:
+def _as_json(result: SimulationResult) -> dict[str, object]:
     document: dict[str, object] = {
         "kind": result.kind,
         "seed": result.seed,

@@ -78,11 +78,11 @@ async def _destination(options: argparse.Namespace, source: lc.Client) -> AsyncI
 async def _copy(options: argparse.Namespace, source: lc.Client, output: CommandOutput) -> None:
     # Imported late, since the other `stream` actions do not need these modules.
     from liftbridge.backup.copy import copy_stream
-    from liftbridge.backup.plan import Choices
+    from liftbridge.backup.plan import RestoreOptions
     from liftbridge.broker.stream_state.state import stream_settings
     from liftbridge.cli.common.output import TerminalReporter
 
-    choices = Choices(
+    choices = RestoreOptions(
         name=None if options.copy == options.name else options.copy,
         subjects=options.subject,
         settings=stream_settings(vars(options)),

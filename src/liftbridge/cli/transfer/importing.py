@@ -15,7 +15,7 @@ from liftbridge.cli.common.session import add_json, completes, fail
 from liftbridge.util.progress import ProgressBar
 
 if TYPE_CHECKING:
-    from liftbridge.importing.importer import Imported
+    from liftbridge.importing.importer import ImportTotals
 
 _HELP = """Copy the streams, messages, cursors and consumer group positions of stopped servers of the original
 Liftbridge into a new data directory. The original directories are not modified. To continue an interrupted
@@ -54,13 +54,13 @@ def run(options: argparse.Namespace) -> int:
     from liftbridge.broker.datadir.identity import DataDirectoryError
     from liftbridge.broker.metadata.journal import JournalError
     from liftbridge.importing.errors import ImportingError
-    from liftbridge.importing.importer import Importer, Report
+    from liftbridge.importing.importer import Importer, ImportReporter
     from liftbridge.log.errors import LogError
 
     try:
         config = load(options.config, {"data.dir": str(options.data_dir)}, os.environ)
         with ProgressBar(1, "importing", tell=_print_progress) as bar:
-            importer = Importer(config, Report(note, bar.update), skip_missing=options.skip_missing)
+            importer = Importer(config, ImportReporter(note, bar.update), skip_missing=options.skip_missing)
             imported = importer.run(options.directories)
     except ConfigError as error:
         return fail(options, Exit.USAGE, str(error))
@@ -76,7 +76,7 @@ def run(options: argparse.Namespace) -> int:
     return Exit.FAILED if imported.damaged else Exit.OK
 
 
-def _print_result(imported: Imported, options: argparse.Namespace) -> None:
+def _print_result(imported: ImportTotals, options: argparse.Namespace) -> None:
     if imported.altered:
         note(f"{imported.altered} subjects and header names were not UTF-8; invalid bytes became U+FFFD")
     if imported.damaged:

@@ -25,7 +25,7 @@ from liftbridge.cli.streams.settings import add_settings
 from liftbridge.util.formatting import time_as_text
 
 if TYPE_CHECKING:
-    from liftbridge.backup.plan import Choices, NextBlock, Plan
+    from liftbridge.backup.plan import NextBlock, RestoreOptions, RestorePlanner
 
 
 def parser() -> argparse.ArgumentParser:
@@ -109,9 +109,9 @@ def _list(options: argparse.Namespace, output: CommandOutput) -> None:
     """Show the backups in object storage."""
     if not is_url(options.file):
         raise CommandError("--list is for object storage; --dry-run shows what a file has", Exit.USAGE)
-    from liftbridge.backup.objects.reading import Reader
+    from liftbridge.backup.objects.reading import ObjectBackupReader
 
-    reader, rows = Reader(options.file, output.note), []
+    reader, rows = ObjectBackupReader(options.file, output.note), []
     for each in reversed(list(reader.summaries())):
         row = {
             "backup": each.number,
@@ -138,24 +138,24 @@ def _blocks(options: argparse.Namespace) -> Iterator[NextBlock]:
 
 @contextmanager
 def _stored_blocks(options: argparse.Namespace) -> Iterator[Iterator[backup_pb2.Block]]:
-    from liftbridge.backup.objects.reading import Reader
+    from liftbridge.backup.objects.reading import ObjectBackupReader
 
-    with closing(Reader(options.file, CommandOutput(as_json=options.json).note)) as reader:
+    with closing(ObjectBackupReader(options.file, CommandOutput(as_json=options.json).note)) as reader:
         yield reader.blocks(options.stream, options.until)
 
 
-def _choices(options: argparse.Namespace) -> Choices:
-    from liftbridge.backup.plan import Choices
+def _choices(options: argparse.Namespace) -> RestoreOptions:
+    from liftbridge.backup.plan import RestoreOptions
     from liftbridge.broker.stream_state.state import stream_settings
 
     settings, consumers = stream_settings(vars(options)), not options.without_positions
-    return Choices(options.stream, options.name, options.subject, settings, options.until, consumers)
+    return RestoreOptions(options.stream, options.name, options.subject, settings, options.until, consumers)
 
 
 async def _dry_run(options: argparse.Namespace, output: CommandOutput) -> None:
-    from liftbridge.backup.restore import DryRun
+    from liftbridge.backup.restore import RestoreDryRun
 
-    dry_run = DryRun(_choices(options), TerminalReporter(output.note))
+    dry_run = RestoreDryRun(_choices(options), TerminalReporter(output.note))
     with _blocks(options) as next_block:
         block = await dry_run.plan.read(next_block)
         await _check_cluster(options, output, dry_run.plan)
@@ -181,7 +181,7 @@ async def _dry_run(options: argparse.Namespace, output: CommandOutput) -> None:
     output.table(("STREAM", "PARTITION", "MESSAGES", "NEXT OFFSET"), rows)
 
 
-async def _check_cluster(options: argparse.Namespace, output: CommandOutput, plan: Plan) -> None:
+async def _check_cluster(options: argparse.Namespace, output: CommandOutput, plan: RestorePlanner) -> None:
     try:
         async with connect(options) as client:
             await plan.check_target(client)
@@ -197,9 +197,9 @@ async def _check_cluster(options: argparse.Namespace, output: CommandOutput, pla
 
 
 async def _restore(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
-    from liftbridge.backup.restore import Restore
+    from liftbridge.backup.restore import StreamRestorer
 
-    restore = Restore(_choices(options), TerminalReporter(), client, options.timeout)
+    restore = StreamRestorer(_choices(options), TerminalReporter(), client, options.timeout)
     with _blocks(options) as next_block:
         await restore.run(next_block)
     state_time, streams = restore.plan.state_time, restore.streams.values()

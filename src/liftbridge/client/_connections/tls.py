@@ -1,7 +1,8 @@
 """A TLS context that picks up renewed certificates and keys for new connections.
 
-`ssl.SSLContext` reads its files once and cannot remove a CA. `RenewedContext` therefore records its setup
-calls, and replays them on a new context when one of the files changes. Open connections keep their context.
+`ssl.SSLContext` reads its files once and cannot remove a CA. `ReloadingSSLContext` therefore records its
+setup calls, and replays them on a new context when one of the files changes. Open connections keep their
+context.
 
 Invariant: if the changed files are unusable, the last context stays in use. This happens when a new
 certificate is written before its key.
@@ -46,14 +47,14 @@ def tls_context(
     """
     if key is not None and certificate is None:
         raise ValueError("a key needs a certificate: pass certificate=... as well")
-    context = RenewedContext()
+    context = ReloadingSSLContext()
     context.minimum_version = ssl.TLSVersion.TLSv1_2
     if ca is None:
         context.load_default_certs()
     else:
         context.load_verify_locations(ca)
     if certificate is not None:
-        phrase = PassPhrase(key or certificate, password)
+        phrase = PassphraseCallback(key or certificate, password)
         try:
             context.load_cert_chain(certificate, key, phrase)
         except ssl.SSLError as error:
@@ -68,7 +69,7 @@ def tls_context(
     return context
 
 
-class PassPhrase:
+class PassphraseCallback:
     """The callback that gives OpenSSL the passphrase of an encrypted key. It prompts at most once."""
 
     def __init__(self, file: str | PathLike[str], given: str | None) -> None:
@@ -109,14 +110,14 @@ _PROPERTIES = (
 )
 
 
-class RenewedContext(ssl.SSLContext):
+class ReloadingSSLContext(ssl.SSLContext):
     """A client `ssl.SSLContext` that reloads its certificate and key files when they change."""
 
     _steps: list[tuple[Callable[..., Any], tuple[Any, ...], dict[str, Any]]]
     _states: dict[str, FileState | None]
     _latest: ssl.SSLContext | None
 
-    def __new__(cls, *_: Any, **__: Any) -> RenewedContext:
+    def __new__(cls, *_: Any, **__: Any) -> ReloadingSSLContext:
         context = super().__new__(cls, ssl.PROTOCOL_TLS_CLIENT)
         context._steps, context._states, context._latest = [], {}, None
         return context

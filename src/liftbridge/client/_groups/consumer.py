@@ -34,7 +34,6 @@ from liftbridge.client._connections.routing import Router
 from liftbridge.client._groups.creation_times import CreationTimeLookup
 from liftbridge.client._groups.heartbeats import HeartbeatThread
 from liftbridge.client._groups.membership import Membership, MemberStatus
-from liftbridge.client._subscribe.filters import Filter
 from liftbridge.client._subscribe.subscription import GroupMember, OnGap, Subscription, SubscriptionSpec
 from liftbridge.client._tracing.tracing import reading_of
 from liftbridge.client._util.background import protected
@@ -57,6 +56,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, Message, StartPosition, Timestamp, names_of, nanoseconds_of
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.filters import Filter
 
 logger = logging.getLogger("liftbridge.client")
 

@@ -34,7 +34,6 @@ import anyio.lowlevel
 from liftbridge.client._connections.connection import Call
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, TRANSIENT, RetryBudget
 from liftbridge.client._connections.routing import Router
-from liftbridge.client._subscribe.filters import CONFIRMED, Filter
 from liftbridge.client._tracing.tracing import receiving
 from liftbridge.client._util.time_slice import TimeSlice
 from liftbridge.client.errors import (
@@ -70,6 +69,7 @@ from liftbridge.client.values import (
     partition_of,
 )
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, Filter
 from liftbridge.protocol.grpc_messages import message_frame
 
 if TYPE_CHECKING:
@@ -506,7 +506,7 @@ class Subscription:
         self._call = call
         self._lost = None
         self._handshake = first[1:]
-        self._confirmed = CONFIRMED in call.leading
+        self._confirmed = FILTER_CONFIRMED_HEADER in call.leading
         self._gap_follows = False
         self._check_truncation = True
         self._live_since = anyio.current_time()

@@ -20,7 +20,7 @@ _KINDS |= {"uint": "uint", "json": "json"}
 
 
 class Column(NamedTuple):
-    """A column definition for `Rows` in `_table.pyx`, which lists the valid kinds and sources.
+    """A column definition for `ArrowBatchBuilder` in `_table.pyx`, which lists the valid kinds and sources.
 
     Attributes:
         source: The part of the message that the column shows, or "field" for a JSON field or list item.

@@ -1,7 +1,13 @@
 """Imports of the compiled table code, with a helpful error for liftbridge-client, which lacks it."""
 
 try:
-    from liftbridge.native._table import FilterRules, Rows, Span, close_streams, stream_capsule
+    from liftbridge.native._table import (
+        ArrowBatchBuilder,
+        FilterRules,
+        PartitionRange,
+        close_streams,
+        stream_capsule,
+    )
 except ModuleNotFoundError as error:
     raise ModuleNotFoundError(
         "client.table needs the full package liftbridge, because liftbridge-client has no compiled code: run "
@@ -9,4 +15,4 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from None
 
-__all__ = ["FilterRules", "Rows", "Span", "close_streams", "stream_capsule"]
+__all__ = ["FilterRules", "ArrowBatchBuilder", "PartitionRange", "close_streams", "stream_capsule"]

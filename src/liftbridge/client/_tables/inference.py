@@ -18,15 +18,15 @@ MAX_FIELDS = 1000
 _EXACT_IN_FLOAT = 1 << 53
 
 
-class Shape:
+class JsonShape:
     """The types and integer range seen so far at one path in the JSON values."""
 
     def __init__(self, depth: int = 0) -> None:
         self._depth = depth
         self._types: set[type] = set()
         self._least = self._greatest = 0
-        self._fields: dict[str, Shape] = {}
-        self._items: Shape | None = None
+        self._fields: dict[str, JsonShape] = {}
+        self._items: JsonShape | None = None
 
     def add_document(self, value: bytes) -> None:
         """Add a message value to the sample.
@@ -48,13 +48,13 @@ class Shape:
         elif self._depth >= MAX_DEPTH:
             return
         elif isinstance(value, list):
-            self._items = self._items or Shape(self._depth + 1)
+            self._items = self._items or JsonShape(self._depth + 1)
             for item in value:
                 self._items._add(item)
         elif isinstance(value, dict):
             for name, item in value.items():
                 if name not in self._fields and len(self._fields) <= MAX_FIELDS and is_name(name):
-                    self._fields[name] = Shape(self._depth + 1)
+                    self._fields[name] = JsonShape(self._depth + 1)
                 if name in self._fields:
                     self._fields[name]._add(item)
 

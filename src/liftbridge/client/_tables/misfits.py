@@ -7,7 +7,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from liftbridge.client._tables.columns import RAW_VALUE, Column, schema_of
-from liftbridge.client._tables.compiled import Rows
+from liftbridge.client._tables.compiled import ArrowBatchBuilder
 
 NO_OBJECT = "(no JSON object)"
 OTHER_FIELDS = "(other fields)"
@@ -42,7 +42,7 @@ class Misfit:
         )
 
 
-def misfits_of(rows: Rows, columns: Sequence[Column], *, inferred: bool) -> list[Misfit]:
+def misfits_of(rows: ArrowBatchBuilder, columns: Sequence[Column], *, inferred: bool) -> list[Misfit]:
     """Return a scan's misfits so far. Extra fields count only if the types were inferred, not given."""
     sources = {each.name: each.source for each in columns}
     tallies = {**rows.misfits(), NO_OBJECT: rows.no_objects}

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Literal, TypeVar
 
-from liftbridge.client._subscribe.filters import Filter
 from liftbridge.client._subscribe.subscription import OnGap
 from liftbridge.client._tables.columns import Column, of_schema
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import StopPosition, Timestamp, nanoseconds_of
+from liftbridge.protocol.filters import Filter
 
 TableStart = Literal["earliest"] | int | datetime | Timestamp
 """Where a table begins in each partition."""

@@ -36,7 +36,7 @@ from liftbridge.client._subscribe.subscription import (
     logger,
 )
 from liftbridge.client._sync.loop import BackgroundLoop, HeldContext
-from liftbridge.client._tables.compiled import Span
+from liftbridge.client._tables.compiled import PartitionRange
 from liftbridge.client._tables.query import EARLIEST, TableQuery
 from liftbridge.client._tables.table import BATCH_SECONDS, MessageChunk, Table, TableError
 from liftbridge.client.errors import (
@@ -125,7 +125,7 @@ class _ServerSource:
                 pass
         first, last = query.first, min(query.last, await self._committed(number))
         if first is None:
-            span = Span(0, last, query.since, query.until, self.options.max_message_bytes)
+            span = PartitionRange(0, last, query.since, query.until, self.options.max_message_bytes)
             await _PartitionReader(self, self.router, number, span, None).run()
             first = span.first_taken
         if 0 <= first <= last:
@@ -200,7 +200,7 @@ class _ServerSource:
 
         async def read(number: int) -> None:
             counted, last = self.ranges[number][0], self.ranges[number][-1]
-            span = Span(counted, last, EARLIEST, query.until, self.options.max_message_bytes)
+            span = PartitionRange(counted, last, EARLIEST, query.until, self.options.max_message_bytes)
 
             async def deliver(found: bytearray | range) -> None:
                 nonlocal counted, done
@@ -253,7 +253,7 @@ class _PartitionReader:
     source: _ServerSource
     router: Router
     number: int
-    span: Span
+    span: PartitionRange
     deliver: _Deliver | None
     enough: Container[int] = ()
 

@@ -25,8 +25,8 @@ from functools import lru_cache
 from typing import NamedTuple, Protocol
 
 from liftbridge.client._tables.columns import Column, columns_of, has_unknown_types
-from liftbridge.client._tables.compiled import FilterRules, Rows, close_streams, stream_capsule
-from liftbridge.client._tables.inference import Shape
+from liftbridge.client._tables.compiled import ArrowBatchBuilder, FilterRules, close_streams, stream_capsule
+from liftbridge.client._tables.inference import JsonShape
 from liftbridge.client._tables.misfits import Misfit, misfits_of, python_advice
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
@@ -100,7 +100,7 @@ class Table:
         self._lock = threading.RLock()  # reentrant, as the garbage collector may close a scan at any time
         self._misfits: dict[str, int] = {}
         self._rules = lru_cache(_CACHED_RULES)(lambda number: FilterRules(*query.filter.encoded(number)))
-        self._shape = Shape() if query.document is None and query.value == "json" else None
+        self._shape = JsonShape() if query.document is None and query.value == "json" else None
         if self._shape is not None:
             self._sample(self._shape, check)
             if self._is_incomplete():
@@ -151,10 +151,10 @@ class Table:
     def __repr__(self) -> str:
         return f"<table of stream {self._query.stream!r}: {', '.join(self.columns)}>"
 
-    def _rows(self, columns: Sequence[Column]) -> Rows:
-        return Rows(columns, None, BATCH_BYTES)
+    def _rows(self, columns: Sequence[Column]) -> ArrowBatchBuilder:
+        return ArrowBatchBuilder(columns, None, BATCH_BYTES)
 
-    def _filtered(self, rows: Rows, chunk: MessageChunk) -> Rows:
+    def _filtered(self, rows: ArrowBatchBuilder, chunk: MessageChunk) -> ArrowBatchBuilder:
         """Set the filter of `rows` for a chunk's partition, since files and older servers do not filter."""
         if self._query.filter:
             rows.set_filter(self._rules(chunk.partition if self._source.partition_count > 1 else None))
@@ -175,7 +175,7 @@ class Table:
         except ValueError:
             return True
 
-    def _sample(self, shape: Shape, check: Callable[[], None]) -> None:
+    def _sample(self, shape: JsonShape, check: Callable[[], None]) -> None:
         """Sample the first rows, and some rows of each partition, because partitions often differ."""
         rows, seen, enough = self._rows([]), Counter[int](), set[int]()
         with closing(self._source.read(enough)) as chunks:
@@ -192,7 +192,7 @@ class Table:
                     enough.add(chunk.partition)
 
     def _read_ahead(
-        self, shape: Shape, check: Callable[[], None], budget: float, is_needed: Callable[[], bool]
+        self, shape: JsonShape, check: Callable[[], None], budget: float, is_needed: Callable[[], bool]
     ) -> bool:
         """Widen `shape` with the values that do not fit it, and return whether a type has changed.
 
@@ -242,16 +242,16 @@ class Table:
         if self._query.on_gap is not None:
             self._query.on_gap(gap)
 
-    def _misfits_in(self, rows: Rows) -> list[Misfit]:
+    def _misfits_in(self, rows: ArrowBatchBuilder) -> list[Misfit]:
         return misfits_of(rows, self._columns, inferred=self._shape is not None)
 
-    def _report_misfits(self, rows: Rows) -> None:
+    def _report_misfits(self, rows: ArrowBatchBuilder) -> None:
         """Pass a scan's misfits so far to `on_misfit`."""
         if self.on_misfit is not None:
             for misfit in self._misfits_in(rows):
                 self.on_misfit(misfit)
 
-    def _count_misfits(self, rows: Rows) -> None:
+    def _count_misfits(self, rows: ArrowBatchBuilder) -> None:
         """Record the misfits of a finished scan. All scans read the same rows, so keep the highest count."""
         for misfit in self._misfits_in(rows):
             with self._lock:

@@ -32,13 +32,15 @@ Share = Mapping[str, tuple[int, ...]]
 
 
 @dataclass
-class Budget:
+class RebalanceBudget:
     """The work limit for rebalancing in one operation. `left` members may still be examined."""
 
     left: int
 
 
-def assign(members: Mapping[str, Share], partitions: Mapping[str, int], budget: Budget) -> dict[str, Share]:
+def assign(
+    members: Mapping[str, Share], partitions: Mapping[str, int], budget: RebalanceBudget
+) -> dict[str, Share]:
     """Assign the partitions of the streams to the members that want them.
 
     Arguments:
@@ -62,7 +64,9 @@ class _AssignmentBuilder:
     one that has not.
     """
 
-    def __init__(self, members: Mapping[str, Share], partitions: Mapping[str, int], budget: Budget) -> None:
+    def __init__(
+        self, members: Mapping[str, Share], partitions: Mapping[str, int], budget: RebalanceBudget
+    ) -> None:
         self._members = members
         self._partitions = partitions
         self._budget = budget

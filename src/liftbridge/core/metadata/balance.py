@@ -37,7 +37,7 @@ from liftbridge.core.metadata.model import PartitionKey, Stream
 Step: TypeAlias = Mapping[PartitionKey, tuple[str, ...]]
 
 
-class Layout:
+class ReplicaPlanner:
     """The placement of all replicas during planning. Each planned step counts as executed.
 
     Partitions and streams are represented by their indices, because there can be a hundred thousand of them
@@ -322,7 +322,7 @@ class Layout:
 
 def plan(streams: Iterable[Stream], brokers: Iterable[Broker]) -> Step:
     """Return the planned replicas of all partitions that have to change."""
-    layout = Layout(streams, brokers)
+    layout = ReplicaPlanner(streams, brokers)
     before = layout.replicas
     for _ in layout.steps():
         pass

@@ -22,7 +22,7 @@ from liftbridge.proto import internal_pb2
 SuggestedLeaders: TypeAlias = tuple[tuple[uuid.UUID, int, str], ...]
 
 
-class Ended(Enum):
+class ShutdownKind(Enum):
     """The state of a broker's disk after its last run."""
 
     UNCLEAN = 0  # writes that were not synced may be missing
@@ -55,7 +55,7 @@ class RegisterBroker:
     addresses: tuple[str, ...] = ()
     rack: str = ""
     feature_level: int = 0
-    ended: Ended = Ended.UNCLEAN
+    ended: ShutdownKind = ShutdownKind.UNCLEAN
     node_id: int = 0
     lost: tuple[tuple[uuid.UUID, int], ...] = ()
     returns: bool = False
@@ -187,7 +187,7 @@ class WithdrawReplicas:
         return envelope(internal_pb2.WITHDRAW_REPLICAS, body)
 
 
-class Mark(Enum):
+class OperatorMark(Enum):
     """An operator's mark on a broker, which persists across restarts."""
 
     DRAINED = 1  # the broker leads only what no other can lead, and gets no new partitions
@@ -203,7 +203,7 @@ class MarkBroker:
     """
 
     broker: str
-    mark: Mark
+    mark: OperatorMark
     end: bool = False
 
     def encode(self) -> bytes:
@@ -223,10 +223,10 @@ BrokerOperation: TypeAlias = (
 )
 
 
-def decode_ended(number: int) -> Ended:
+def decode_ended(number: int) -> ShutdownKind:
     """Decode how a broker's last run ended. Raises OperationError for an unknown number."""
     try:
-        return Ended(number)
+        return ShutdownKind(number)
     except ValueError:
         raise OperationError(f"shutdown kind {number} is not known to this version of liftbridge") from None
 
@@ -310,7 +310,7 @@ def _decode_withdraw(body: bytes) -> WithdrawReplicas:
 def _decode_mark(body: bytes) -> MarkBroker:
     message = internal_pb2.MarkBroker.FromString(body)
     try:
-        mark = Mark(message.mark)
+        mark = OperatorMark(message.mark)
     except ValueError:
         raise OperationError(f"mark {message.mark} is not known to this version of liftbridge") from None
     return MarkBroker(message.broker, mark, message.end)

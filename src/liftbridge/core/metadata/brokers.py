@@ -23,10 +23,10 @@ from liftbridge.core.metadata.broker_operations import (
     AdmitBroker,
     BrokerOperation,
     DrainBroker,
-    Ended,
-    Mark,
     MarkBroker,
+    OperatorMark,
     RegisterBroker,
+    ShutdownKind,
     UnfenceBroker,
     UnregisterBroker,
     WithdrawReplicas,
@@ -62,7 +62,7 @@ class Broker:
     addresses: tuple[str, ...]
     rack: str
     feature_level: int
-    ended: Ended
+    ended: ShutdownKind
     node_id: int
     state: BrokerState
     drained: bool = False
@@ -84,7 +84,7 @@ class Broker:
         return self.state in (BrokerState.ACTIVE, BrokerState.DRAINING)
 
 
-class Brokers:
+class BrokerRegistry:
     def __init__(self, records: Iterable[Broker] = ()) -> None:
         self._by_id = {record.id: record for record in records}
 
@@ -198,7 +198,7 @@ class Brokers:
                 record = replace(record, state=BrokerState.REMOVED)
             elif isinstance(operation, MarkBroker):
                 wanted = not operation.end
-                if operation.mark is Mark.DRAINED:
+                if operation.mark is OperatorMark.DRAINED:
                     record = replace(record, drained=wanted)
                 else:
                     record = replace(record, removing=wanted)
@@ -233,9 +233,9 @@ class Brokers:
         ]
 
     @staticmethod
-    def decode(messages: Iterable[internal_pb2.BrokerRecord]) -> Brokers:
+    def decode(messages: Iterable[internal_pb2.BrokerRecord]) -> BrokerRegistry:
         """Decode a registry from `encode`. Raises OperationError."""
-        brokers = Brokers()
+        brokers = BrokerRegistry()
         for message in messages:
             try:
                 state = BrokerState(message.state)

@@ -17,13 +17,13 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from liftbridge.core.metadata.elections import Electorate
+from liftbridge.core.metadata.elections import CandidateRanking
 from liftbridge.core.metadata.model import Partition
-from liftbridge.core.metadata.replica_operations import Mode
+from liftbridge.core.metadata.replica_operations import ElectionMode
 
 
 @dataclass(frozen=True, slots=True)
-class Position:
+class LogEndPosition:
     """The end of a replica's log, as reported by its broker.
 
     Attributes:
@@ -41,7 +41,7 @@ class Position:
     damaged: int = 0
 
 
-def suffices(partition: Partition, positions: Mapping[str, Position]) -> bool:
+def suffices(partition: Partition, positions: Mapping[str, LogEndPosition]) -> bool:
     """Whether the known positions are enough to elect a leader.
 
     This is the case if all replicas have reported, or if the eligible replicas that have reported are a
@@ -52,8 +52,8 @@ def suffices(partition: Partition, positions: Mapping[str, Position]) -> bool:
 
 
 def most_complete_leader(
-    partition: Partition, positions: Mapping[str, Position], electorate: Electorate
-) -> tuple[str, Mode]:
+    partition: Partition, positions: Mapping[str, LogEndPosition], electorate: CandidateRanking
+) -> tuple[str, ElectionMode]:
     """Return the replica that should lead, and the mode of its election.
 
     The log that ends last wins. Ties go to the fewest damaged offsets, and then to eligible replicas.
@@ -68,5 +68,5 @@ def most_complete_leader(
     best = [broker for broker in positions if content(broker) == most]
     leader = electorate.best(partition, [broker for broker in best if broker in partition.elr])
     if leader:
-        return leader, Mode.CLEAN
-    return electorate.best(partition, best), Mode.COMPARED
+        return leader, ElectionMode.CLEAN
+    return electorate.best(partition, best), ElectionMode.COMPARED

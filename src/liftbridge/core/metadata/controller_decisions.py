@@ -48,14 +48,14 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBroker,
 )
 from liftbridge.core.metadata.brokers import Broker, BrokerState
-from liftbridge.core.metadata.comparison import Position, most_complete_leader, suffices
-from liftbridge.core.metadata.elections import Electorate, most_complete, recoverable
+from liftbridge.core.metadata.comparison import LogEndPosition, most_complete_leader, suffices
+from liftbridge.core.metadata.elections import CandidateRanking, most_complete, recoverable
 from liftbridge.core.metadata.features import COMPARISON_LEVEL, replicates_paused
 from liftbridge.core.metadata.groups import choose_coordinator
 from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
 from liftbridge.core.metadata.operations import ChangeGroupCoordinator, Operation
 from liftbridge.core.metadata.pending_work import PendingWork
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange, Mode
+from liftbridge.core.metadata.replica_operations import ChangeLeaders, ElectionMode, LeaderChange
 from liftbridge.core.metadata.replicas import preferred_leaders
 from liftbridge.core.metadata.state import ClusterState
 
@@ -136,10 +136,10 @@ class _ReportedPosition:
 
     broker_epoch: int
     epoch: int
-    position: Position
+    position: LogEndPosition
 
 
-class Control:
+class ControllerDecisions:
     """The decision logic of one controller.
 
     Each new controller creates a new instance, after it has applied all earlier operations. Sessions
@@ -210,7 +210,9 @@ class Control:
         if session is not None:
             session.stalled = now
 
-    def stated(self, broker: str, broker_epoch: int, positions: Mapping[PartitionKey, Position]) -> None:
+    def stated(
+        self, broker: str, broker_epoch: int, positions: Mapping[PartitionKey, LogEndPosition]
+    ) -> None:
         """Record the log ends that a broker reports. Those that were not requested are ignored."""
         record = self._state.brokers.get(broker)
         if record is None or record.epoch != broker_epoch:
@@ -392,7 +394,7 @@ class Control:
         if not unfit:
             return ()
         led = self._led()
-        electorate = Electorate(self._state.registry, led)
+        electorate = CandidateRanking(self._state.registry, led)
         suggested: list[tuple[uuid.UUID, int, str]] = []
         for stream, partition in self._partitions():
             if partition.leader == broker and unfit.intersection(partition.isr):
@@ -497,7 +499,7 @@ class Control:
     def _proposals(self, now: float) -> Iterator[LeaderChange]:
         """Return changes of leaders, the most urgent first."""
         led = self._led()
-        electorate = Electorate(self._state.registry, led)
+        electorate = CandidateRanking(self._state.registry, led)
         for where, (stream, partition) in self._pending_work.leaderless.items():
             if where in self._leader_proposals:
                 continue
@@ -518,9 +520,9 @@ class Control:
         where: PartitionKey,
         partition: Partition,
         eligible: Sequence[str],
-        electorate: Electorate,
+        electorate: CandidateRanking,
         now: float,
-    ) -> tuple[str, Mode]:
+    ) -> tuple[str, ElectionMode]:
         """Return the new leader, chosen from eligible replicas and those with longer logs; "" to wait."""
         positions = {
             broker: position
@@ -537,9 +539,9 @@ class Control:
                 since + 2 * _COMPARISON_TIMEOUT * self._session,
             )
             if now < until:
-                return "", Mode.CLEAN
+                return "", ElectionMode.CLEAN
         if positions.keys().isdisjoint(eligible):
-            return electorate.best(partition, eligible), Mode.CLEAN
+            return electorate.best(partition, eligible), ElectionMode.CLEAN
         return most_complete_leader(partition, positions, electorate)
 
     def _compares(self, partition: Partition) -> bool:
@@ -550,7 +552,7 @@ class Control:
 
     def _most_complete(
         self, where: PartitionKey, stream: Stream, partition: Partition, now: float
-    ) -> tuple[str, Mode]:
+    ) -> tuple[str, ElectionMode]:
         """Choose a leader and an election mode when no replica is complete. "" means to keep waiting."""
         asked = self._recovery_candidates(stream, partition)
         known = self._positions(where, partition)
@@ -560,24 +562,26 @@ class Control:
         if where in self._forced:
             # The wait for answers is limited.
             if len(fit) < len(asked) and now < self._forced[where] + _UNCLEAN_ELECTION_DELAY * self._session:
-                return "", Mode.FORCED
-            return _longest_log(whole or fit), Mode.FORCED
+                return "", ElectionMode.FORCED
+            return _longest_log(whole or fit), ElectionMode.FORCED
         if recoverable(partition, self._state.registry):
             if len(fit) < len(asked):
-                return "", Mode.RECOVERED
+                return "", ElectionMode.RECOVERED
             # A replica that lost more than unsynced messages is chosen only if the stream allows it.
             return (
-                (_longest_log(whole), Mode.RECOVERED)
+                (_longest_log(whole), ElectionMode.RECOVERED)
                 if whole or not unclean
-                else (_longest_log(fit), Mode.UNCLEAN)
+                else (_longest_log(fit), ElectionMode.UNCLEAN)
             )
         if not fit or not unclean:
-            return "", Mode.UNCLEAN
+            return "", ElectionMode.UNCLEAN
         waited = now - self._leaderless_since[where]
         enough = _UNCLEAN_ELECTION_DELAY if len(fit) == len(asked) else 2 * _UNCLEAN_ELECTION_DELAY
-        return (_longest_log(whole or fit) if waited >= enough * self._session else ""), Mode.UNCLEAN
+        return (_longest_log(whole or fit) if waited >= enough * self._session else ""), ElectionMode.UNCLEAN
 
-    def _handovers(self, electorate: Electorate, led: dict[str, int], now: float) -> Iterator[LeaderChange]:
+    def _handovers(
+        self, electorate: CandidateRanking, led: dict[str, int], now: float
+    ) -> Iterator[LeaderChange]:
         """Move leaderships away from brokers that are draining, marked, or about to lose the replica.
 
         A marked broker takes over only from a stopping leader, and only if no other broker can.
@@ -640,7 +644,7 @@ class Control:
             return ()
         return tuple(each for each in partition.replicas if brokers.alive(each))
 
-    def _positions(self, where: PartitionKey, partition: Partition) -> dict[str, Position]:
+    def _positions(self, where: PartitionKey, partition: Partition) -> dict[str, LogEndPosition]:
         """Return the reported positions that are valid for the current epochs of partition and brokers."""
         brokers = self._state.brokers
         return {
@@ -711,7 +715,7 @@ def _done(proposed: _PendingProposal, record: Broker, in_sync: bool) -> bool:
     return record.state is not BrokerState.ACTIVE
 
 
-def _longest_log(positions: Mapping[str, Position]) -> str:
+def _longest_log(positions: Mapping[str, LogEndPosition]) -> str:
     """Return the replica with the longest log, or "". Ties go to the one that has synced most."""
     if not positions:
         return ""

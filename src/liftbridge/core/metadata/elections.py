@@ -26,11 +26,11 @@ from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from enum import Enum
 
-from liftbridge.core.metadata.brokers import Brokers, BrokerState
+from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
 from liftbridge.core.metadata.model import Guarantees, Partition
 
 
-class Loss(Enum):
+class ReplicaDataLoss(Enum):
     """The records that a replica may have lost."""
 
     NONE = 0
@@ -39,7 +39,7 @@ class Loss(Enum):
 
 
 @dataclass(slots=True)
-class Electorate:
+class CandidateRanking:
     """Ranks the candidates in partition leader elections.
 
     Attributes:
@@ -49,7 +49,7 @@ class Electorate:
         compares: whether logs of eligible replicas are compared before one of them leads.
     """
 
-    brokers: Brokers
+    brokers: BrokerRegistry
     led: Mapping[str, int] = field(default_factory=dict)
     suggested: str = ""
     compares: bool = False
@@ -146,7 +146,12 @@ def running(partition: Partition, index: int, guarantees: Guarantees) -> Partiti
 
 
 def elected(
-    partition: Partition, index: int, guarantees: Guarantees, electorate: Electorate, *, not_by: str = ""
+    partition: Partition,
+    index: int,
+    guarantees: Guarantees,
+    electorate: CandidateRanking,
+    *,
+    not_by: str = "",
 ) -> Partition:
     """Return the partition after an automatic election; it is offline if there is no candidate.
 
@@ -170,24 +175,24 @@ def without(
     broker: str,
     index: int,
     guarantees: Guarantees,
-    electorate: Electorate,
+    electorate: CandidateRanking,
     *,
-    loss: Loss,
+    loss: ReplicaDataLoss,
 ) -> Partition:
     """Return the partition after a broker's replica has left the ISR, or the same object if unchanged.
 
     If `loss` says that the replica may lack messages, it cannot lead before it has caught up.
     """
     leads = partition.leader == broker
-    trusted = {*partition.isr, *(partition.elr if loss is not Loss.NONE else ())}
-    if loss is Loss.ANYTHING:
+    trusted = {*partition.isr, *(partition.elr if loss is not ReplicaDataLoss.NONE else ())}
+    if loss is ReplicaDataLoss.ANYTHING:
         trusted.update(partition.last_known)
     if not leads and broker not in trusted:
         return partition
     left = with_isr(partition, _others(partition.isr, broker), guarantees)
-    if loss is not Loss.NONE:
+    if loss is not ReplicaDataLoss.NONE:
         known = _others(left.last_known, broker)
-        if loss is Loss.UNSYNCED and len(left.isr) < guarantees.min_isr:
+        if loss is ReplicaDataLoss.UNSYNCED and len(left.isr) < guarantees.min_isr:
             known = (*known, broker)
         left = left._replace(elr=_others(left.elr, broker), last_known=known)
     if not leads:
@@ -197,7 +202,7 @@ def without(
 
 
 def restarted(
-    partition: Partition, broker: str, index: int, guarantees: Guarantees, electorate: Electorate
+    partition: Partition, broker: str, index: int, guarantees: Guarantees, electorate: CandidateRanking
 ) -> Partition:
     """Return the partition after a replica has restarted without loss, or the same object if unchanged.
 
@@ -209,7 +214,7 @@ def restarted(
     return elected(partition, index, guarantees, electorate, not_by=broker)
 
 
-def recoverable(partition: Partition, brokers: Brokers) -> bool:
+def recoverable(partition: Partition, brokers: BrokerRegistry) -> bool:
     """Whether the most complete of the last known replicas may lead.
 
     This is the case if no complete replica is left, and all last known ones are alive and can report their

@@ -20,8 +20,8 @@ from collections.abc import Container, Iterable
 
 from liftbridge.core.metadata.broker_operations import (
     AdmitBroker,
-    Mark,
     MarkBroker,
+    OperatorMark,
     RegisterBroker,
     WithdrawReplicas,
 )
@@ -35,7 +35,12 @@ from liftbridge.core.metadata.operations import (
     JoinGroup,
     Operation,
 )
-from liftbridge.core.metadata.replica_operations import Balance, ChangeLeaders, Mode, ReassignPartitions
+from liftbridge.core.metadata.replica_operations import (
+    Balance,
+    ChangeLeaders,
+    ElectionMode,
+    ReassignPartitions,
+)
 from liftbridge.core.metadata.stream_operations import EditStream, EraseMessages, PurgeStream
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 from liftbridge.protocol.stream_settings import FIELDS
@@ -113,7 +118,7 @@ def level_of(operation: Operation) -> int:
     if isinstance(operation, DeleteStream) and operation.noted:
         return 2  # earlier versions kept only the UUID of a deleted stream
     if isinstance(operation, ChangeLeaders) and any(
-        change.mode is Mode.COMPARED for change in operation.changes
+        change.mode is ElectionMode.COMPARED for change in operation.changes
     ):
         return COMPARISON_LEVEL
     return _LEVELS.get(type(operation), 0)
@@ -179,7 +184,7 @@ def _is_removed(operation: Operation, broker: Broker) -> bool:
     """Whether the operation removes this dead broker, which then does not need to support it."""
     return (
         isinstance(operation, MarkBroker)
-        and operation.mark is Mark.REMOVED
+        and operation.mark is OperatorMark.REMOVED
         and operation.broker == broker.id
         and not broker.alive
     )

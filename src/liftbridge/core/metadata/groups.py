@@ -4,7 +4,8 @@ Each member subscribes to some streams, whose partitions are distributed among t
 Every change of the assignment gives the group a new epoch, the index of the operation that caused it. A
 member sends the epoch that it knows, and a rejection makes it fetch its assignment again.
 
-A `Group` is an immutable value. Only `ClusterState` changes `Groups`, the table of all groups, when it
+A `Group` is an immutable value. Only `ClusterState` changes `ConsumerGroupTable`, the table of all groups,
+when it
 applies an operation: a member joins or leaves, the coordinator changes, or a stream is created or deleted. So
 all brokers that have applied the same operations have the same assignments with the same epochs.
 
@@ -23,7 +24,7 @@ from collections.abc import Collection, Mapping
 from dataclasses import dataclass, replace
 from types import MappingProxyType
 
-from liftbridge.core.metadata.assignment import Budget, Share, assign
+from liftbridge.core.metadata.assignment import RebalanceBudget, Share, assign
 from liftbridge.core.metadata.model import Stream
 from liftbridge.core.metadata.operations import (
     GroupOperation,
@@ -151,7 +152,7 @@ def refused(text: str) -> MetadataError:
     return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
 
 
-class Groups:
+class ConsumerGroupTable:
     """The table of all consumer groups. Only `ClusterState` may change it, in the order of the operations."""
 
     def __init__(self) -> None:
@@ -200,7 +201,7 @@ class Groups:
         if group is None:
             assert isinstance(operation, JoinGroup), operation
             begun = Group(operation.group_id, operation.coordinator, 0, {})
-            return self._put(_balanced(_joined(begun, operation, index), streams, Budget(BALANCING)))
+            return self._put(_balanced(_joined(begun, operation, index), streams, RebalanceBudget(BALANCING)))
         if isinstance(operation, JoinGroup):
             changed = _joined(group, operation, index)
         elif isinstance(operation, LeaveGroup):
@@ -208,7 +209,7 @@ class Groups:
             changed = replace(group, members=left)
         else:
             return self._put(replace(group, coordinator=operation.coordinator, epoch=index))
-        return self._put(_balanced(replace(changed, epoch=index), streams, Budget(BALANCING)))
+        return self._put(_balanced(replace(changed, epoch=index), streams, RebalanceBudget(BALANCING)))
 
     def check_stream(self, name: str, partitions: int) -> None:
         """Refuse a stream with more partitions than can be assigned to the groups that wait for its name."""
@@ -222,7 +223,7 @@ class Groups:
 
     def stream_changed(self, index: int, name: str, streams: Mapping[str, Stream]) -> None:
         """Rebalance the groups of a stream that was created or deleted, or that got more partitions."""
-        budget = Budget(BALANCING)
+        budget = RebalanceBudget(BALANCING)
         for group_id in list(self._wanting.get(name, ())):
             group = replace(self._groups[group_id], epoch=index)
             self._put(_balanced(group, streams, budget))
@@ -231,7 +232,7 @@ class Groups:
         return [_encode(group) for group in self._groups.values()]
 
     @classmethod
-    def decode(cls, stored: Collection[internal_pb2.GroupState]) -> Groups:
+    def decode(cls, stored: Collection[internal_pb2.GroupState]) -> ConsumerGroupTable:
         """Decode groups from `encode`. Raises OperationError."""
         groups = cls()
         for message in stored:
@@ -329,7 +330,7 @@ def _joined(group: Group, operation: JoinGroup, index: int) -> Group:
     return replace(group, members={**others, operation.consumer_id: member})
 
 
-def _balanced(group: Group, streams: Mapping[str, Stream], budget: Budget) -> Group:
+def _balanced(group: Group, streams: Mapping[str, Stream], budget: RebalanceBudget) -> Group:
     """Return the group with a new assignment of the partitions."""
     partitions = {name: len(streams[name].partitions) for name in _wanted(group) if name in streams}
     shares = assign({name: member.share for name, member in group.members.items()}, partitions, budget)

@@ -22,19 +22,19 @@ PartitionKey: TypeAlias = tuple[uuid.UUID, int]
 
 
 @dataclass(frozen=True, slots=True)
-class Times:
+class ChangeTimes:
     """First and latest time of a change, in ns since the epoch; 0 = never."""
 
     first_ns: int = 0
     latest_ns: int = 0
 
-    def noted(self, now_ns: int) -> Times:
+    def noted(self, now_ns: int) -> ChangeTimes:
         """Return the times after one more change."""
-        return Times(self.first_ns or now_ns, now_ns)
+        return ChangeTimes(self.first_ns or now_ns, now_ns)
 
 
 # Shared by all unchanged partitions, which are most of them.
-NEVER = Times()
+NEVER = ChangeTimes()
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,7 +56,7 @@ class Guarantees:
 
 
 # The default guarantees, shared by all streams that have them.
-NO_MORE = Guarantees()
+DEFAULT_GUARANTEES = Guarantees()
 
 
 @dataclass(frozen=True, slots=True)
@@ -124,8 +124,8 @@ class Partition(NamedTuple):
     epoch: int
     paused: bool = False
     readonly: bool = False
-    pause_times: Times = NEVER
-    readonly_times: Times = NEVER
+    pause_times: ChangeTimes = NEVER
+    readonly_times: ChangeTimes = NEVER
     elr: tuple[str, ...] = ()
     last_known: tuple[str, ...] = ()
     unclean_epoch: int = 0
@@ -249,7 +249,7 @@ class Stream:
     settings: StreamSettings
     partitions: tuple[Partition, ...]
     resume_all: bool = False
-    guarantees: Guarantees = NO_MORE
+    guarantees: Guarantees = DEFAULT_GUARANTEES
     after_deletion: int = 0
     more_subjects: tuple[str, ...] = ()
     mirror: Mirror | None = None
@@ -282,7 +282,7 @@ class Stream:
 
 def is_unfinished(stream: Stream) -> bool:
     """Whether a restore has created this stream and has not finished yet."""
-    since_creation = Times(stream.creation_ns, stream.creation_ns)
+    since_creation = ChangeTimes(stream.creation_ns, stream.creation_ns)
     return all(each.readonly and each.readonly_times == since_creation for each in stream.partitions)
 
 
@@ -371,7 +371,7 @@ def decode_followed(message: internal_pb2.Followed) -> Followed:
 
 def encode_guarantees(guarantees: Guarantees) -> internal_pb2.Guarantees | None:
     """Encode guarantees; None for the defaults."""
-    if guarantees == NO_MORE:
+    if guarantees == DEFAULT_GUARANTEES:
         return None
     return internal_pb2.Guarantees(
         min_isr=guarantees.min_isr, unclean_election=guarantees.unclean_election, synced=guarantees.synced
@@ -380,4 +380,4 @@ def encode_guarantees(guarantees: Guarantees) -> internal_pb2.Guarantees | None:
 
 def decode_guarantees(message: internal_pb2.Guarantees) -> Guarantees:
     found = Guarantees(message.min_isr or 1, message.unclean_election, message.synced)
-    return NO_MORE if found == NO_MORE else found
+    return DEFAULT_GUARANTEES if found == DEFAULT_GUARANTEES else found

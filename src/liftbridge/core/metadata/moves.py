@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from itertools import chain
 from types import MappingProxyType
 
-from liftbridge.core.metadata.balance import Layout, Step
+from liftbridge.core.metadata.balance import ReplicaPlanner, Step
 from liftbridge.core.metadata.broker_operations import UnregisterBroker
 from liftbridge.core.metadata.brokers import Broker, BrokerState
 from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
@@ -90,7 +90,7 @@ def resized(
         raise invalid(f"a partition needs at least one replica, not {factor}")
     _check_commits(stream, factor, f"stream {name!r}")
     _check_internal(state, stream, factor, own)
-    layout = Layout(state.streams.values(), state.brokers.values())
+    layout = ReplicaPlanner(state.streams.values(), state.brokers.values())
     found = []
     for partition in stream.partitions:
         where = stream.stream_id, partition.id
@@ -110,7 +110,7 @@ def abandoned(
     state: ClusterState, broker: str, partitions: Iterable[tuple[Stream, Partition]]
 ) -> tuple[Reassignment, ...]:
     """Return reassignments that replace a broker's replica by an empty one, where no replica is running."""
-    layout = Layout(state.streams.values(), state.brokers.values())
+    layout = ReplicaPlanner(state.streams.values(), state.brokers.values())
     return tuple(
         Reassignment(
             stream.stream_id, each.id, each.epoch, layout.replace((stream.stream_id, each.id), broker)
@@ -163,7 +163,7 @@ def next_moves(
     for broker in going:
         if broker.id not in held:
             return UnregisterBroker(broker.id, broker.epoch)
-    layout = Layout(streams, brokers)
+    layout = ReplicaPlanner(streams, brokers)
     followed = _resize_internal_streams(layout, [each for each in streams if each.name in own], going, own)
     changes = _within_move_limit(
         partitions, chain(followed, layout.steps() if balancing else layout.evacuation())
@@ -175,7 +175,7 @@ def next_moves(
 
 
 def _resize_internal_streams(
-    layout: Layout, streams: Iterable[Stream], going: Iterable[Broker], own: Mapping[str, int]
+    layout: ReplicaPlanner, streams: Iterable[Stream], going: Iterable[Broker], own: Mapping[str, int]
 ) -> Iterator[Step]:
     """Give the internal streams as many replicas as are wanted and possible."""
     leaving = {broker.id for broker in going}

@@ -27,7 +27,7 @@ from liftbridge.core.metadata import (
 from liftbridge.core.metadata.broker_operations import BrokerOperation
 from liftbridge.core.metadata.mirror_operations import MirrorOperation
 from liftbridge.core.metadata.model import (
-    NO_MORE,
+    DEFAULT_GUARANTEES,
     Guarantees,
     Mirror,
     StreamSettings,
@@ -89,7 +89,7 @@ class CreateStream:
     creation_ns: int
     settings: StreamSettings
     partitions: tuple[Placement, ...]
-    guarantees: Guarantees = NO_MORE
+    guarantees: Guarantees = DEFAULT_GUARANTEES
     more_subjects: tuple[str, ...] = ()
     mirror: Mirror | None = None
 

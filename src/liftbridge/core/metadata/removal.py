@@ -16,8 +16,8 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from liftbridge.core.metadata.broker_operations import Mark, MarkBroker
-from liftbridge.core.metadata.brokers import Brokers, BrokerState
+from liftbridge.core.metadata.broker_operations import MarkBroker, OperatorMark
+from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
 from liftbridge.core.metadata.elections import recoverable
 from liftbridge.core.metadata.model import Partition, Stream
 from liftbridge.core.metadata.validation import RESERVED_NAMES
@@ -31,9 +31,9 @@ MAX_LISTED_NAMES = 20
 _Replica = tuple[Stream, Partition]
 
 
-def check_removal(operation: MarkBroker, streams: Iterable[Stream], brokers: Brokers) -> None:
+def check_removal(operation: MarkBroker, streams: Iterable[Stream], brokers: BrokerRegistry) -> None:
     """Raise FAILED_PRECONDITION if partitions need this broker."""
-    if operation.mark is not Mark.REMOVED or operation.end:
+    if operation.mark is not OperatorMark.REMOVED or operation.end:
         return
     broker, streams = operation.broker, list(streams)
     if lack_of_brokers(broker, streams, brokers) or any(
@@ -46,14 +46,14 @@ def refusal(broker: str, reason: str) -> MetadataError:
     return MetadataError(MetadataCode.FAILED_PRECONDITION, f"broker {broker!r} cannot be removed: {reason}")
 
 
-def hindrance(broker: str, streams: Iterable[Stream], brokers: Brokers) -> str:
+def hindrance(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> str:
     """Return why the removal of a broker could not complete, or "" if nothing prevents it."""
     streams = list(streams)
     reasons = (lack_of_brokers(broker, streams, brokers), _lack_of_leaders(broker, streams, brokers))
     return ". Also, ".join(filter(None, reasons)) or _lack_of_followers(broker, streams, brokers)
 
 
-def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: Brokers) -> str:
+def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> str:
     """Return which streams have more replicas than the other brokers can take, and the remedy; or ""."""
     members = [each for each in brokers.by_id.values() if each.state is not BrokerState.REMOVED]
     # A server proposes such a removal only when the level is in effect (`needs_shrinking_level`).
@@ -84,7 +84,7 @@ def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: Brokers) ->
     )
 
 
-def needs_shrinking_level(broker: str, streams: Iterable[Stream], brokers: Brokers) -> bool:
+def needs_shrinking_level(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> bool:
     """Whether only releases from `SHRINKING_LEVEL` on accept the removal of a broker."""
     streams = list(streams)
     return not lack_of_brokers(broker, streams, brokers) and any(
@@ -94,7 +94,7 @@ def needs_shrinking_level(broker: str, streams: Iterable[Stream], brokers: Broke
 
 
 def _with_places(
-    broker: str, streams: Iterable[Stream], brokers: Brokers
+    broker: str, streams: Iterable[Stream], brokers: BrokerRegistry
 ) -> Iterator[tuple[Stream, Partition, int]]:
     """Yield a broker's partitions, each with the number of replicas possible without that broker."""
     places = {each.id for each in brokers.by_id.values() if each.serves}
@@ -103,7 +103,7 @@ def _with_places(
         yield stream, partition, len(places.union(partition.target) - going)
 
 
-def stranded(broker: str, streams: Iterable[Stream], brokers: Brokers) -> list[_Replica]:
+def stranded(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> list[_Replica]:
     """Return the partitions that cannot elect a leader without this broker, except by losing messages.
 
     Partitions that are only waiting for other brokers are excluded.
@@ -115,7 +115,7 @@ def stranded(broker: str, streams: Iterable[Stream], brokers: Brokers) -> list[_
     ]
 
 
-def _lack_of_leaders(broker: str, streams: Sequence[Stream], brokers: Brokers) -> str:
+def _lack_of_leaders(broker: str, streams: Sequence[Stream], brokers: BrokerRegistry) -> str:
     if found := stranded(broker, streams, brokers):
         awaited = sorted({each for _, partition in found for each in _awaited(partition, brokers)})
         start = f"start {' or '.join(awaited)}, or " if awaited else ""
@@ -133,7 +133,7 @@ def _lack_of_leaders(broker: str, streams: Sequence[Stream], brokers: Brokers) -
     return ""
 
 
-def _lack_of_followers(broker: str, streams: Iterable[Stream], brokers: Brokers) -> str:
+def _lack_of_followers(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> str:
     for stream, partition in _held(broker, streams):
         staying = [each for each in partition.target if each != broker]
         down = [each for each in staying if brokers.known_dead(each) and not brokers.by_id[each].removing]
@@ -153,19 +153,19 @@ def _held(broker: str, streams: Iterable[Stream]) -> Iterator[_Replica]:
     return ((stream, each) for stream in streams for each in stream.partitions if broker in each.replicas)
 
 
-def _has_no_candidate(broker: str, partition: Partition, brokers: Brokers) -> bool:
+def _has_no_candidate(broker: str, partition: Partition, brokers: BrokerRegistry) -> bool:
     """Whether a partition has no leader, and no other running broker is a candidate."""
     return not partition.leader and not any(
         brokers.alive(each) for each in (*partition.elr, *partition.last_known) if each != broker
     )
 
 
-def _is_stuck(partition: Partition, brokers: Brokers) -> bool:
+def _is_stuck(partition: Partition, brokers: BrokerRegistry) -> bool:
     """Whether a partition has no leader, and the running brokers will not elect one by themselves."""
     return not (partition.leader or any(map(brokers.alive, partition.elr)) or recoverable(partition, brokers))
 
 
-def _awaited(partition: Partition, brokers: Brokers) -> Sequence[str]:
+def _awaited(partition: Partition, brokers: BrokerRegistry) -> Sequence[str]:
     """Return the brokers that are down and may have all messages of a partition."""
     return [each for each in partition.elr or partition.last_known if not brokers.alive(each)]
 

@@ -18,7 +18,7 @@ from liftbridge.core.metadata.operation_format import OperationError, decode_str
 from liftbridge.proto import internal_pb2
 
 
-class Mode(Enum):
+class ElectionMode(Enum):
     """The kind of a partition leader election, which determines what it may lose."""
 
     CLEAN = 0  # no loss: the leader has every committed message
@@ -79,7 +79,7 @@ class LeaderChange:
     partition: int
     epoch: int
     leader: str
-    mode: Mode = Mode.CLEAN
+    mode: ElectionMode = ElectionMode.CLEAN
 
 
 @dataclass(frozen=True, slots=True)
@@ -182,9 +182,9 @@ def _decode_change_leaders(body: bytes) -> ChangeLeaders:
     )
 
 
-def _mode(number: int) -> Mode:
+def _mode(number: int) -> ElectionMode:
     try:
-        return Mode(number)
+        return ElectionMode(number)
     except ValueError:
         raise OperationError(
             f"election of mode {number} is not known to this version of liftbridge"

@@ -2,8 +2,8 @@
 
 A change of a partition is a compare-and-set. It names the partition epoch on which it was decided and, where
 it matters, the leader, the leader epoch and the broker epochs. If one of them differs, the outcome has a
-`Refusal`, and the other changes of the operation continue. An operation on a broker changes all its
-partitions at once.
+`PartitionChangeRefusal`, and the other changes of the operation continue. An operation on a broker changes
+all its partitions at once.
 
 Invariants:
 - A change of the leader, the ISR or the replicas sets the partition epoch to the index of its operation.
@@ -26,18 +26,18 @@ from liftbridge.core.metadata.broker_operations import (
     AdmitBroker,
     BrokerOperation,
     DrainBroker,
-    Ended,
     FenceBroker,
     MarkBroker,
     RegisterBroker,
+    ShutdownKind,
     UnfenceBroker,
     UnregisterBroker,
     WithdrawReplicas,
 )
-from liftbridge.core.metadata.brokers import Broker, Brokers, BrokerState
+from liftbridge.core.metadata.brokers import Broker, BrokerRegistry, BrokerState
 from liftbridge.core.metadata.elections import (
-    Electorate,
-    Loss,
+    CandidateRanking,
+    ReplicaDataLoss,
     elected,
     led_by,
     led_uncleanly_by,
@@ -49,18 +49,22 @@ from liftbridge.core.metadata.elections import (
 )
 from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
 from liftbridge.core.metadata.replica_operations import (
+    ElectionMode,
     IsrChange,
     LeaderChange,
-    Mode,
     PartitionChange,
     Reassignment,
     ReplicaOperation,
 )
 
-_LOSS = {Ended.CLEAN: Loss.NONE, Ended.UNCLEAN: Loss.UNSYNCED, Ended.LOST: Loss.ANYTHING}
+_LOSS = {
+    ShutdownKind.CLEAN: ReplicaDataLoss.NONE,
+    ShutdownKind.UNCLEAN: ReplicaDataLoss.UNSYNCED,
+    ShutdownKind.LOST: ReplicaDataLoss.ANYTHING,
+}
 
 
-class Refusal(Enum):
+class PartitionChangeRefusal(Enum):
     """The reason why a change of one partition had no effect."""
 
     NO_PARTITION = "there is no such partition"
@@ -77,7 +81,7 @@ class Refusal(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Result:
+class PartitionChangeResult:
     """The outcome of a change of one partition.
 
     Attributes:
@@ -88,7 +92,7 @@ class Result:
     stream_id: uuid.UUID
     partition_id: int
     partition: Partition | None
-    refusal: Refusal | None = None
+    refusal: PartitionChangeRefusal | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -101,11 +105,11 @@ class Changed:
         broker: the broker after the operation, if it concerns one.
     """
 
-    results: tuple[Result, ...]
+    results: tuple[PartitionChangeResult, ...]
     broker: Broker | None = None
 
 
-class Changes:
+class PartitionChangeSet:
     """Computes the partitions that one operation changes, as an overlay on the unchanged streams.
 
     Arguments:
@@ -120,7 +124,7 @@ class Changes:
         self,
         index: int,
         streams: Mapping[uuid.UUID, Stream],
-        brokers: Brokers,
+        brokers: BrokerRegistry,
         led: Mapping[str, int],
         *,
         compares: bool,
@@ -169,7 +173,7 @@ class Changes:
                 changed = changed._replace(compares_on_resume=True)
             if changed is not partition:
                 self._put(stream, changed)
-                results.append(Result(stream.stream_id, partition.id, changed))
+                results.append(PartitionChangeResult(stream.stream_id, partition.id, changed))
         return Changed(tuple(results), broker)
 
     def _is_compared_on_resume(self, partition: Partition) -> bool:
@@ -194,7 +198,7 @@ class Changes:
         operation: BrokerOperation,
         stream: Stream,
         partition: Partition,
-        electorate: Electorate,
+        electorate: CandidateRanking,
         *,
         lost: bool,
     ) -> Partition:
@@ -213,12 +217,12 @@ class Changes:
             if record is None or record.state is not BrokerState.ACTIVE:
                 return partition
             return led_by(partition, successor, self._index, guarantees)
-        loss = Loss.ANYTHING if lost else Loss.NONE
+        loss = ReplicaDataLoss.ANYTHING if lost else ReplicaDataLoss.NONE
         if isinstance(operation, RegisterBroker) and not lost:
             loss = _LOSS[operation.ended]
-            if guarantees.synced and loss is Loss.UNSYNCED:
-                loss = Loss.NONE
-            if loss is Loss.NONE:
+            if guarantees.synced and loss is ReplicaDataLoss.UNSYNCED:
+                loss = ReplicaDataLoss.NONE
+            if loss is ReplicaDataLoss.NONE:
                 anew = restarted(partition, broker, self._index, guarantees, electorate)
                 return anew if anew is partition else self._with_completed_move(stream, anew)
         left = without(partition, broker, self._index, guarantees, electorate, loss=loss)
@@ -230,14 +234,16 @@ class Changes:
         """Apply each change of an operation, or record why it is refused."""
         return Changed(tuple(self._result(change) for change in operation.changes))
 
-    def _result(self, change: PartitionChange) -> Result:
+    def _result(self, change: PartitionChange) -> PartitionChangeResult:
         found = self._find(change.stream_id, change.partition)
         if found is None:
-            return Result(change.stream_id, change.partition, None, Refusal.NO_PARTITION)
+            return PartitionChangeResult(
+                change.stream_id, change.partition, None, PartitionChangeRefusal.NO_PARTITION
+            )
         stream, partition = found
         refusal = self._refusal(change, stream, partition)
         if refusal is not None:
-            return Result(change.stream_id, change.partition, partition, refusal)
+            return PartitionChangeResult(change.stream_id, change.partition, partition, refusal)
         if isinstance(change, IsrChange):
             members = {broker for broker, _ in change.isr}
             changed = with_isr(partition, members, stream.guarantees)._replace(epoch=self._index)
@@ -250,17 +256,19 @@ class Changes:
         if changed.paused and changed.moving:
             changed = running(changed, self._index, stream.guarantees)._replace(running_for_move=True)
         self._put(stream, changed)
-        return Result(change.stream_id, change.partition, changed)
+        return PartitionChangeResult(change.stream_id, change.partition, changed)
 
-    def _refusal(self, change: PartitionChange, stream: Stream, partition: Partition) -> Refusal | None:
+    def _refusal(
+        self, change: PartitionChange, stream: Stream, partition: Partition
+    ) -> PartitionChangeRefusal | None:
         if isinstance(change, IsrChange):
             # The more specific reasons first, so that a deposed leader learns that it was deposed.
             if change.leader_epoch != partition.leader_epoch:
-                return Refusal.LEADER_EPOCH
+                return PartitionChangeRefusal.LEADER_EPOCH
             if change.leader != partition.leader:
-                return Refusal.LEADER
+                return PartitionChangeRefusal.LEADER
         if change.epoch != partition.epoch:
-            return Refusal.PARTITION_EPOCH
+            return PartitionChangeRefusal.PARTITION_EPOCH
         if isinstance(change, IsrChange):
             return self._isr_refusal(change, partition)
         if isinstance(change, LeaderChange):
@@ -270,49 +278,51 @@ class Changes:
             for broker in change.replicas
         )
         if not change.replicas or not known or len(set(change.replicas)) != len(change.replicas):
-            return Refusal.INVALID
+            return PartitionChangeRefusal.INVALID
         return None
 
-    def _isr_refusal(self, change: IsrChange, partition: Partition) -> Refusal | None:
+    def _isr_refusal(self, change: IsrChange, partition: Partition) -> PartitionChangeRefusal | None:
         for broker, broker_epoch in change.isr:
             record = self._brokers.by_id.get(broker)
             if broker not in partition.replicas:
-                return Refusal.NOT_A_REPLICA
+                return PartitionChangeRefusal.NOT_A_REPLICA
             if record is None or record.epoch != broker_epoch:
-                return Refusal.BROKER_EPOCH
+                return PartitionChangeRefusal.BROKER_EPOCH
             if not record.alive:
-                return Refusal.NOT_ALIVE
+                return PartitionChangeRefusal.NOT_ALIVE
         if partition.leader not in (broker for broker, _ in change.isr):
-            return Refusal.LEADER_NOT_IN_SYNC
+            return PartitionChangeRefusal.LEADER_NOT_IN_SYNC
         return None
 
-    def _leader_refusal(self, change: LeaderChange, stream: Stream, partition: Partition) -> Refusal | None:
+    def _leader_refusal(
+        self, change: LeaderChange, stream: Stream, partition: Partition
+    ) -> PartitionChangeRefusal | None:
         if change.leader not in partition.replicas:
-            return Refusal.NOT_A_REPLICA
+            return PartitionChangeRefusal.NOT_A_REPLICA
         if not self._brokers.alive(change.leader):
-            return Refusal.NOT_ALIVE
+            return PartitionChangeRefusal.NOT_ALIVE
         if change.leader in partition.isr:
             return None
         in_sync = any(self._brokers.alive(broker) for broker in partition.isr)
         if not in_sync and (
-            change.leader in partition.elr or (change.mode is Mode.COMPARED and partition.elr)
+            change.leader in partition.elr or (change.mode is ElectionMode.COMPARED and partition.elr)
         ):
             return None
-        if change.mode in (Mode.CLEAN, Mode.COMPARED):
-            return Refusal.NOT_ELIGIBLE
+        if change.mode in (ElectionMode.CLEAN, ElectionMode.COMPARED):
+            return PartitionChangeRefusal.NOT_ELIGIBLE
         if in_sync or any(self._brokers.alive(broker) for broker in partition.elr):
-            return Refusal.NOT_ALLOWED
-        if change.mode is Mode.RECOVERED:
+            return PartitionChangeRefusal.NOT_ALLOWED
+        if change.mode is ElectionMode.RECOVERED:
             known = change.leader in partition.last_known and recoverable(partition, self._brokers)
-            return None if known else Refusal.NOT_ALLOWED
-        if change.mode is Mode.UNCLEAN and not stream.guarantees.unclean_election:
-            return Refusal.NOT_ALLOWED
+            return None if known else PartitionChangeRefusal.NOT_ALLOWED
+        if change.mode is ElectionMode.UNCLEAN and not stream.guarantees.unclean_election:
+            return PartitionChangeRefusal.NOT_ALLOWED
         return None
 
     def _with_leader(self, change: LeaderChange, stream: Stream, partition: Partition) -> Partition:
         if change.leader in partition.isr:
             return led_by(partition, change.leader, self._index, stream.guarantees)
-        if change.leader in partition.elr or change.mode is Mode.COMPARED:
+        if change.leader in partition.elr or change.mode is ElectionMode.COMPARED:
             partition = with_isr(partition, (), stream.guarantees)
             if change.leader not in partition.elr:
                 partition = partition._replace(elr=(*partition.elr, change.leader))
@@ -363,8 +373,8 @@ class Changes:
 
     # -- partitions
 
-    def _electorate(self, suggested: str) -> Electorate:
-        return Electorate(self._brokers, self._led, suggested, self._compares)
+    def _electorate(self, suggested: str) -> CandidateRanking:
+        return CandidateRanking(self._brokers, self._led, suggested, self._compares)
 
     def _find(self, stream_id: uuid.UUID, partition_id: int) -> tuple[Stream, Partition] | None:
         stream = self._streams.get(stream_id)
@@ -382,7 +392,7 @@ class Changes:
 
 
 def preferred_leaders(
-    displaced: Iterable[tuple[Stream, Partition]], brokers: Brokers
+    displaced: Iterable[tuple[Stream, Partition]], brokers: BrokerRegistry
 ) -> Iterator[LeaderChange]:
     """Yield the changes that restore the preferred leaders of partitions, where they are in sync.
 

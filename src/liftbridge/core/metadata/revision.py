@@ -15,7 +15,7 @@ RANDOM_BITS = 20
 _SKIPPED_REVISIONS = 1 << 20
 
 
-class Revision:
+class DataDirectoryRevision:
     """The revision of one data directory.
 
     Attributes:

@@ -18,7 +18,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 
 from liftbridge.core.metadata.broker_operations import WithdrawReplicas
-from liftbridge.core.metadata.elections import Electorate
+from liftbridge.core.metadata.elections import CandidateRanking
 from liftbridge.core.metadata.model import Partition, PartitionKey
 from liftbridge.core.metadata.state import ClusterState
 
@@ -34,7 +34,7 @@ class _StallReport:
     stalled: Mapping[PartitionKey, int]
 
 
-class StalledLeaders:
+class StalledLeaderReports:
     """Counts the followers' reports of stalled partition leaders. Each controller has its own instance.
 
     Arguments:
@@ -67,7 +67,7 @@ class StalledLeaders:
             if now - report.time > self._session or not self._is_run(broker, report.broker_epoch):
                 del self._reports[broker]
         led = {broker: self._state.load(broker).leaders for broker in self._state.brokers}
-        electorate = Electorate(self._state.registry, led)
+        electorate = CandidateRanking(self._state.registry, led)
         found: dict[str, list[tuple[PartitionKey, int, str]]] = {}
         for where in dict.fromkeys(each for report in self._reports.values() for each in report.stalled):
             partition = self._partition(where)

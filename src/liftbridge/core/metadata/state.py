@@ -31,7 +31,7 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.core.metadata import mirrors
 from liftbridge.core.metadata.broker_operations import BrokerOperation, MarkBroker
-from liftbridge.core.metadata.brokers import Broker, Brokers
+from liftbridge.core.metadata.brokers import Broker, BrokerRegistry
 from liftbridge.core.metadata.features import (
     COMPARISON_LEVEL,
     EXPLICIT_UPGRADE_LEVEL,
@@ -40,15 +40,15 @@ from liftbridge.core.metadata.features import (
     level_of,
     supported_level,
 )
-from liftbridge.core.metadata.groups import Group, Groups
+from liftbridge.core.metadata.groups import ConsumerGroupTable, Group
 from liftbridge.core.metadata.mirror_operations import MirrorOperation
 from liftbridge.core.metadata.model import (
     NEVER,
     NO_ERASURES,
+    ChangeTimes,
     Erasures,
     Partition,
     Stream,
-    Times,
     decode_guarantees,
     decode_mirror,
     decode_settings,
@@ -77,7 +77,7 @@ from liftbridge.core.metadata.pausing import (
 from liftbridge.core.metadata.placement import BrokerLoad, Placement
 from liftbridge.core.metadata.removal import check_removal
 from liftbridge.core.metadata.replica_operations import Balance, ReplicaOperation
-from liftbridge.core.metadata.replicas import Changed, Changes
+from liftbridge.core.metadata.replicas import Changed, PartitionChangeSet
 from liftbridge.core.metadata.stream_changes import changed as changed_stream
 from liftbridge.core.metadata.stream_changes import check_change
 from liftbridge.core.metadata.stream_operations import StreamOperation
@@ -114,8 +114,8 @@ class ClusterState:
         self._in_sync: Counter[str] = Counter()
         self._hosted: Counter[str] = Counter()
         self._led: Counter[str] = Counter()
-        self._groups = Groups()
-        self._brokers = Brokers()
+        self._groups = ConsumerGroupTable()
+        self._brokers = BrokerRegistry()
         self._feature_level = 0
         self._inherited_level = 0  # of the last release without explicit upgrades, or of the first broker
         self._upgraded_index = 0
@@ -147,7 +147,7 @@ class ClusterState:
         return self._brokers.by_id
 
     @property
-    def registry(self) -> Brokers:
+    def registry(self) -> BrokerRegistry:
         """The broker registry, for elections. Callers must not change it."""
         return self._brokers
 
@@ -302,7 +302,7 @@ class ClusterState:
 
     def _apply_to_cluster(self, index: int, operation: ClusterOperation) -> Changed:
         compares = max(self._feature_level, level_of(operation)) >= COMPARISON_LEVEL
-        changes = Changes(index, self._by_id, self._brokers, self._led, compares=compares)
+        changes = PartitionChangeSet(index, self._by_id, self._brokers, self._led, compares=compares)
         if isinstance(operation, BrokerOperation):
             before = self.brokers.get(operation.broker)
             outcome = changes.of_broker(operation, before, self._apply_to_brokers(index, operation))
@@ -365,8 +365,8 @@ class ClusterState:
                 restored._add(stream)
             restored._deleted = dict.fromkeys(decode_stream_id(data) for data in message.deleted_stream_ids)
             restored._deletions = {each.name: each.index for each in message.deletions}
-            restored._groups = Groups.decode(message.groups)
-            restored._brokers = Brokers.decode(message.brokers)
+            restored._groups = ConsumerGroupTable.decode(message.groups)
+            restored._brokers = BrokerRegistry.decode(message.brokers)
         except (DecodeError, OperationError) as error:
             raise SnapshotError(f"the snapshot is damaged: {error}") from error
         restored._applied_index = message.applied_index
@@ -628,5 +628,5 @@ def _erasures(partition: internal_pb2.PartitionState) -> Erasures:
     return Erasures(tuple(partition.erased), partition.erased_forgotten, partition.erased_end)
 
 
-def _times(first_ns: int, latest_ns: int) -> Times:
-    return Times(first_ns, latest_ns) if first_ns or latest_ns else NEVER
+def _times(first_ns: int, latest_ns: int) -> ChangeTimes:
+    return ChangeTimes(first_ns, latest_ns) if first_ns or latest_ns else NEVER

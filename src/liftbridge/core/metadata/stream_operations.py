@@ -11,7 +11,7 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from liftbridge.core.metadata.model import (
-    NO_MORE,
+    DEFAULT_GUARANTEES,
     Guarantees,
     StreamSettings,
     decode_guarantees,
@@ -39,7 +39,7 @@ class EditStream:
     stream_id: uuid.UUID
     settings: StreamSettings
     reset: tuple[str, ...] = ()
-    guarantees: Guarantees = NO_MORE
+    guarantees: Guarantees = DEFAULT_GUARANTEES
     add_subjects: tuple[str, ...] = ()
     remove_subjects: tuple[str, ...] = ()
 

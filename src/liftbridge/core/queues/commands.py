@@ -8,11 +8,11 @@ Tests: tests/system/server/test_server_queue_commands.py.
 
 from __future__ import annotations
 
-from liftbridge.core.queues.core import Queue
+from liftbridge.core.queues.core import QueueStateMachine
 from liftbridge.proto import queue_pb2 as pb
 
 
-def purge(queue: Queue) -> int:
+def purge(queue: QueueStateMachine) -> int:
     """Drop all jobs except those whose dead letters are pending, and return how many were dropped."""
     state, jobs = queue.state, queue.state.jobs
     dropped = (jobs.plain | jobs.tracked.keys()) - jobs.dying.keys()
@@ -23,7 +23,7 @@ def purge(queue: Queue) -> int:
     return count
 
 
-def set_paused(queue: Queue, *, paused: bool) -> int:
+def set_paused(queue: QueueStateMachine, *, paused: bool) -> int:
     """Pause or resume deliveries, and return how many jobs the workers hold.
 
     Workers keep their reserved jobs, because they may be starting them at this moment.
@@ -32,21 +32,21 @@ def set_paused(queue: Queue, *, paused: bool) -> int:
     return sum(worker.held for worker in queue.state.workers.values())
 
 
-def forget_lost(queue: Queue) -> int:
+def forget_lost(queue: QueueStateMachine) -> int:
     """Reset the count of jobs lost to retention, and return its previous value."""
     count, queue.state.counts.lost = queue.state.counts.lost, 0
     queue.changed = True
     return count
 
 
-def count_below(queue: Queue, offset: int) -> int:
+def count_below(queue: QueueStateMachine, offset: int) -> int:
     """Count the open jobs below an offset that have been read. A span counts only if it is entirely below."""
     state, jobs = queue.state, queue.state.jobs
     below = sum(each < offset and each not in jobs.dying for each in (*jobs.plain, *jobs.tracked))
     return below + sum(span.count for span in state.spans if span.end <= offset)
 
 
-def seek(queue: Queue, offset: int, *, dropped: int, absent: int) -> None:
+def seek(queue: QueueStateMachine, offset: int, *, dropped: int, absent: int) -> None:
     """Make every message from `offset` on a new job, and drop the open jobs before it.
 
     Earlier jobs whose dead letters are pending are kept.
@@ -63,7 +63,7 @@ def seek(queue: Queue, offset: int, *, dropped: int, absent: int) -> None:
     queue.changed = True
 
 
-def state_of(queue: Queue, offset: int) -> pb.JobState:
+def state_of(queue: QueueStateMachine, offset: int) -> pb.JobState:
     """Return the state of a job that is not in a span. A stored dead letter counts as finished."""
     jobs = queue.state.jobs
     if not queue.was_read(offset):
@@ -78,7 +78,7 @@ def state_of(queue: Queue, offset: int) -> pb.JobState:
     return pb.IN_PROGRESS if started else pb.WAITING
 
 
-def make_due(queue: Queue, offset: int) -> None:
+def make_due(queue: QueueStateMachine, offset: int) -> None:
     """Make a delayed job ready now, even if it is unread. A job that is about to die starts over."""
     state, jobs = queue.state, queue.state.jobs
     if not queue.was_read(offset):
@@ -91,7 +91,7 @@ def make_due(queue: Queue, offset: int) -> None:
     queue.changed = True
 
 
-def drop(queue: Queue, offset: int) -> None:
+def drop(queue: QueueStateMachine, offset: int) -> None:
     """Drop an open job, even if it is still unread."""
     if queue.was_read(offset):
         queue.revoke({offset})
@@ -101,7 +101,7 @@ def drop(queue: Queue, offset: int) -> None:
     queue.changed = True
 
 
-def _clear_spans(queue: Queue) -> int:
+def _clear_spans(queue: QueueStateMachine) -> int:
     spans, count = queue.state.spans, queue.state.spans.count
     for span in list(spans):
         spans.remove(span)

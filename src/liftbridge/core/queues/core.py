@@ -25,7 +25,7 @@ from typing import NamedTuple
 from liftbridge.core.queues.jobs import NO_LETTER, between
 from liftbridge.core.queues.leases import JobLeases
 from liftbridge.core.queues.spans import LEAD_TIME, DelayedJobSpan
-from liftbridge.core.queues.state import Call, QueueState, Time
+from liftbridge.core.queues.state import ClockReading, QueueState, WorkerCall
 
 # Deliveries stop while this many results wait to be stored, because workers must remember them until then.
 MAX_UNCONFIRMED = 20_000
@@ -41,18 +41,18 @@ _held = attrgetter("held")
 class JobAssignment(NamedTuple):
     """The jobs that one read assigns to one worker. `deliveries` is the field of `WorkResponse`."""
 
-    call: Call
+    call: WorkerCall
     offsets: Sequence[int]
     deliveries: Sequence[int]
 
 
-class Queue(JobLeases):
+class QueueStateMachine(JobLeases):
     """The state machine of a work queue in one partition.
 
     The caller keeps `use_spans` current: it is true if all servers can read spans of delayed jobs.
     """
 
-    def __init__(self, state: QueueState, max_open: int, end: int, now: Time) -> None:
+    def __init__(self, state: QueueState, max_open: int, end: int, now: ClockReading) -> None:
         super().__init__(state, max_open, end, now)
         self.use_spans = True
         self._read_factor = 1  # multiplies the read size; grows while reads find nothing to deliver
@@ -104,7 +104,7 @@ class Queue(JobLeases):
         return first, min(self.end, first + room * self._read_factor)
 
     def offer(
-        self, first: int, following: int, offsets: list[int], dues: Mapping[int, int | str], now: Time
+        self, first: int, following: int, offsets: list[int], dues: Mapping[int, int | str], now: ClockReading
     ) -> list[JobAssignment]:
         """Assign the messages of a read to workers. The queue may have changed since `wanted` was called.
 
@@ -151,7 +151,12 @@ class Queue(JobLeases):
         return [JobAssignment(trial.worker.call, chosen, deliveries)] if chosen else []
 
     def unpack(
-        self, span: DelayedJobSpan, following: int, dues: Mapping[int, int | str], until: int, now: Time
+        self,
+        span: DelayedJobSpan,
+        following: int,
+        dues: Mapping[int, int | str],
+        until: int,
+        now: ClockReading,
     ) -> None:
         """Move jobs from a freshly read span into memory. See `DelayedJobSpans.take`."""
         taken, missing = self.state.spans.take(span, following, dues, until)
@@ -168,7 +173,7 @@ class Queue(JobLeases):
         self.changed = self.urgent = True
 
     def _open_new_jobs(
-        self, following: int, offsets: list[int], dues: Mapping[int, int | str], room: int, now: Time
+        self, following: int, offsets: list[int], dues: Mapping[int, int | str], room: int, now: ClockReading
     ) -> list[int]:
         """Open jobs for newly read messages until `room` of them are due, and return the due ones."""
         jobs, state, vacancies = self._jobs, self.state, self.vacancies

@@ -23,7 +23,7 @@ from collections.abc import Iterable
 from liftbridge.core.metadata.validation import shown
 from liftbridge.core.queues.isolation import BATCHES, CrashIsolation
 from liftbridge.core.queues.jobs import DEFERRING_RELEASES
-from liftbridge.core.queues.state import MILLISECOND, Call, QueueState, Time, WorkerState
+from liftbridge.core.queues.state import MILLISECOND, ClockReading, QueueState, WorkerCall, WorkerState
 from liftbridge.core.queues.stored import encode
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
@@ -54,20 +54,22 @@ class JobLeases:
         begun, written: the numbers of the last write that was started, and of the last one that completed.
     """
 
-    def __init__(self, state: QueueState, max_open: int, end: int, now: Time) -> None:
+    def __init__(self, state: QueueState, max_open: int, end: int, now: ClockReading) -> None:
         self.state = state
         self.max_open = max_open
         self.end = end
         self.isolation = CrashIsolation(state, self._note_room, now.steady)
-        self.news: dict[Call, None] = {}
+        self.news: dict[WorkerCall, None] = {}
         self.changed = self.urgent = False
         self.begun = self.written = 0
         self._jobs, self._counts, self._workers = state.jobs, state.counts, state.workers
         self._workers_changed = self._dead_changed = False
         self._inherited = sum(worker.inherited for worker in self._workers.values())
         self._available: dict[WorkerState, None] = {}  # workers with room, least recently served first
-        self._unconfirmed: dict[Call, int] = {}  # the request sequences that the next write will confirm
-        self._confirming: dict[Call, int] = {}  # the sequences that the write in progress will confirm
+        self._unconfirmed: dict[
+            WorkerCall, int
+        ] = {}  # the request sequences that the next write will confirm
+        self._confirming: dict[WorkerCall, int] = {}  # the sequences that the write in progress will confirm
         self._results = self._results_writing = 0
         self._ticked = now
         # Ready plain jobs that certainly have not been started by a silent worker.
@@ -77,11 +79,11 @@ class JobLeases:
 
     # -- workers -----------------------------------------------------------------------------------------
 
-    def open(self, request: pb.Open, now: Time) -> Call:
+    def open(self, request: pb.Open, now: ClockReading) -> WorkerCall:
         """Register a new call of a worker. The caller must then pass its first request to `handle`."""
         worker = self._worker(request.worker, request.lease_ms, now)
         self._end_call(worker, "a newer call has the same worker id; each run of a worker needs its own")
-        call = worker.call = Call(worker)
+        call = worker.call = WorkerCall(worker)
         worker.active = False  # the write that activates it proves that this leader is not deposed
         self._end_reserve(worker, keep={each.offset for each in request.working})
         call.lost = self._claim(worker, request.working)
@@ -92,7 +94,7 @@ class JobLeases:
         self.changed = True
         return call
 
-    def extend(self, request: pb.ExtendRequest, now: Time) -> set[int]:
+    def extend(self, request: pb.ExtendRequest, now: ClockReading) -> set[int]:
         """Extend a lease outside the worker's call, and return the listed jobs that it no longer holds."""
         worker = self._worker(request.worker, request.lease_ms, now)
         if worker.call is None:
@@ -102,7 +104,7 @@ class JobLeases:
         self._start(worker, working & worker.reserve)
         return {offset for offset in working - worker.started if not self._is_done(offset)}
 
-    def handle(self, call: Call, request: pb.WorkRequest, now: Time) -> None:
+    def handle(self, call: WorkerCall, request: pb.WorkRequest, now: ClockReading) -> None:
         """Apply one request of an open call."""
         worker = call.worker
         assert worker.call is call, "the call has ended"
@@ -133,18 +135,18 @@ class JobLeases:
             self.news[call] = None
         self._note_room(worker)
 
-    def block(self, call: Call, *, blocked: bool) -> None:
+    def block(self, call: WorkerCall, *, blocked: bool) -> None:
         """Record whether a worker has stopped reading its responses."""
         call.blocked = blocked
         self._note_room(call.worker)
 
-    def disconnect(self, call: Call) -> None:
+    def disconnect(self, call: WorkerCall) -> None:
         """Record that a call broke. The worker may not have noticed yet, so it keeps its jobs for now."""
         if call.worker.call is call:
             call.worker.call = None
             self._note_room(call.worker)
 
-    def leave(self, call: Call, now: Time) -> None:
+    def leave(self, call: WorkerCall, now: ClockReading) -> None:
         """Remove a worker that is leaving cleanly. The next write confirms all its requests."""
         worker = call.worker
         if worker.call is call:
@@ -153,7 +155,7 @@ class JobLeases:
             self._unconfirmed[call] = call.received
             self.urgent = True
 
-    def tick(self, now: Time) -> None:
+    def tick(self, now: ClockReading) -> None:
         """Expire reserves, leases and delays. Call this a few times per second while there are workers."""
         frozen, self._ticked = now.steady - self._ticked.steady, now
         for worker in list(self._workers.values()):
@@ -180,7 +182,7 @@ class JobLeases:
         if not self._jobs.ready:
             self._released.clear()
 
-    def _worker(self, name: str, lease_ms: int, now: Time) -> WorkerState:
+    def _worker(self, name: str, lease_ms: int, now: ClockReading) -> WorkerState:
         worker, lease_ms = self._workers.get(name), lease_ms or DEFAULT_LEASE_MS
         if worker is None:
             if len(self._workers) >= MAX_WORKERS:
@@ -206,7 +208,7 @@ class JobLeases:
         self._inherited -= worker.inherited
         worker.inherited = False
 
-    def _remove(self, worker: WorkerState, reason: str, now: Time, *, died: bool) -> None:
+    def _remove(self, worker: WorkerState, reason: str, now: ClockReading, *, died: bool) -> None:
         self._end_reserve(worker, keep=worker.started)
         started = sorted(self._take(worker, set(worker.started)))
         alone = len(started) == 1 and not worker.lost_reserve and self.isolation.had_nothing_else(worker)
@@ -246,7 +248,7 @@ class JobLeases:
 
     # -- results -----------------------------------------------------------------------------------------
 
-    def _own(self, call: Call, offsets: Iterable[int]) -> set[int]:
+    def _own(self, call: WorkerCall, offsets: Iterable[int]) -> set[int]:
         """Return the jobs that the worker holds, and report other unfinished ones to it as lost."""
         own = set(offsets)
         if foreign := own - call.worker.started - call.worker.reserve:
@@ -304,7 +306,7 @@ class JobLeases:
             self.changed = True
         self._released |= self._give_back(worker, offsets) & jobs.plain
 
-    def _handle_failures(self, call: Call, request: pb.WorkRequest, now: Time) -> None:
+    def _handle_failures(self, call: WorkerCall, request: pb.WorkRequest, now: ClockReading) -> None:
         for failure in request.retry:
             if self._take(call.worker, self._own(call, (failure.offset,))):
                 after_ms = failure.after_ms if failure.HasField("after_ms") else None
@@ -315,7 +317,7 @@ class JobLeases:
                 self._jobs.change(failure.offset).failures += 1
                 self._mark_dying(failure.offset, failure.reason or "the worker has rejected the job")
 
-    def _fail(self, offset: int, reason: str, after_ms: int | None, now: Time) -> None:
+    def _fail(self, offset: int, reason: str, after_ms: int | None, now: ClockReading) -> None:
         job = self._jobs.change(offset)
         job.failures += 1
         if job.failures >= self.state.settings.max_deliver:

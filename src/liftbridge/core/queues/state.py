@@ -16,7 +16,7 @@ MILLISECOND = 1_000_000
 MAX_RESERVE_MS = 3000
 
 
-class Time(NamedTuple):
+class ClockReading(NamedTuple):
     """A reading of the monotonic clock (`steady`, for leases) and Unix time (`wall`), in ns."""
 
     steady: int
@@ -24,7 +24,7 @@ class Time(NamedTuple):
 
 
 @dataclass
-class Settings:
+class RetrySettings:
     """The retry settings that the workers of a queue have chosen; see `Open` in proto/queue.proto."""
 
     max_deliver: int = 5
@@ -95,7 +95,7 @@ class WorkerState:
     lost_reserve: bool = False
     reserve: set[int] = field(default_factory=set)
     started: set[int] = field(default_factory=set)
-    call: Call | None = None
+    call: WorkerCall | None = None
 
     @property
     def reserve_ms(self) -> int:
@@ -118,7 +118,7 @@ class WorkerState:
 
 
 @dataclass(eq=False, slots=True)
-class Call:
+class WorkerCall:
     """One `Work` call of a worker. The fields not listed here are described in proto/queue.proto.
 
     Attributes:
@@ -161,6 +161,6 @@ class QueueState:
     spans: DelayedJobSpans = field(default_factory=DelayedJobSpans)
     longest_delays: LongestDelays = field(default_factory=LongestDelays)
     workers: dict[str, WorkerState] = field(default_factory=dict)
-    settings: Settings = field(default_factory=Settings)
+    settings: RetrySettings = field(default_factory=RetrySettings)
     counts: QueueCounters = field(default_factory=QueueCounters)
     letters: DeadLetterRange = field(default_factory=DeadLetterRange)

@@ -16,11 +16,11 @@ from liftbridge.core.queues.delays import LongestDelays
 from liftbridge.core.queues.jobs import DEFERRING_RELEASES, OpenJobs
 from liftbridge.core.queues.spans import DelayedJobSpan
 from liftbridge.core.queues.state import (
+    ClockReading,
     DeadLetterRange,
     QueueCounters,
     QueueState,
-    Settings,
-    Time,
+    RetrySettings,
     WorkerState,
 )
 from liftbridge.proto import queue_state_pb2 as pb
@@ -119,7 +119,7 @@ def _page(jobs: OpenJobs, offsets: list[int]) -> bytes:
     return page.SerializeToString()
 
 
-def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueState:
+def decode(parts: Mapping[str, bytes], now: ClockReading, overlap: int = 0) -> QueueState:
     """Decode a queue's state from its stored parts. Raises DecodeError.
 
     Worker leases start at `now`. An earlier leader may still respond to the workers for `overlap` ns.
@@ -135,7 +135,7 @@ def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueStat
         lost_at=head.lost_at,
         longest_delays=LongestDelays(zip(head.longest_delays[::2], head.longest_delays[1::2], strict=True)),
         ahead=offsets_of(head.ahead),
-        settings=Settings(*(getattr(head, each.name) for each in fields(Settings))),
+        settings=RetrySettings(*(getattr(head, each.name) for each in fields(RetrySettings))),
         counts=QueueCounters(*(getattr(head, each.name) for each in fields(QueueCounters))),
         letters=DeadLetterRange(
             head.dead_stream_id,
@@ -175,7 +175,7 @@ def decode(parts: Mapping[str, bytes], now: Time, overlap: int = 0) -> QueueStat
     return state
 
 
-def _add_page(jobs: OpenJobs, page: pb.Page, started: set[int], now: Time) -> None:
+def _add_page(jobs: OpenJobs, page: pb.Page, started: set[int], now: ClockReading) -> None:
     for dying in page.dying:
         job = jobs.change(dying.offset)
         job.reason, job.since = dying.reason, dying.since

@@ -6,7 +6,7 @@ stream UUIDs. Jobs that were in progress become ready again, and keep their fail
 Invariant: a copied queue never treats an offset as read unless its partition received that offset
 from the original.
 
-Tests: tests/cli/test_cli_backup_state.py.
+Tests: tests/cli/transfer/test_cli_backup_state.py.
 """
 
 from __future__ import annotations

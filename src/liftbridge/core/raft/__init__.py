@@ -15,7 +15,7 @@ from liftbridge.core.raft.messages import (
     Members,
     Message,
     NodeId,
-    Removed,
+    RemovalNotice,
     Snapshot,
     SnapshotChunk,
     SnapshotMeta,
@@ -25,7 +25,7 @@ from liftbridge.core.raft.messages import (
     VoteRequest,
 )
 from liftbridge.core.raft.options import Options
-from liftbridge.core.raft.ready import Ready, Refusal, Role, Stored
+from liftbridge.core.raft.ready import MembershipRefusal, Ready, Role, StoredRaftState
 
 __all__ = [
     "Append",
@@ -42,14 +42,14 @@ __all__ = [
     "Options",
     "Raft",
     "Ready",
-    "Refusal",
-    "Removed",
+    "MembershipRefusal",
+    "RemovalNotice",
     "Role",
     "Snapshot",
     "SnapshotChunk",
     "SnapshotMeta",
     "SnapshotReply",
-    "Stored",
+    "StoredRaftState",
     "TimeoutNow",
     "VoteReply",
     "VoteRequest",

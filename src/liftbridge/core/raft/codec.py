@@ -17,7 +17,7 @@ from liftbridge.core.raft.messages import (
     Entry,
     EntryKind,
     Message,
-    Removed,
+    RemovalNotice,
     SnapshotChunk,
     SnapshotMeta,
     SnapshotReply,
@@ -48,7 +48,7 @@ _PLAIN: dict[str, tuple[type[Message], tuple[str, ...]]] = {
     "snapshot_chunk": (SnapshotChunk, ("sequence", "offset", "total", "checksum", "data")),
     "snapshot_reply": (SnapshotReply, ("to_incarnation", "sequence", "index", "received", "installed")),
     "timeout_now": (TimeoutNow, ()),
-    "removed": (Removed, ("index",)),
+    "removed": (RemovalNotice, ("index",)),
 }
 _NAMES = {kind: name for name, (kind, _) in _PLAIN.items()}
 _HEADER = ("source", "target", "term", "incarnation")

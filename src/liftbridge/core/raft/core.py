@@ -30,7 +30,7 @@ from collections.abc import Iterable, Sequence
 from liftbridge.core.raft import quorum
 from liftbridge.core.raft.entries import Log
 from liftbridge.core.raft.invariant import InvariantError
-from liftbridge.core.raft.leader import Change, Leadership
+from liftbridge.core.raft.leader import Change, RaftLeaderState
 from liftbridge.core.raft.messages import (
     Append,
     AppendReply,
@@ -40,7 +40,7 @@ from liftbridge.core.raft.messages import (
     Members,
     Message,
     NodeId,
-    Removed,
+    RemovalNotice,
     Snapshot,
     SnapshotChunk,
     SnapshotReply,
@@ -49,7 +49,7 @@ from liftbridge.core.raft.messages import (
     VoteRequest,
 )
 from liftbridge.core.raft.options import Options
-from liftbridge.core.raft.ready import PendingWrite, Ready, Refusal, Role, Stored
+from liftbridge.core.raft.ready import MembershipRefusal, PendingWrite, Ready, Role, StoredRaftState
 from liftbridge.core.raft.snapshot_receiver import SnapshotReceiver
 
 
@@ -69,7 +69,7 @@ class Raft:
         self,
         node_id: NodeId,
         incarnation: int,
-        stored: Stored,
+        stored: StoredRaftState,
         options: Options,
         jitter: int,
         applied: int = 0,
@@ -117,7 +117,7 @@ class Raft:
         self.sequence = 0
         self._granted: set[NodeId] = set()
         self._refused: set[NodeId] = set()
-        self._lead: Leadership | None = None
+        self._lead: RaftLeaderState | None = None
         self._reset_timer()
 
     # -- state -----------------------------------------------------------------------------------------
@@ -156,7 +156,7 @@ class Raft:
         return self._lead is not None and self._lead.established
 
     @property
-    def leadership(self) -> Leadership | None:
+    def leadership(self) -> RaftLeaderState | None:
         """The state of the leader; read only."""
         return self._lead
 
@@ -197,7 +197,7 @@ class Raft:
             self._follow(message.term, None)
         if isinstance(message, Append | SnapshotChunk):
             self._on_leader(message)
-        elif isinstance(message, Removed):
+        elif isinstance(message, RemovalNotice):
             self._on_removed(message)
         elif message.term != self.term:
             return
@@ -223,21 +223,21 @@ class Raft:
         self._lead.append((EntryKind.COMMAND, each) for each in data)
         return first
 
-    def add_learner(self, node: NodeId) -> int | Refusal:
+    def add_learner(self, node: NodeId) -> int | MembershipRefusal:
         """Add a learner. Returns the index of the entry, or the reason for a refusal."""
         if not 0 < node < 1 << 64:
             raise ValueError(f"{node} is not the id of a node: a number from 1 to 2**64 - 1")
         return self._change_members(lambda lead: lead.with_learner(node))
 
-    def promote(self, node: NodeId) -> int | Refusal:
+    def promote(self, node: NodeId) -> int | MembershipRefusal:
         """Make a learner a voter. Returns the index of the entry, or the reason for a refusal."""
         return self._change_members(lambda lead: lead.with_voter(node))
 
-    def demote(self, node: NodeId) -> int | Refusal:
+    def demote(self, node: NodeId) -> int | MembershipRefusal:
         """Make a voter a learner. Returns the index of the entry, or the reason for a refusal."""
         return self._change_members(lambda lead: lead.demoted(node))
 
-    def remove(self, node: NodeId) -> int | Refusal:
+    def remove(self, node: NodeId) -> int | MembershipRefusal:
         """Remove a member. Returns the index of the entry, or the reason for a refusal."""
         return self._change_members(lambda lead: lead.without(node))
 
@@ -441,7 +441,7 @@ class Raft:
     def _become_leader(self) -> None:
         assert self.role is Role.CANDIDATE
         self.role, self.leader = Role.LEADER, self.node_id
-        self._lead = Leadership(self)
+        self._lead = RaftLeaderState(self)
         self._lead.begin()
         self._step_down_if_removed()
 
@@ -570,7 +570,7 @@ class Raft:
             installed=installed,
         )
 
-    def _on_removed(self, message: Removed) -> None:
+    def _on_removed(self, message: RemovalNotice) -> None:
         """Handle a leader's notice that a committed entry has removed this node. Its term does not matter.
 
         A node that never was a member waits until it is added.
@@ -600,9 +600,9 @@ class Raft:
         """Allow a read after `index` is applied."""
         self._reads.append((context, index))
 
-    def _change_members(self, change: Change) -> int | Refusal:
+    def _change_members(self, change: Change) -> int | MembershipRefusal:
         if self._lead is None:
-            return Refusal.NOT_LEADER
+            return MembershipRefusal.NOT_LEADER
         result = self._lead.change_members(change)
         self._step_down_if_removed()
         return result

@@ -26,15 +26,15 @@ from liftbridge.core.raft.messages import (
     Members,
     Message,
     NodeId,
-    Removed,
+    RemovalNotice,
     Snapshot,
     SnapshotChunk,
     SnapshotReply,
     TimeoutNow,
 )
 from liftbridge.core.raft.options import Options
-from liftbridge.core.raft.progress import Mode, Progress
-from liftbridge.core.raft.ready import Refusal
+from liftbridge.core.raft.progress import Progress, ReplicationMode
+from liftbridge.core.raft.ready import MembershipRefusal
 
 
 class Node(Protocol):
@@ -65,7 +65,7 @@ class _PendingRead:
     answered: set[NodeId] = field(default_factory=set)
 
 
-class Leadership:
+class RaftLeaderState:
     """The state that a Raft node has while it is the leader.
 
     Attributes:
@@ -130,7 +130,7 @@ class Leadership:
                 self.successor = None
 
     def _heartbeat(self, node: NodeId, progress: Progress) -> None:
-        if progress.mode is Mode.PROBE:
+        if progress.mode is ReplicationMode.PROBE:
             if self._log.term_at(progress.next - 1) is None:
                 self._send(node, progress)
             else:
@@ -138,7 +138,7 @@ class Leadership:
                 self._send_append(node, progress, progress.next - 1, ())
             return
         self._send_commit(node, progress)
-        if progress.mode is Mode.SNAPSHOT and progress.idle_heartbeats():
+        if progress.mode is ReplicationMode.SNAPSHOT and progress.idle_heartbeats():
             progress.waiting = False
             self._send(node, progress)
 
@@ -155,13 +155,13 @@ class Leadership:
     def _send(self, node: NodeId, progress: Progress) -> None:
         """Send missing entries to a follower, as far as its mode and the limits allow."""
         log, options = self._log, self._options
-        if progress.mode is not Mode.SNAPSHOT and log.term_at(progress.next - 1) is None:
+        if progress.mode is not ReplicationMode.SNAPSHOT and log.term_at(progress.next - 1) is None:
             assert self._core.snapshot is not None, "entries are gone that no snapshot covers"
             progress.send_snapshot(self._core.sequence + 1, self._core.snapshot)
-        if progress.mode is Mode.SNAPSHOT:
+        if progress.mode is ReplicationMode.SNAPSHOT:
             self._send_chunk(node, progress)
             return
-        if progress.mode is Mode.PROBE:
+        if progress.mode is ReplicationMode.PROBE:
             if not progress.waiting:
                 progress.waiting = True
                 entries = log.batch_after(
@@ -223,7 +223,7 @@ class Leadership:
         """Send the commit index to followers without waiting for the next entries."""
         for node, progress in self.progress.items():
             known = min(self._log.commit, progress.match)
-            if progress.mode is Mode.REPLICATE and progress.commit_sent < known:
+            if progress.mode is ReplicationMode.REPLICATE and progress.commit_sent < known:
                 self._send_commit(node, progress)
 
     def leave(self) -> None:
@@ -257,7 +257,7 @@ class Leadership:
     def _on_accepted(self, progress: Progress, reply: AppendReply) -> None:
         advanced = self._matched(progress, reply.source, reply.match)
         if reply.sequence >= progress.since:
-            found = progress.mode is Mode.PROBE
+            found = progress.mode is ReplicationMode.PROBE
             if found or progress.is_missing(reply.sequence, reply.last_index):
                 progress.replicate(self._core.sequence + 1)
             elif progress.is_unanswered(reply.sequence):
@@ -289,9 +289,9 @@ class Leadership:
             progress.lost(self._core.sequence + 1, self._probe_index(reply) + 1)
             return
         outdated = reply.sequence < progress.since or reply.prev_index <= progress.match
-        if outdated or progress.mode is Mode.SNAPSHOT:
+        if outdated or progress.mode is ReplicationMode.SNAPSHOT:
             return
-        if progress.mode is Mode.PROBE and reply.prev_index != progress.next - 1:
+        if progress.mode is ReplicationMode.PROBE and reply.prev_index != progress.next - 1:
             return
         progress.probe(self._core.sequence + 1, self._probe_index(reply) + 1)
 
@@ -328,18 +328,18 @@ class Leadership:
 
     # -- members ---------------------------------------------------------------------------------------
 
-    def change_members(self, change: Change) -> int | Refusal:
+    def change_members(self, change: Change) -> int | MembershipRefusal:
         """Append an entry with changed members. Returns its index, or the reason for a refusal."""
         if not self.established:
-            return Refusal.TOO_EARLY
+            return MembershipRefusal.TOO_EARLY
         if self._log.members_index > self._log.commit:
-            return Refusal.CHANGING
+            return MembershipRefusal.CHANGING
         changed = change(self)
-        if isinstance(changed, Refusal):
+        if isinstance(changed, MembershipRefusal):
             return changed
         assert quorum.overlap(self._log.members, changed)
         if changed.voters != self._log.members.voters and not quorum.decided(changed.voters, self._answering):
-            return Refusal.TOO_FEW
+            return MembershipRefusal.TOO_FEW
         self.append([(EntryKind.MEMBERS, encode_members(changed))])
         return self._log.last_index
 
@@ -353,39 +353,39 @@ class Leadership:
             if progress.answered is not None and progress.answered >= since
         }
 
-    def with_learner(self, node: NodeId) -> Members | Refusal:
+    def with_learner(self, node: NodeId) -> Members | MembershipRefusal:
         members = self._log.members
         if node in members.all:
-            return Refusal.SAME
+            return MembershipRefusal.SAME
         return Members(members.voters, members.learners | {node})
 
-    def with_voter(self, node: NodeId) -> Members | Refusal:
+    def with_voter(self, node: NodeId) -> Members | MembershipRefusal:
         """Return the members with a learner made a voter."""
         members = self._log.members
         if node in members.voters:
-            return Refusal.SAME
+            return MembershipRefusal.SAME
         if node not in members.learners:
-            return Refusal.UNKNOWN
+            return MembershipRefusal.UNKNOWN
         if self.progress[node].match + self._options.promotion_lag < self._log.last_index:
-            return Refusal.BEHIND
+            return MembershipRefusal.BEHIND
         return Members(members.voters | {node}, members.learners - {node})
 
-    def demoted(self, node: NodeId) -> Members | Refusal:
+    def demoted(self, node: NodeId) -> Members | MembershipRefusal:
         """Return the members with a voter made a learner."""
         members = self._log.members
         if node not in members.voters:
-            return Refusal.SAME
+            return MembershipRefusal.SAME
         if len(members.voters) == 1:
-            return Refusal.LAST_VOTER
+            return MembershipRefusal.LAST_VOTER
         return Members(members.voters - {node}, members.learners | {node})
 
-    def without(self, node: NodeId) -> Members | Refusal:
+    def without(self, node: NodeId) -> Members | MembershipRefusal:
         """Return the members without one of them."""
         members = self._log.members
         if node not in members.all:
-            return Refusal.SAME
+            return MembershipRefusal.SAME
         if members.voters == {node}:
-            return Refusal.LAST_VOTER
+            return MembershipRefusal.LAST_VOTER
         return Members(members.voters - {node}, members.learners - {node})
 
     def _track_members(self) -> None:
@@ -405,7 +405,7 @@ class Leadership:
         """Notify a node that it is not a member, if its removal is committed; it may still campaign."""
         committed = self._log.members_index <= self._log.commit and self.established
         if committed and node not in self._log.members.all:
-            self._core.send(Removed(*self._core.header(node), index=self._log.members_index))
+            self._core.send(RemovalNotice(*self._core.header(node), index=self._log.members_index))
 
     # -- transfer and reads ----------------------------------------------------------------------------
 
@@ -459,4 +459,4 @@ class Leadership:
         self._reads = waiting
 
 
-Change: TypeAlias = Callable[[Leadership], "Members | Refusal"]
+Change: TypeAlias = Callable[[RaftLeaderState], "Members | MembershipRefusal"]

@@ -173,7 +173,7 @@ class TimeoutNow(Message):
 
 
 @dataclass(frozen=True, slots=True)
-class Removed(Message):
+class RemovalNotice(Message):
     """A leader's notice that the committed entry at `index` has removed the receiver from the cluster."""
 
     index: int

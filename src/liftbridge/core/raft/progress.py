@@ -18,7 +18,7 @@ from enum import Enum
 from liftbridge.core.raft.messages import Snapshot
 
 
-class Mode(Enum):
+class ReplicationMode(Enum):
     """The way in which entries are sent."""
 
     PROBE = "probe"
@@ -51,7 +51,7 @@ class Progress:
     next: int
     match: int = 0
     known: int = 0
-    mode: Mode = Mode.PROBE
+    mode: ReplicationMode = ReplicationMode.PROBE
     since: int = 0
     active: bool = True
     answered: int | None = None
@@ -67,7 +67,7 @@ class Progress:
 
     def probe(self, sequence: int, following: int) -> None:
         """Search for the matching index, from `following` on. `sequence` is that of the next message."""
-        self._enter(Mode.PROBE, sequence)
+        self._enter(ReplicationMode.PROBE, sequence)
         self.next = max(following, self.match + 1)
 
     def lost(self, sequence: int, following: int) -> None:
@@ -77,11 +77,11 @@ class Progress:
 
     def replicate(self, sequence: int) -> None:
         """Send continuously from the entry after `match` on, as if every message arrived."""
-        self._enter(Mode.REPLICATE, sequence)
+        self._enter(ReplicationMode.REPLICATE, sequence)
         self.next = self.match + 1
 
     def send_snapshot(self, sequence: int, snapshot: Snapshot) -> None:
-        self._enter(Mode.SNAPSHOT, sequence)
+        self._enter(ReplicationMode.SNAPSHOT, sequence)
         self.snapshot = snapshot
 
     def sent(self, sequence: int, last: int, size: int) -> None:
@@ -117,7 +117,7 @@ class Progress:
         self._chunk_at_heartbeat, self.responsive = self.chunk, False
         return idle
 
-    def _enter(self, mode: Mode, sequence: int) -> None:
+    def _enter(self, mode: ReplicationMode, sequence: int) -> None:
         self.mode, self.since = mode, sequence
         self.waiting = False
         self.in_flight.clear()

@@ -18,7 +18,7 @@ class Role(Enum):
     LEADER = "leader"
 
 
-class Refusal(Enum):
+class MembershipRefusal(Enum):
     """The reason why a Raft membership change is refused."""
 
     NOT_LEADER = "this node is not the leader"
@@ -35,7 +35,7 @@ _NEW = HardState()
 
 
 @dataclass(frozen=True, slots=True)
-class Stored:
+class StoredRaftState:
     """The stored state at a start: term and vote, a snapshot, and the entries after it."""
 
     hard_state: HardState = _NEW

@@ -7,12 +7,12 @@ epoch gets a new state machine, which inherits nothing from the previous one.
 On the follower:
 
 1. The partition has a leader in a leader epoch: create a `Follower`. When the link to the leader opens, when
-   the machine returns `Refetch`, and after a truncation, send the `FetchPosition` of `Follower.begin()`. It
-   starts a fetch session and reports the end offset and last epoch of the log.
-2. `Leader.handle_fetch()` responds with `Accepted`, after which the leader sends data as long as the link has
-   flow-control credit (`credit.Link`). Otherwise it responds with `Diverging`, `BeginAt` or `Fenced`.
-3. `Follower.receive()` returns what to do with a received message. After an append, call
-   `Follower.appended()`.
+   the machine returns `RestartSession`, and after a truncation, send the `FetchPosition` of
+   `Follower.begin()`. It starts a fetch session and reports the end offset and last epoch of the log.
+2. `Leader.handle_fetch()` responds with `FetchAccepted`, after which the leader sends data as long as the
+link has    flow-control credit (`credit.CreditScheduler`). Otherwise it responds with `LogDiverged`,
+`BeginAt` or `FetchFenced`. 3. `Follower.receive()` returns what to do with a received message. After an
+append, call    `Follower.appended()`.
 4. When the log has grown or was synced, `Follower.progress()` returns a fetch position in the same session,
    or None if there is nothing new. `Follower.position()` always returns one, for each heartbeat of the link.
 

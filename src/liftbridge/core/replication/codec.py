@@ -28,14 +28,14 @@ from dataclasses import dataclass, field
 
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.replication.messages import (
-    Accepted,
-    Answer,
-    Batch,
+    BatchInfo,
     Data,
-    Diverging,
-    Fence,
-    Fenced,
+    FenceReason,
+    FetchAccepted,
+    FetchFenced,
     FetchPosition,
+    FetchResponse,
+    LogDiverged,
     LogStartAhead,
     ToFollower,
 )
@@ -84,12 +84,12 @@ _FIRST, _EPOCH, _WIDE = 1, 2, 4
 _UINT32 = (1 << 32) - 1
 
 _FENCE_NUMBERS = {
-    Fence.OLD_LEADER_EPOCH: 1,
-    Fence.UNKNOWN_LEADER_EPOCH: 2,
-    Fence.NOT_A_REPLICA: 3,
-    Fence.OLD_BROKER_EPOCH: 4,
-    Fence.OLD_SESSION: 5,
-    Fence.NOT_LEADING: 6,
+    FenceReason.OLD_LEADER_EPOCH: 1,
+    FenceReason.UNKNOWN_LEADER_EPOCH: 2,
+    FenceReason.NOT_A_REPLICA: 3,
+    FenceReason.OLD_BROKER_EPOCH: 4,
+    FenceReason.OLD_SESSION: 5,
+    FenceReason.NOT_LEADING: 6,
 }
 _FENCES_BY_NUMBER = {number: fence for fence, number in _FENCE_NUMBERS.items()}
 
@@ -267,7 +267,7 @@ class FollowerCodec(_Codec):
         state.next_offset = following
         if flags:
             state.high_watermark = committed
-        batches = (Batch(first, following, state.epoch, size),)
+        batches = (BatchInfo(first, following, state.epoch, size),)
         data = Data(state.leader_epoch, state.session, batches, state.high_watermark, state.log_start)
         return self._keys[alias], data
 
@@ -277,7 +277,7 @@ class FollowerCodec(_Codec):
             raise CodecError(f"a leader refers to partition {alias}, which was never declared")
         return self._keys.get(alias)
 
-    def _add(self, update: LeaderUpdate, alias: int, answer: Answer) -> None:
+    def _add(self, update: LeaderUpdate, alias: int, answer: FetchResponse) -> None:
         _checked(answer.leader_epoch, "leader epoch")
         _checked(answer.session, "session")
         key = self._key(alias)
@@ -290,12 +290,12 @@ class FollowerCodec(_Codec):
 
     def _accepted(self, message: bytes, position: int, update: LeaderUpdate) -> int:
         _, alias, epoch, session, high_watermark = _ACCEPTED.unpack_from(message, position)
-        self._add(update, alias, Accepted(epoch, session, _offset(high_watermark)))
+        self._add(update, alias, FetchAccepted(epoch, session, _offset(high_watermark)))
         return position + _ACCEPTED.size
 
     def _diverging(self, message: bytes, position: int, update: LeaderUpdate) -> int:
         _, alias, epoch, session, of, end = _DIVERGING.unpack_from(message, position)
-        self._add(update, alias, Diverging(epoch, session, of, _checked(end, "offset")))
+        self._add(update, alias, LogDiverged(epoch, session, of, _checked(end, "offset")))
         return position + _DIVERGING.size
 
     def _begin_at(self, message: bytes, position: int, update: LeaderUpdate) -> int:
@@ -308,7 +308,7 @@ class FollowerCodec(_Codec):
         reason = _FENCES_BY_NUMBER.get(number)
         if reason is None:
             raise CodecError(f"a leader fences for reason {number}, which this version does not know")
-        self._add(update, alias, Fenced(epoch, session, reason))
+        self._add(update, alias, FetchFenced(epoch, session, reason))
         return position + _FENCED.size
 
     def _data(self, message: bytes, position: int, update: LeaderUpdate) -> int:
@@ -374,9 +374,9 @@ def _offset(number: int) -> int:
 
 def _batches(
     message: bytes, position: int, count: int, state: _DataState
-) -> tuple[tuple[Batch, ...], int, int]:
+) -> tuple[tuple[BatchInfo, ...], int, int]:
     """Decode batch descriptions. Returns the batches, the position after them, and their total size."""
-    batches: list[Batch] = []
+    batches: list[BatchInfo] = []
     total = 0
     for _ in range(count):
         flags, size, span = _BATCH.unpack_from(message, position)
@@ -398,7 +398,7 @@ def _batches(
             raise CodecError("a batch has no bytes")
         first, epoch = state.next_offset, _checked(state.epoch, "leader epoch")
         state.next_offset = _checked(first + span, "offset")
-        batches.append(Batch(first, state.next_offset, epoch, size))
+        batches.append(BatchInfo(first, state.next_offset, epoch, size))
         total += size
     return tuple(batches), position, total
 
@@ -541,15 +541,15 @@ class LeaderCodec(_Codec):
         """Encode the clock of the leader's broker."""
         return _CLOCK.pack(_SENDS_CLOCK, now)
 
-    def answer(self, key: PartitionKey, answer: Answer) -> bytes:
+    def answer(self, key: PartitionKey, answer: FetchResponse) -> bytes:
         """Encode the response to a fetch position. Returns b"" if the follower has dropped the partition."""
         alias = self._aliases.get(key)
         if alias is None:
             return b""
         epoch, session = answer.leader_epoch, answer.session
-        if isinstance(answer, Accepted):
+        if isinstance(answer, FetchAccepted):
             return _ACCEPTED.pack(_ACCEPTS, alias, epoch, session, answer.high_watermark)
-        if isinstance(answer, Diverging):
+        if isinstance(answer, LogDiverged):
             return _DIVERGING.pack(_DIVERGES, alias, epoch, session, answer.epoch, answer.end_offset)
         if isinstance(answer, LogStartAhead):
             return _BEGIN_AT.pack(_BEGINS_AT, alias, epoch, session, answer.log_start)
@@ -600,7 +600,7 @@ class LeaderCodec(_Codec):
         return b"".join(parts)
 
 
-def _describe(batch: Batch, state: _DataState, parts: list[bytes]) -> None:
+def _describe(batch: BatchInfo, state: _DataState, parts: list[bytes]) -> None:
     flags = 0
     span = batch.next_offset - batch.first
     explicit: list[bytes] = []

@@ -22,7 +22,7 @@ from typing import Generic, TypeVar
 Key = TypeVar("Key", bound=Hashable)
 
 
-class Link(Generic[Key]):
+class CreditScheduler(Generic[Key]):
     """The leader's side of flow control: tracks the credit of a link and schedules its partitions.
 
     Arguments:
@@ -118,7 +118,7 @@ class Link(Generic[Key]):
             del self._balance[key]
 
 
-class Receipts:
+class CreditReturner:
     """The follower's side of flow control: returns credit to the leader a quarter of `window` at a time."""
 
     def __init__(self, window: int) -> None:

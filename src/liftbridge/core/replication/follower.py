@@ -14,7 +14,7 @@ Invariants:
 - A batch is appended only if it follows the end of the log, belongs to the current session and leader epoch,
   and has an epoch that neither decreases nor exceeds the leader's.
 - The high watermark is below the end of the local log, and decreases only after an unclean election.
-- No data is accepted between a `Truncate` action and the next session.
+- No data is accepted between a `TruncateLog` action and the next session.
 """
 
 from __future__ import annotations
@@ -31,13 +31,13 @@ from liftbridge.core.metadata.model import Partition
 from liftbridge.core.replication.messages import (
     NEVER,
     NO_EPOCH,
-    Accepted,
-    Batch,
+    BatchInfo,
     Data,
-    Diverging,
-    Fence,
-    Fenced,
+    FenceReason,
+    FetchAccepted,
+    FetchFenced,
     FetchPosition,
+    LogDiverged,
     LogStartAhead,
     LogView,
     ToFollower,
@@ -45,21 +45,21 @@ from liftbridge.core.replication.messages import (
 
 
 @dataclass(frozen=True, slots=True)
-class Append:
+class AppendBatches:
     """Append the last `count` batches of the data, in order and unchanged. Then call `Follower.appended`."""
 
     count: int
 
 
 @dataclass(frozen=True, slots=True)
-class Truncate:
+class TruncateLog:
     """Action: truncate the log at `offset`, including empty batches there, then call `Follower.begin`."""
 
     offset: int
 
 
 @dataclass(frozen=True, slots=True)
-class Restart:
+class ResetLog:
     """Action: replace the log with an empty one that starts at `offset`, then call `Follower.begin`."""
 
     offset: int
@@ -76,22 +76,22 @@ class RejectReason(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Refetch:
+class RestartSession:
     """Action: start a new session with `Follower.begin`. A `reason` indicates a bug and must be logged."""
 
     reason: RejectReason | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Wait:
+class WaitForMetadata:
     """Action: wait for a metadata change. With `retry`, also start a new session after a short delay."""
 
-    reason: Fence
+    reason: FenceReason
     retry: bool
 
 
 @dataclass(frozen=True, slots=True)
-class Damaged:
+class CommittedDataLost:
     """Action: fail the replica. The leader's log ends at `offset`, below the committed `high_watermark`."""
 
     offset: int
@@ -103,9 +103,11 @@ class NoAction:
     """The message requires no action from the follower."""
 
 
-Action: TypeAlias = Append | Truncate | Restart | Refetch | Wait | Damaged | NoAction
+Action: TypeAlias = (
+    AppendBatches | TruncateLog | ResetLog | RestartSession | WaitForMetadata | CommittedDataLost | NoAction
+)
 NOTHING = NoAction()
-APPEND_ONE = Append(1)
+APPEND_ONE = AppendBatches(1)
 
 
 def sessions_of(broker_epoch: int) -> Iterator[int]:
@@ -230,7 +232,7 @@ class Follower:
     def receive(self, message: ToFollower) -> Action:
         if self.damaged:
             return NOTHING
-        if isinstance(message, Fenced):
+        if isinstance(message, FetchFenced):
             return self._fenced(message)
         if message.leader_epoch != self.epoch or message.session != self._session:
             return NOTHING  # the session has ended
@@ -239,7 +241,7 @@ class Follower:
             if message.sent > self._leader_time:
                 self._leader_time = message.sent
             return self._data(message)
-        if isinstance(message, Accepted):
+        if isinstance(message, FetchAccepted):
             self._accepted = True
             self._committed(message.high_watermark)
             return NOTHING
@@ -250,7 +252,7 @@ class Follower:
         return self._diverging(message)
 
     def appended(self) -> int:
-        """Advance the high watermark after the caller has carried out an `Append`, and return it."""
+        """Advance the high watermark after the caller has carried out an `AppendBatches`, and return it."""
         self._committed(self._leader_committed)
         return self._high_watermark
 
@@ -262,21 +264,21 @@ class Follower:
             if last > self._high_watermark:
                 self._high_watermark = min(last, self._leader_committed)
 
-    def _fenced(self, message: Fenced) -> Action:
-        if message.session != self._session and message.reason is not Fence.OLD_SESSION:
+    def _fenced(self, message: FetchFenced) -> Action:
+        if message.session != self._session and message.reason is not FenceReason.OLD_SESSION:
             return NOTHING
-        if message.reason is Fence.OLD_SESSION:
+        if message.reason is FenceReason.OLD_SESSION:
             # A newer session does not need another fetch position.
             return self._refetch() if message.session == self._session else NOTHING
         self._session = None
         # The leader may not know its own epoch or a new replica yet. For all other reasons, this broker's
         # metadata is outdated.
-        retry = message.reason in (Fence.UNKNOWN_LEADER_EPOCH, Fence.NOT_A_REPLICA)
-        return Wait(message.reason, retry)
+        retry = message.reason in (FenceReason.UNKNOWN_LEADER_EPOCH, FenceReason.NOT_A_REPLICA)
+        return WaitForMetadata(message.reason, retry)
 
-    def _refetch(self, reason: RejectReason | None = None) -> Refetch:
+    def _refetch(self, reason: RejectReason | None = None) -> RestartSession:
         self._session = None
-        return Refetch(reason)
+        return RestartSession(reason)
 
     def _data(self, data: Data) -> Action:
         self.leader_start = data.log_start
@@ -297,11 +299,11 @@ class Follower:
         if data.high_watermark > self._leader_committed:
             self._leader_committed = data.high_watermark
         if fresh:
-            return APPEND_ONE if fresh == 1 else Append(fresh)
+            return APPEND_ONE if fresh == 1 else AppendBatches(fresh)
         self._committed(data.high_watermark)
         return NOTHING
 
-    def _reject_reason(self, batch: Batch, end: int, epoch: int) -> RejectReason | None:
+    def _reject_reason(self, batch: BatchInfo, end: int, epoch: int) -> RejectReason | None:
         if batch.epoch > self.epoch:
             return RejectReason.FUTURE_EPOCH
         if batch.first > end:
@@ -313,12 +315,12 @@ class Follower:
         return None
 
     @staticmethod
-    def _is_duplicate(batch: Batch, end: int, epoch: int) -> bool:
+    def _is_duplicate(batch: BatchInfo, end: int, epoch: int) -> bool:
         if batch.first == batch.next_offset == end:
             return batch.epoch <= epoch
         return batch.first < end and batch.next_offset <= end
 
-    def _epoch_at(self, batch: Batch) -> int:
+    def _epoch_at(self, batch: BatchInfo) -> int:
         """Return the epoch that the local log has at the offset of `batch`."""
         epochs = self._log.epochs
         if batch.first == batch.next_offset:
@@ -327,7 +329,7 @@ class Follower:
         at = bisect_right(epochs, batch.first, key=lambda entry: entry[1])
         return epochs[at - 1][0] if at else batch.epoch
 
-    def _diverging(self, message: Diverging) -> Action:
+    def _diverging(self, message: LogDiverged) -> Action:
         log = self._log
         if message.epoch < 0:
             return self._begin_at(message.end_offset)
@@ -342,7 +344,7 @@ class Follower:
                 return self._damage(target)
             self._high_watermark = self._leader_committed = target - 1
         self._session = None
-        return Truncate(target)
+        return TruncateLog(target)
 
     def _begin_at(self, offset: int) -> Action:
         """Discard the whole log, which has nothing in common with the leader's, and continue at `offset`.
@@ -356,13 +358,13 @@ class Follower:
             return self._refetch(RejectReason.NO_PROGRESS)
         self._high_watermark = self._leader_committed = min(self._high_watermark, offset - 1)
         self._session = None
-        return Restart(offset)
+        return ResetLog(offset)
 
     @property
     def _may_lose(self) -> bool:
         return self._unclean_epoch > self._log.last_epoch
 
-    def _damage(self, offset: int) -> Damaged:
+    def _damage(self, offset: int) -> CommittedDataLost:
         self.damaged = True
         self._session = None
-        return Damaged(offset, self._high_watermark)
+        return CommittedDataLost(offset, self._high_watermark)

@@ -33,18 +33,18 @@ from enum import Enum
 
 from liftbridge.core.metadata.model import Guarantees, Partition
 from liftbridge.core.metadata.replica_operations import IsrChange
-from liftbridge.core.metadata.replicas import Result
-from liftbridge.core.replication.progress import Progress
+from liftbridge.core.metadata.replicas import PartitionChangeResult
+from liftbridge.core.replication.progress import FollowerProgress
 
 
-class Unknown(Enum):
+class UnknownOutcome(Enum):
     """The outcome of an ISR proposal that timed out."""
 
     UNKNOWN = "it is unknown whether it was applied"
 
 
 @dataclass(frozen=True, slots=True)
-class Basis:
+class LeaderLogState:
     """The state of the leader's log against which followers are judged to be in sync.
 
     Attributes:
@@ -58,7 +58,7 @@ class Basis:
     durable: bool
 
 
-class InSync:
+class IsrTracker:
     """The ISR of a partition, as its leader sees it.
 
     Arguments:
@@ -130,7 +130,9 @@ class InSync:
             self._pending = self._maximal = None
             self._possible.clear()
 
-    def propose(self, followers: Mapping[str, Progress], basis: Basis, now: float) -> IsrChange | None:
+    def propose(
+        self, followers: Mapping[str, FollowerProgress], basis: LeaderLogState, now: float
+    ) -> IsrChange | None:
         """Return the change of the ISR that should be proposed; None if there is none or one is in progress.
 
         The caller proposes it and reports the outcome to `resolve`.
@@ -171,14 +173,14 @@ class InSync:
         )
         return self._pending
 
-    def resolve(self, change: IsrChange, outcome: Result | Unknown, now: float) -> None:
+    def resolve(self, change: IsrChange, outcome: PartitionChangeResult | UnknownOutcome, now: float) -> None:
         """Handle the outcome of a proposal.
 
         For an accepted one, call `metadata` with the resulting partition as well.
         """
         if change != self._pending:
             return
-        if isinstance(outcome, Unknown):
+        if isinstance(outcome, UnknownOutcome):
             self._possible.update(broker for broker, _ in change.isr)
         elif outcome.refusal is None:
             return
@@ -186,18 +188,18 @@ class InSync:
         # Back off: the same proposal would be refused again until the local metadata has caught up.
         self._not_before = now + self._max_lag / 4
 
-    def _broker_epoch(self, broker: str, followers: Mapping[str, Progress]) -> int:
+    def _broker_epoch(self, broker: str, followers: Mapping[str, FollowerProgress]) -> int:
         """Return the broker epoch that a follower has reported to this leader, or that of the metadata."""
         progress = followers.get(broker)
         if progress is not None and progress.verified:
             return progress.broker_epoch
         return self._broker_epochs.get(broker, 0)
 
-    def _stays(self, progress: Progress | None, basis: Basis, now: float) -> bool:
+    def _stays(self, progress: FollowerProgress | None, basis: LeaderLogState, now: float) -> bool:
         assert progress is not None, "the leader knows of every in-sync replica"
         return not _has_lost(progress, basis) and now - progress.last_caught_up <= self._max_lag
 
-    def _admissible(self, broker: str, progress: Progress, basis: Basis, now: float) -> bool:
+    def _admissible(self, broker: str, progress: FollowerProgress, basis: LeaderLogState, now: float) -> bool:
         needed = max(basis.high_watermark + 1, basis.epoch_start)
         return (
             progress.verified
@@ -208,6 +210,6 @@ class InSync:
         )
 
 
-def _has_lost(progress: Progress | None, basis: Basis) -> bool:
+def _has_lost(progress: FollowerProgress | None, basis: LeaderLogState) -> bool:
     """Whether a replica that had every committed message reports that it has lost some."""
     return progress is not None and progress.verified and progress.next_offset <= basis.high_watermark

@@ -19,7 +19,7 @@ offsets from earlier leaders that this leader does not yet know to be committed.
 Invariants:
 - The high watermark never decreases, and is below the end of the leader's log.
 - A fetch position from another leader epoch, an earlier run of a broker, an earlier session or an unknown
-  broker changes nothing and is answered with `Fenced`.
+  broker changes nothing and is answered with `FetchFenced`.
 - With fewer committed in-sync replicas than the partition requires, nothing is committed.
 - After `retire`, nothing is committed, acked, accepted or proposed.
 """
@@ -33,24 +33,24 @@ from dataclasses import dataclass
 from liftbridge.core.epochs import end_of_epoch
 from liftbridge.core.metadata.model import Guarantees, Partition
 from liftbridge.core.metadata.replica_operations import IsrChange
-from liftbridge.core.metadata.replicas import Result
+from liftbridge.core.metadata.replicas import PartitionChangeResult
 from liftbridge.core.replication.acks import AckGate, AckLimits
-from liftbridge.core.replication.isr import Basis, InSync, Unknown
+from liftbridge.core.replication.isr import IsrTracker, LeaderLogState, UnknownOutcome
 from liftbridge.core.replication.lease import Lease
 from liftbridge.core.replication.messages import (
     NEVER,
-    Accepted,
-    Answer,
-    Batch,
+    BatchInfo,
     Data,
-    Diverging,
-    Fence,
-    Fenced,
+    FenceReason,
+    FetchAccepted,
+    FetchFenced,
     FetchPosition,
+    FetchResponse,
+    LogDiverged,
     LogStartAhead,
     LogView,
 )
-from liftbridge.core.replication.progress import Progress
+from liftbridge.core.replication.progress import FollowerProgress
 
 
 @dataclass(slots=True, unsafe_hash=True)
@@ -106,13 +106,15 @@ class Leader:
         self._log = log
         self._replicas = partition.replicas
         self.high_watermark = min(high_watermark, log.next_offset - 1)
-        self.isr = InSync(broker, stream_id, partition, broker_epochs, max_lag)
+        self.isr = IsrTracker(broker, stream_id, partition, broker_epochs, max_lag)
         self._broker_epochs = broker_epochs
         self._acks = AckGate(guarantees.synced, guarantees.unclean_election)
         self.retired = False
         self._count_isr()
         # Give each in-sync replica the full maximum lag to report its first position.
-        self.followers = {each: Progress(last_caught_up=now) for each in partition.isr if each != broker}
+        self.followers = {
+            each: FollowerProgress(last_caught_up=now) for each in partition.isr if each != broker
+        }
 
     @property
     def established(self) -> bool:
@@ -135,42 +137,42 @@ class Leader:
 
     # -- fetch positions
 
-    def handle_fetch(self, fetch: FetchPosition, now: float) -> Answer:
+    def handle_fetch(self, fetch: FetchPosition, now: float) -> FetchResponse:
         """Handle a fetch position and return the answer. May move the high watermark.
 
-        Within a session, only answers other than `Accepted` have to be sent.
+        Within a session, only answers other than `FetchAccepted` have to be sent.
         """
         fence = self._fence(fetch)
         if fence is not None:
-            return Fenced(self.epoch, fetch.session, fence)
+            return FetchFenced(self.epoch, fetch.session, fence)
         progress = self.followers.get(fetch.broker)
         if progress is None:
-            progress = self.followers[fetch.broker] = Progress()
+            progress = self.followers[fetch.broker] = FollowerProgress()
         if progress.outdated(fetch):
-            return Fenced(self.epoch, fetch.session, Fence.OLD_SESSION)
+            return FetchFenced(self.epoch, fetch.session, FenceReason.OLD_SESSION)
         refused = self._compare(fetch)
         if refused is not None and not self._removed_by_retention(fetch, refused, progress):
             progress.record_divergence(fetch, now)
             return refused
         progress.stated(fetch, self._end, self._guarantees.synced, now)
         self.commit()
-        return Accepted(self.epoch, fetch.session, self.high_watermark)
+        return FetchAccepted(self.epoch, fetch.session, self.high_watermark)
 
-    def _fence(self, fetch: FetchPosition) -> Fence | None:
+    def _fence(self, fetch: FetchPosition) -> FenceReason | None:
         if fetch.leader_epoch > self.epoch:
             # Also after stepping down: this broker may lead a newer epoch that it does not know yet.
-            return Fence.UNKNOWN_LEADER_EPOCH
+            return FenceReason.UNKNOWN_LEADER_EPOCH
         if self.retired:
-            return Fence.NOT_LEADING
+            return FenceReason.NOT_LEADING
         if fetch.leader_epoch < self.epoch:
-            return Fence.OLD_LEADER_EPOCH
+            return FenceReason.OLD_LEADER_EPOCH
         if fetch.broker == self.broker or fetch.broker not in self._replicas:
-            return Fence.NOT_A_REPLICA
+            return FenceReason.NOT_A_REPLICA
         if fetch.broker_epoch < self._broker_epochs.get(fetch.broker, 0):
-            return Fence.OLD_BROKER_EPOCH
+            return FenceReason.OLD_BROKER_EPOCH
         return None
 
-    def _compare(self, fetch: FetchPosition) -> Diverging | LogStartAhead | None:
+    def _compare(self, fetch: FetchPosition) -> LogDiverged | LogStartAhead | None:
         """Return how a follower's log diverges; None if it is a prefix of the leader's."""
         log, end = self._log, fetch.next_offset
         start = log.start_offset
@@ -182,17 +184,17 @@ class Leader:
         epoch, epoch_end = end_of_epoch(epochs, fetch.last_epoch, log.next_offset)
         if epoch < 0 and fetch.log_start == end:
             # The follower has no records to compare, but its log must not start after the leader's ends.
-            return None if end <= log.next_offset else Diverging(self.epoch, fetch.session, -1, start)
+            return None if end <= log.next_offset else LogDiverged(self.epoch, fetch.session, -1, start)
         if epoch == fetch.last_epoch:
             if dict(epochs)[epoch] <= end <= epoch_end:
                 return None
             if end <= epoch_end:
                 # The epoch starts after this position, so the follower's records of that epoch differ.
                 epoch, epoch_end = end_of_epoch(epochs, epoch - 1, log.next_offset)
-        return Diverging(self.epoch, fetch.session, epoch, epoch_end)
+        return LogDiverged(self.epoch, fetch.session, epoch, epoch_end)
 
     def _removed_by_retention(
-        self, fetch: FetchPosition, refused: Diverging | LogStartAhead, progress: Progress
+        self, fetch: FetchPosition, refused: LogDiverged | LogStartAhead, progress: FollowerProgress
     ) -> bool:
         """Whether a position only fails to match because retention has removed records since they were sent.
 
@@ -223,7 +225,7 @@ class Leader:
         return progress.sent_offset < self._log.next_offset
 
     def data(
-        self, broker: str, session: int, batches: Iterable[Batch] = (), now: float = NEVER
+        self, broker: str, session: int, batches: Iterable[BatchInfo] = (), now: float = NEVER
     ) -> Data | None:
         """Return the `Data` message for the batches that start at `send_from`, and count them as sent.
 
@@ -300,16 +302,16 @@ class Leader:
     # -- ISR
 
     def propose(self, now: float) -> IsrChange | None:
-        """Return the change of the ISR that should be proposed, if any; see `InSync.propose`."""
+        """Return the change of the ISR that should be proposed, if any; see `IsrTracker.propose`."""
         if self.retired:
             return None
-        basis = Basis(self.high_watermark, self.epoch_start, self._guarantees.synced)
+        basis = LeaderLogState(self.high_watermark, self.epoch_start, self._guarantees.synced)
         return self.isr.propose(self.followers, basis, now)
 
-    def resolve(self, change: IsrChange, outcome: Result | Unknown, now: float) -> None:
+    def resolve(self, change: IsrChange, outcome: PartitionChangeResult | UnknownOutcome, now: float) -> None:
         """Handle the outcome of a proposal. May move the high watermark."""
         self.isr.resolve(change, outcome, now)
-        partition = outcome.partition if isinstance(outcome, Result) else None
+        partition = outcome.partition if isinstance(outcome, PartitionChangeResult) else None
         if partition is not None and partition.epoch > self.isr.epoch:
             # Even a refusal may carry a newer partition, perhaps changed by a duplicate of this proposal.
             # Nothing may then be committed based on the previous ISR.
@@ -345,7 +347,7 @@ class Leader:
             del self.followers[broker]
         for broker in self.isr.committed:
             if broker != self.broker:
-                self.followers.setdefault(broker, Progress(last_caught_up=now))
+                self.followers.setdefault(broker, FollowerProgress(last_caught_up=now))
         self.commit()
         return not self.retired
 

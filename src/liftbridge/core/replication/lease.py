@@ -57,8 +57,8 @@ class Lease:
     def valid(self, now: float, followed_at: Iterable[float] = ()) -> bool:
         """Whether a leader may act at `now`.
 
-        `followed_at` has, for each possible next leader (`InSync.successors`), the latest time at which it is
-        known to have followed this leader. An empty list does not extend the lease.
+        `followed_at` has, for each possible next leader (`IsrTracker.successors`), the latest time at which
+        it is known to have followed this leader. An empty list does not extend the lease.
         """
         if now < self.until:
             return True

@@ -66,7 +66,7 @@ class FetchPosition:
 
 
 @dataclass(slots=True, unsafe_hash=True)
-class Accepted:
+class FetchAccepted:
     """The follower's log is a prefix of the leader's. Data follows."""
 
     leader_epoch: int
@@ -75,7 +75,7 @@ class Accepted:
 
 
 @dataclass(frozen=True, slots=True)
-class Diverging:
+class LogDiverged:
     """The follower's log diverges from the leader's.
 
     Attributes:
@@ -99,7 +99,7 @@ class LogStartAhead:
     log_start: int
 
 
-class Fence(Enum):
+class FenceReason(Enum):
     """The reason why a leader rejects a fetch position."""
 
     OLD_LEADER_EPOCH = "the leader has a newer leader epoch"
@@ -111,16 +111,16 @@ class Fence(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Fenced:
+class FetchFenced:
     """The leader's rejection of a fetch position. `leader_epoch` is the epoch known to the responder."""
 
     leader_epoch: int
     session: int
-    reason: Fence
+    reason: FenceReason
 
 
 @dataclass(slots=True, unsafe_hash=True)
-class Batch:
+class BatchInfo:
     """The description of a batch in the leader's log, without its bytes.
 
     Attributes:
@@ -148,11 +148,11 @@ class Data:
 
     leader_epoch: int
     session: int
-    batches: tuple[Batch, ...]
+    batches: tuple[BatchInfo, ...]
     high_watermark: int
     log_start: int
     sent: float = NEVER
 
 
-Answer: TypeAlias = Accepted | Diverging | LogStartAhead | Fenced
-ToFollower: TypeAlias = Answer | Data
+FetchResponse: TypeAlias = FetchAccepted | LogDiverged | LogStartAhead | FetchFenced
+ToFollower: TypeAlias = FetchResponse | Data

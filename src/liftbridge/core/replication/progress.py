@@ -14,7 +14,7 @@ from liftbridge.core.replication.messages import NEVER, FetchPosition
 
 
 @dataclass(slots=True)
-class Progress:
+class FollowerProgress:
     """The replication progress of one follower, as its leader knows it.
 
     Attributes:

@@ -62,7 +62,7 @@ cdef class LogTail:
         )
 
 
-cdef class Appender:
+cdef class LogAppender:
     """The fast path of appending to a log and syncing it.
 
     The subclass defines `_make_room`, `_appendable`, `_roll_full`, `_note_failed_write` and `_fail`.

@@ -214,7 +214,7 @@ cdef class CompactionOutput:
             self._flush()
 
 
-cdef class CompactionWalk:
+cdef class CompactionPass:
     """One stepwise pass over the batches of a segment. Use an instance with only one of `note`, `measure` and `copy`.
 
     Arguments:

@@ -97,7 +97,7 @@ def message_digests(Segment segment not None, int64_t first, int64_t limit, size
         free(digests.entries)
 
 
-def differing(bytes own not None, bytes other not None):
+def differing_digests(bytes own not None, bytes other not None):
     """Compare two results of `message_digests`. Returns (offset, own digest, other digest) for each mismatch."""
     cdef const message_digest* a = <const message_digest*>PyBytes_AS_STRING(own)
     cdef const message_digest* b = <const message_digest*>PyBytes_AS_STRING(other)

@@ -48,7 +48,7 @@ cdef extern from "native/log/known_messages.h" nogil:
     )
 
 
-cdef class KnownMessages:
+cdef class DeduplicationState:
     """The state with which a partition leader recognises resent messages.
 
     It holds the ids of the messages stored within a time window, and the numbers of each producer's newest messages.
@@ -171,7 +171,9 @@ cdef class KnownMessages:
         producers_pass(<known_producers*> self.producers, producer, PLACE_NUMBER(place), PLACE_UNACKED(place), now)
 
 
-cdef int learn_known(KnownMessages known, const uint8_t* records, const batch_info* info, uint16_t kinds) except -1:
+cdef int learn_known(
+    DeduplicationState known, const uint8_t* records, const batch_info* info, uint16_t kinds,
+) except -1:
     """Record the ids and producer numbers of a checked batch, as selected by the batch attributes in `kinds`.
 
     Raises ValueError if the batch is invalid.

@@ -112,7 +112,7 @@ cdef class ReceivedBatches:
         batch_finish(<uint8_t*> PyBytes_AS_STRING(batch), &info)
         return batch
 
-    def learn_known(self, KnownMessages known not None, size_t first, size_t stop, opener):
+    def learn_known(self, DeduplicationState known not None, size_t first, size_t stop, opener):
         """Load the message ids and producer numbers of the batches `first` to `stop - 1` into `known`.
 
         `opener` is the codec for compressed bodies.

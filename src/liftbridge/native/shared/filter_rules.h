@@ -3,7 +3,7 @@
  *
  * A message passes if it has one of the keys, one of the subjects, and all headers. An empty list matches everything.
  * The rules see a message as subscribers do: a missing key is an empty one, "subject" and "reply" are headers, and of
- * two headers with one name the last counts. client/_subscribe/filters.py has the same rules in Python.
+ * two headers with one name the last counts. protocol/filters.py has the same rules in Python.
  *
  * Keys and subjects without wildcards are found by their hash in a sorted list, so their number hardly matters, and no
  * choice of them makes the search slow.

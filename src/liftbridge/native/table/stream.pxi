@@ -42,12 +42,12 @@ def close_streams():
 
 
 cdef int _describe(stream_state* state, ArrowSchema* out) noexcept with gil:
-    cdef Rows rows = (<object>state.scan).rows
+    cdef ArrowBatchBuilder rows = (<object>state.scan).rows
     return 0 if column_export_schema(&rows.table.root, out) else ENOMEM
 
 
 cdef int _fill(stream_state* state, ArrowArray* out) noexcept with gil:
-    cdef Rows rows
+    cdef ArrowBatchBuilder rows
     try:
         if (<object>state.scan).fill():
             rows = (<object>state.scan).rows
@@ -142,7 +142,7 @@ def stream_capsule(scan):
     """
     cdef ArrowArrayStream* stream
     cdef stream_state* state
-    if not isinstance(scan.rows, Rows):
+    if not isinstance(scan.rows, ArrowBatchBuilder):
         raise TypeError("the scan has no rows")
     stream = <ArrowArrayStream*>calloc(1, sizeof(ArrowArrayStream))
     state = <stream_state*>calloc(1, sizeof(stream_state))

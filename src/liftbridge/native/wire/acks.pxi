@@ -2,7 +2,7 @@
 #
 # Uses: bytes, envelope, read_cycle, nats, routes, publish
 
-cdef class AckRouter(Sink):
+cdef class AckRouter(SubscriptionSink):
     """The sink for all acks of a server, which passes each one to the publish call that waits for it.
 
     All inboxes of a server are `<prefix>.<slot>.<generation>`, followed by the call's own numbers. So one wildcard

@@ -1,7 +1,7 @@
 # Appends the batches of a leader, commits them, and sends their acks.
 #
 # With many partitions, nearly every message is a batch of its own, so this is in C. Everything that is rare, such as
-# errors and changes of the leadership, is in `LeaderRole` (broker/partitions/leading.py).
+# errors and changes of the leadership, is in `LeaderRole` (broker/partitions/leader_role.py).
 #
 # Invariants:
 # - After `ended` is set, nothing is appended.
@@ -17,7 +17,7 @@ cdef enum:
 
 
 @cython.final
-cdef class Committer:
+cdef class BatchCommitter:
     """The data path of a partition leader: it owns the sink, appends its batches, commits them and releases acks.
 
     Arguments:
@@ -27,7 +27,7 @@ cdef class Committer:
 
     cdef object role
     cdef ReplicaProgress replica
-    cdef Appender log
+    cdef LogAppender log
     cdef readonly PartitionSink sink
     cdef public object followers  # the other replicas, or None if there are none
     cdef public bint ended  # whether this leader has stopped storing messages
@@ -39,7 +39,7 @@ cdef class Committer:
     cdef uint64_t epoch
     cdef bint enough_in_sync
     # One batch at a time is timed, from the read that brought it until its last ack is released.
-    cdef Histogram ack_latency
+    cdef DurationHistogram ack_latency
     cdef int64_t timed_end  # the offset after the timed batch, or 0 if none is being timed
     cdef double timed_since
     cdef bint timed_commit  # whether some of its acks wait for the commit

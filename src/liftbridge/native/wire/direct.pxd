@@ -8,7 +8,7 @@ cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept no
 
 
 cdef class CopyQueue:
-    cdef Turn turn
+    cdef ReadCycle read_cycle
     cdef SendBuffer upstream
     cdef object flush  # `send_due`, bound once, so that a read cycle schedules it only once
     cdef ByteBuffer data

@@ -48,8 +48,8 @@ cdef class CopyQueue:
     Subclasses define `wake`, which is called when the queue gets its first copy.
     """
 
-    def __init__(self, Turn turn not None, SendBuffer upstream not None):
-        self.turn = turn
+    def __init__(self, ReadCycle read_cycle not None, SendBuffer upstream not None):
+        self.read_cycle = read_cycle
         self.upstream = upstream
         self.flush = self.send_due
         self.generation = 1
@@ -78,7 +78,7 @@ cdef class CopyQueue:
             self.send()
         elif not self.due:
             self.due = True
-            self.turn.at_rest(self.flush)
+            self.read_cycle.when_idle(self.flush)
         return 0
 
     def send_due(self) -> None:

@@ -26,9 +26,9 @@ cdef class InboundStream:
     cdef int append(self, const uint8_t* data, size_t size, size_t padding) except -1
 
 
-cdef class RequestReader:
+cdef class Http2FrameReader:
     cdef dict streams
-    cdef Flow flow
+    cdef ConnectionFlow flow
     cdef size_t max_frame_size
     cdef object too_long
     cdef ByteBuffer rest  # the incomplete frame at the end of the previous read
@@ -41,8 +41,6 @@ cdef class RequestReader:
     cdef public int64_t window  # how many bytes the client may send on the connection
     cdef public bint in_header_block  # set by the owner while only CONTINUATION frames may follow
     cdef readonly bint progress  # whether the last call of `frames` has completed a frame
-    # If set, called with the stream id, header block and message of a unary request that arrived as one HEADERS and one
-    # DATA frame. It must handle the HEADERS, and returns whether it handled the DATA too.
 
     # Internal to this part:
     cdef int fill_rest(self, size_t wanted) except -1
@@ -52,10 +50,10 @@ cdef class RequestReader:
     cdef int keep_rest(self) except -1
 
 
-cdef class Flow:
+cdef class ConnectionFlow:
     cdef readonly SendBuffer writer
-    cdef RequestReader reader
-    cdef readonly Account account
+    cdef Http2FrameReader reader
+    cdef readonly BufferAccount account
     cdef public int64_t send_window  # how many bytes the client accepts
     cdef public size_t frame_size  # the maximum size of a frame for the client
     cdef readonly int64_t held  # bytes of requests that no handler has read

@@ -2,8 +2,8 @@
 #
 # gRPC libraries send each message in its own DATA frame, which would cost several function calls in Python. This part
 # handles the common frames: nonempty DATA for an open stream, within both windows, that does not end the stream. All
-# other frames go to net/rpc/connection.py, which also rejects invalid ones. A unary call that arrives in one piece is
-# recognised, since it may need no stream object, and `Flow` handles the control frames that follow each response.
+# other frames go to net/rpc/connection.py, which also rejects invalid ones.
+# `ConnectionFlow` handles the control frames that follow each response.
 #
 # The GIL is not released: 64 KiB take a few microseconds, and reacquiring the GIL may take longer.
 #
@@ -93,7 +93,8 @@ def data_frames(uint32_t stream_id, data, size_t max_frame_size) -> bytes:
 cdef class InboundStream:
     """The receive buffer and receive window of one HTTP/2 stream.
 
-    Subclasses define `on_data`. `RequestReader` calls it for each stream that got data, before it handles later frames.
+    Subclasses define `on_data`. `Http2FrameReader` calls it for each stream that got data, before it handles later
+    frames.
     """
 
     def __dealloc__(self):
@@ -186,7 +187,7 @@ cdef class InboundStream:
         raise NotImplementedError
 
 
-cdef class RequestReader:
+cdef class Http2FrameReader:
     """The HTTP/2 frame parser of one client connection. It handles most DATA frames itself.
 
     Arguments:
@@ -326,11 +327,11 @@ cdef class RequestReader:
         return 0
 
 
-cdef class Flow:
+cdef class ConnectionFlow:
     """The flow-control windows of one connection."""
 
     def __init__(
-        self, SendBuffer writer not None, RequestReader reader not None, Account account not None, *,
+        self, SendBuffer writer not None, Http2FrameReader reader not None, BufferAccount account not None, *,
         int64_t send_window, size_t frame_size, int64_t max_partial_bytes,
     ):
         self.writer = writer
@@ -352,9 +353,9 @@ cdef class Flow:
         """Count bytes of requests that wait for a handler. Returns whether this connection holds too many."""
         self.held += change
         self.account.held += change
-        return change > 0 and self.account.too_much(self.held)
+        return change > 0 and self.account.exceeds_share(self.held)
 
-    def move_to(self, Account account not None) -> None:
+    def move_to(self, BufferAccount account not None) -> None:
         """Transfer the buffered bytes of this connection to another account."""
         self.account.held -= self.held
         account.held += self.held

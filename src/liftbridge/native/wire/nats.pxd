@@ -1,4 +1,4 @@
-cdef class Sink:
+cdef class SubscriptionSink:
     cdef readonly object owner
     cdef bint touched
     cdef bint keeping  # whether to call `keep` first

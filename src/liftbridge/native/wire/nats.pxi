@@ -66,7 +66,7 @@ cdef int parse_line(const uint8_t* p, const uint8_t* end, MessageLine* line) noe
     return 0
 
 
-cdef class Sink:
+cdef class SubscriptionSink:
     """The base of receivers of the messages of one NATS subscription. `add` is called without the GIL."""
 
     cdef int add(
@@ -93,7 +93,7 @@ cdef class Sink:
         """Handle the new messages, if the sink is its own owner."""
 
 
-cdef class CollectingSink(Sink):
+cdef class CollectingSink(SubscriptionSink):
     """A sink that keeps messages as Python objects, for subscriptions with little traffic."""
 
     cdef readonly list messages
@@ -124,7 +124,7 @@ cdef class CollectingSink(Sink):
 cdef class NatsParser:
     """The receive buffer and the parser of one NATS connection.
 
-    The owner calls `feed` to add bytes, and then `hand_out` until that returns None.
+    The owner calls `feed` to add bytes, and then `dispatch_messages` until that returns None.
     `max_payload` limits the size of a message.
     """
 
@@ -164,7 +164,7 @@ cdef class NatsParser:
         """Remove all buffered bytes, for a new connection. The sinks stay."""
         self.start = self.end = self.wanted = self.skipping = 0
 
-    def attach(self, uint64_t sid, Sink sink) -> None:
+    def attach(self, uint64_t sid, SubscriptionSink sink) -> None:
         """Deliver the messages of subscription `sid` to `sink`."""
         cdef size_t capacity
         cdef PyObject** grown
@@ -189,11 +189,11 @@ cdef class NatsParser:
 
     def detach(self, uint64_t sid) -> None:
         """Remove the sink of subscription `sid`. Later messages of it are counted as unknown."""
-        cdef Sink sink = self.by_sid.pop(sid)
+        cdef SubscriptionSink sink = self.by_sid.pop(sid)
         self.sinks[sid] = NULL
         self.forget(sink)
 
-    cdef void forget(self, Sink sink):
+    cdef void forget(self, SubscriptionSink sink):
         cdef size_t i, kept = 0
         for i in range(self.touched_count):
             if self.touched[i] != <PyObject*> sink:
@@ -259,7 +259,7 @@ cdef class NatsParser:
         shown = PyBytes_FromStringAndSize(<char*> self.buf + self.start, min(self.end - self.start, 80))
         raise ProtocolError(f"not the NATS protocol: {shown!r}")
 
-    def hand_out(self, int64_t now):
+    def dispatch_messages(self, int64_t now):
         """Parse the buffered bytes, and call the owners of the sinks that got messages.
 
         Returns None if more bytes are needed, or a control line (handle it and call again). Raises ProtocolError.
@@ -275,9 +275,9 @@ cdef class NatsParser:
         """Return the owners of the sinks that got messages since the last call, in the order of the first message."""
         cdef list owners = []
         cdef size_t i
-        cdef Sink sink
+        cdef SubscriptionSink sink
         for i in range(self.touched_count):
-            sink = <Sink> self.touched[i]
+            sink = <SubscriptionSink> self.touched[i]
             sink.touched = False
             owners.append(sink.owner)
         self.touched_count = 0
@@ -322,7 +322,7 @@ cdef class NatsParser:
                 return PARSE_BAD
             if line.size > self.max_payload:
                 if line.sid < self.sinks_capacity and self.sinks[line.sid] != NULL:
-                    (<Sink> self.sinks[line.sid]).reject()
+                    (<SubscriptionSink> self.sinks[line.sid]).reject()
                 self.start += line_length
                 self.skipping = line.size + 2
                 continue
@@ -346,21 +346,21 @@ cdef class NatsParser:
         if sink == NULL:
             self.unknown_subscription += 1
             return 0
-        if (<Sink> sink).mark != NULL and line.size - line.header_size >= ENVELOPE_HEADER + MARK_BYTES \
-                and memcmp(data + line.header_size, (<Sink> sink).mark, MARKED_START) == 0:
-            (<Sink> sink).drop_copy(data + line.header_size, now)
+        if (<SubscriptionSink> sink).mark != NULL and line.size - line.header_size >= ENVELOPE_HEADER + MARK_BYTES \
+                and memcmp(data + line.header_size, (<SubscriptionSink> sink).mark, MARKED_START) == 0:
+            (<SubscriptionSink> sink).drop_copy(data + line.header_size, now)
             return 0
-        if (<Sink> sink).keeping and (<Sink> sink).keep(
+        if (<SubscriptionSink> sink).keeping and (<SubscriptionSink> sink).keep(
             line.subject, line.subject_length, line.reply, line.reply_length, data, line.header_size, line.size,
         ):
             return 0
-        if not (<Sink> sink).touched:
-            (<Sink> sink).touched = True
+        if not (<SubscriptionSink> sink).touched:
+            (<SubscriptionSink> sink).touched = True
             self.touched[self.touched_count] = sink
             self.touched_count += 1
-        (<Sink> sink).ttl = nats_header_ttl(data, line.header_size) if line.header_size else TTL_NONE
-        (<Sink> sink).header_size = line.header_size
-        return (<Sink> sink).add(
+        (<SubscriptionSink> sink).ttl = nats_header_ttl(data, line.header_size) if line.header_size else TTL_NONE
+        (<SubscriptionSink> sink).header_size = line.header_size
+        return (<SubscriptionSink> sink).add(
             line.subject, line.subject_length, line.reply, line.reply_length, data + line.header_size,
             line.size - line.header_size, now,
         )

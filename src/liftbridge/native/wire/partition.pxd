@@ -17,7 +17,7 @@ cdef struct AckEntry:
 
 cdef class AckQueue:
     cdef ByteBuffer data
-    cdef Sink router
+    cdef SubscriptionSink router
     cdef size_t base
     cdef AckEntry* entries
     cdef size_t head
@@ -34,7 +34,7 @@ cdef class AckQueue:
     cdef void shrink(self) noexcept
 
 
-cdef class Counts:
+cdef class ReceiveCounters:
     cdef readonly uint64_t messages_received
     cdef readonly uint64_t bytes_received
     cdef readonly uint64_t bytes_from_nats  # the part of `bytes_received` published directly to NATS
@@ -42,7 +42,7 @@ cdef class Counts:
     cdef readonly uint64_t headers_dropped  # messages stored without their NATS headers
     cdef readonly uint64_t duplicates  # resent messages that were not stored a second time
     cdef readonly uint64_t copies_dropped  # copies of messages that a leader had stored directly
-    cdef readonly Counts total
+    cdef readonly ReceiveCounters total
     cdef readonly StoredDelays delays
     cdef readonly bint has_delays  # whether this partition, or any in this total, stored a delay
 
@@ -55,12 +55,12 @@ cdef class Counts:
     cdef void dropped_headers(self) noexcept nogil
 
 
-cdef class PartitionSink(Sink):
+cdef class PartitionSink(SubscriptionSink):
     cdef readonly BatchBuilder builder
     cdef readonly AckQueue leader_acks
     cdef readonly AckQueue commit_acks
-    cdef Sink router
-    cdef KnownMessages known
+    cdef SubscriptionSink router
+    cdef DeduplicationState known
     cdef public DirectPath path
     cdef bytes marked  # owns `mark`
     cdef bytes named
@@ -98,7 +98,7 @@ cdef class PartitionSink(Sink):
     cdef uint32_t batch_max_messages
     cdef public bint check_offsets
     cdef public bint readonly
-    cdef readonly Counts counts
+    cdef readonly ReceiveCounters counts
     cdef readonly uint64_t messages_undecodable  # refused because the subject or reply is not UTF-8
     cdef readonly uint64_t acks_unsendable  # without a valid inbox, or too large for NATS
 

@@ -184,13 +184,13 @@ cdef inline void patch_timestamp(uint8_t* p, int64_t timestamp) noexcept nogil:
 
 
 @cython.final
-cdef class Counts:
+cdef class ReceiveCounters:
     """The counters of the messages that a partition has received. Each increment also goes to `total`.
 
     A partition gets a new sink whenever it starts receiving, but keeps its counters, so they never decrease.
     """
 
-    def __init__(self, Counts total=None):
+    def __init__(self, ReceiveCounters total=None):
         self.total = total
         self.delays = StoredDelays()
 
@@ -229,7 +229,7 @@ cdef class Counts:
 
 
 @cython.final
-cdef class PartitionSink(Sink):
+cdef class PartitionSink(SubscriptionSink):
     """The sink that validates the messages of one partition, builds batches for its log, and encodes their acks.
 
     After every call of the parser, the owner appends `builder` to the log, and calls `appended`, or `refuse` if that
@@ -267,8 +267,8 @@ cdef class PartitionSink(Sink):
     def __init__(
         self, owner, *, bytes stream, bytes base_subject, BatchBuilder builder, int64_t next_offset,
         int64_t last_timestamp, size_t max_message_bytes, uint32_t batch_max_messages, bint check_offsets,
-        size_t max_ack_bytes=1048576, Sink router=None, Counts counts=None, bytes internal=b"",
-        KnownMessages known=None, bytes json_name=b"", bytes mark=None,
+        size_t max_ack_bytes=1048576, SubscriptionSink router=None, ReceiveCounters counts=None, bytes internal=b"",
+        DeduplicationState known=None, bytes json_name=b"", bytes mark=None,
     ):
         if batch_max_messages < 1:
             raise ValueError(f"batch_max_messages is {batch_max_messages}; it must be at least 1")
@@ -295,8 +295,8 @@ cdef class PartitionSink(Sink):
         self.max_ack_bytes = max_ack_bytes
         self.batch_max_messages = batch_max_messages
         self.check_offsets = check_offsets
-        self.counts = Counts() if counts is None else counts
-        self.known = KnownMessages() if known is None else known
+        self.counts = ReceiveCounters() if counts is None else counts
+        self.known = DeduplicationState() if known is None else known
         self.json_name = json_name
         if mark is not None:
             assert len(mark) == MARKED_START, "a mark is the result of copy_mark"
@@ -864,9 +864,9 @@ cdef class PartitionSink(Sink):
         """Replace the acks that wait for a commit with negative acks, because no commit will follow."""
         self.commit_acks.refuse(0, self, now)
 
-    def leave_known(self) -> None:
+    def detach_deduplication(self) -> None:
         """Stop using the log's deduplication state, because another role has taken over the log."""
-        self.known = KnownMessages()
+        self.known = DeduplicationState()
 
     def refusals(self) -> bytes:
         """Return the negative acks since the last call, as NATS protocol bytes."""

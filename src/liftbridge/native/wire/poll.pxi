@@ -27,7 +27,7 @@ cdef extern from "native/wire/poll.h" nogil:
 cdef enum:
     IDLE_NS = 2000000
     SLICE_NS = 5000000
-    QUIET_NS = 100000  # the callbacks of `Turn.at_rest` run after this long without an event
+    QUIET_NS = 100000  # the callbacks of `ReadCycle.when_idle` run after this long without an event
     # The maximum spin times when waiting for a publisher, for another server, and for a sync. They include the time to
     # wake the other process; otherwise two processes that have started to block would never return to spinning.
     SPIN_NS = 200000
@@ -56,11 +56,11 @@ cdef class EpollLoop:
     cdef int set
     cdef dict readers  # by descriptor: (on_readable, read cycle, on_end)
     cdef dict writers  # by descriptor
-    cdef dict resting  # the read cycles that have `at_rest` callbacks
+    cdef dict resting  # the read cycles that have `when_idle` callbacks
     cdef public bint syncing  # whether an fsync is in progress, which takes longer than a response from NATS
     cdef public bint may_spin  # whether the loop may busy-wait
     cdef readonly uint64_t spins  # how many times the loop has busy-waited
-    cdef bint lingers  # whether `Turn.linger` was called during this `run`
+    cdef bint lingers  # whether `ReadCycle.linger` was called during this `run`
     cdef bint direct  # whether the direct path was used since the last unsuccessful spin
     cdef WaitBackoff for_requests, for_syncs, for_sleeps
 
@@ -84,7 +84,7 @@ cdef class EpollLoop:
         """Return a descriptor that is readable when the loop has events."""
         return self.set
 
-    def add(self, int fd, on_readable, Turn turn not None, on_end) -> None:
+    def add(self, int fd, on_readable, ReadCycle read_cycle not None, on_end) -> None:
         """Call `on_readable` whenever the descriptor is readable, until it returns False or raises.
 
         Each call runs in a read cycle. After the descriptor is removed, `on_end` is called with the exception or None.
@@ -92,7 +92,7 @@ cdef class EpollLoop:
         assert fd not in self.readers, "a descriptor has one reader"
         if poll_change(self.set, fd, self.interest(fd), self.interest(fd) | POLL_READ) < 0:
             raise OSError(errno, os.strerror(errno))
-        self.readers[fd] = (on_readable, turn, on_end)
+        self.readers[fd] = (on_readable, read_cycle, on_end)
 
     def remove(self, int fd) -> None:
         """Remove the reader of a descriptor."""
@@ -193,19 +193,19 @@ cdef class EpollLoop:
         return count
 
     cdef int rest(self) except -1:
-        """Run the callbacks of `Turn.at_rest`."""
-        cdef Turn turn
+        """Run the callbacks of `ReadCycle.when_idle`."""
+        cdef ReadCycle read_cycle
         if self.resting:
             resting, self.resting = self.resting, {}
-            for turn in resting:
-                turn.rest()
+            for read_cycle in resting:
+                read_cycle.rest()
         return 0
 
     cdef int dispatch(self, PollEvent* events, int count) except -1:
         """Call the writers and readers for these events. The readers share one read cycle."""
         cdef int i
-        cdef Turn turn
-        cdef list turns = []
+        cdef ReadCycle read_cycle
+        cdef list cycles = []
         try:
             for i in range(count):
                 fd = <object> events[i].fd
@@ -215,11 +215,11 @@ cdef class EpollLoop:
                 reader = self.readers.get(fd)
                 if reader is None or not events[i].ready & POLL_READ:
                     continue
-                turn = reader[1]
-                if not turn.is_open:
-                    turn.begin()
-                    turn.polled, turn.lingers = True, False
-                    turns.append(turn)
+                read_cycle = reader[1]
+                if not read_cycle.is_open:
+                    read_cycle.begin()
+                    read_cycle.polled, read_cycle.lingers = True, False
+                    cycles.append(read_cycle)
                 error = None
                 try:
                     if reader[0]():
@@ -230,11 +230,11 @@ cdef class EpollLoop:
                     self.remove(fd)
                     reader[2](error)
         finally:
-            for turn in turns:
-                self.direct |= turn.stored
-                turn.polled = False
-                turn.end()
-                self.lingers |= turn.lingers
-                if turn.resting:
-                    self.resting[turn] = None
+            for read_cycle in cycles:
+                self.direct |= read_cycle.stored
+                read_cycle.polled = False
+                read_cycle.end()
+                self.lingers |= read_cycle.lingers
+                if read_cycle.resting:
+                    self.resting[read_cycle] = None
         return 0

@@ -5,7 +5,7 @@ cdef struct TimelineEntry:
 cdef int64_t wall_clock() noexcept nogil
 
 
-cdef class Timeline:
+cdef class OffsetTimeline:
     cdef TimelineEntry* moves
     cdef size_t count
     cdef size_t capacity
@@ -39,7 +39,7 @@ cdef class EventTimes:
     cpdef void note(self, int64_t now) noexcept
 
 
-cdef class Histogram:
+cdef class DurationHistogram:
     cdef tuple bounds
     cdef readonly list counts
     cdef readonly double seconds  # the sum of all durations
@@ -55,7 +55,7 @@ cdef class ReplicaProgress:
     cdef public double active_at
     cdef EventTimes _received
     cdef readonly TrafficMeter stored, sent
-    cdef readonly Timeline sync_times, commit_times
+    cdef readonly OffsetTimeline sync_times, commit_times
     cdef readonly object waiters
     cdef dict waiting  # `waiters.waiting`
     cdef object flusher
@@ -66,4 +66,4 @@ cdef class ReplicaProgress:
     cdef uint64_t sync_bytes
 
     cpdef int advance(self, int64_t high_watermark) except -1
-    cdef int request_sync_of(self, Appender log) except -1
+    cdef int request_sync_of(self, LogAppender log) except -1

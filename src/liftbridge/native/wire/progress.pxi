@@ -17,7 +17,7 @@ cdef inline int64_t wall_clock() noexcept nogil:
 
 
 @cython.final
-cdef class Timeline:
+cdef class OffsetTimeline:
     """The history of an advancing offset of a replica, such as the synced offset, for `liftbridge explain`.
 
     The times are kept only in memory. There is one entry per advance, however many messages it covers, and no time for
@@ -122,7 +122,7 @@ cdef class EventTimes:
 
 
 @cython.final
-cdef class Histogram:
+cdef class DurationHistogram:
     """A histogram of durations, with one bucket per upper bound (in seconds) and one for longer durations."""
 
     def __init__(self, tuple bounds not None):
@@ -150,7 +150,7 @@ cdef class ReplicaProgress:
         self.high_watermark = -1
         self._received = EventTimes()
         self.stored, self.sent = TrafficMeter(), TrafficMeter()
-        self.sync_times, self.commit_times = Timeline(), Timeline()
+        self.sync_times, self.commit_times = OffsetTimeline(), OffsetTimeline()
 
     def __init__(self, flusher, waiters):
         self.flusher = flusher
@@ -187,9 +187,9 @@ cdef class ReplicaProgress:
 
     def request_sync(self, log) -> None:
         """Request a sync according to the policy. Even under `never`, some changes need one."""
-        self.request_sync_of(<Appender?> log.writer)
+        self.request_sync_of(<LogAppender?> log.writer)
 
-    cdef int request_sync_of(self, Appender log) except -1:
+    cdef int request_sync_of(self, LogAppender log) except -1:
         if self.delays_syncs and log._written_bytes - log._synced_bytes < self.sync_bytes:
             self.flusher.request(log, self._on_synced, self._on_sync_failed, delay=self._settings.sync_interval / 1e9)
         elif self.acks_need_sync or self.delays_syncs or log.unsynced:

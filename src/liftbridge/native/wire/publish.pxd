@@ -1,4 +1,4 @@
-cpdef enum Obstacle:
+cpdef enum PublishObstacle:
     NO_OBSTACLE
     PARTITION_NOT_READY  # the partition is paused, opening, or without a leader
     ACK_INBOX_UNCHECKED  # the request names an inbox, which has to be checked and subscribed to
@@ -31,7 +31,7 @@ cdef struct StreamName:
     size_t length
 
 
-cdef class PublishCall(Intake):
+cdef class PublishCall(InlineRequestHandler):
     cdef RouteTable table
     cdef readonly bytes inbox
     cdef readonly uint64_t slot
@@ -46,8 +46,8 @@ cdef class PublishCall(Intake):
     # stream, otherwise the error message.
     cdef public object permit
     cdef readonly uint64_t denied  # how many messages `permit` has refused
-    cdef public Meter meter  # charges the messages to quotas; None without quotas
-    cdef readonly Obstacle obstacle  # why the call has stopped at a request
+    cdef public QuotaMeter meter  # charges the messages to quotas; None without quotas
+    cdef readonly PublishObstacle obstacle  # why the call has stopped at a request
     cdef readonly tuple blocked  # the stream, partition and correlation id of that request
     cdef public bint limit_checked, inbox_checked  # set by the owner when it has dealt with these obstacles
     cdef readonly bint failed  # whether any response was an error

@@ -25,7 +25,7 @@ NO_NUMBER = 0xFFFFFFFFFFFFFFFF
 
 
 @cython.final
-cdef class PublishCall(Intake):
+cdef class PublishCall(InlineRequestHandler):
     """The state of one gRPC publish call, which converts requests to NATS messages and acks to responses.
 
     `inbox` receives the acks of this call. `slot` and `generation` in it identify the call for `AckRouter`. The call
@@ -34,8 +34,9 @@ cdef class PublishCall(Intake):
 
     A message whose partition has an open `DirectPath` goes to its sink instead of `upstream`, the connection to NATS.
 
-    As an `Intake`, the call publishes requests inline, within the limits on outstanding messages. Responses go straight
-    to `outlet` if it is set and has room and `awaited` is false. Otherwise `owner.answered` is called.
+    As an `InlineRequestHandler`, the call publishes requests inline, within the limits on outstanding messages.
+    Responses go straight to `outlet` if it is set and has room and `awaited` is false. Otherwise `owner.answered` is
+    called.
 
     A `unary` call has one message and at most one answer, and its request may name an ack inbox.
     """
@@ -162,7 +163,7 @@ cdef class PublishCall(Intake):
                 if decode_request(p + GRPC_PREFIX, p + GRPC_PREFIX + length, &request) < 0:
                     problem[0] = "not a PublishRequest"
                     break
-                self.obstacle = <Obstacle> self.publish(&request, failure)
+                self.obstacle = <PublishObstacle> self.publish(&request, failure)
                 if self.obstacle != NO_OBSTACLE:
                     self.blocked = (
                         request.stream[:request.stream_length].decode(), request.partition,
@@ -178,7 +179,7 @@ cdef class PublishCall(Intake):
     # -- the steps
 
     cdef int publish(self, DecodedRequest* request, bytes failure) except -1:
-        """Publish a request, or answer it with an error. Returns the `Obstacle` if neither is possible yet."""
+        """Publish a request, or answer it with an error. Returns the `PublishObstacle` if neither is possible yet."""
         cdef object found = self.find(request)
         cdef StreamRoute route
         cdef uint8_t flags
@@ -439,7 +440,7 @@ cdef class PublishCall(Intake):
         All calls in a read cycle share a batch. The exception is a unary call that comes first: it gets its own batch,
         because a response during the read spares it a stream object.
         """
-        cdef Turn turn
+        cdef ReadCycle read_cycle
         cdef bint at_once
         cdef PartitionSink sink
         cdef list filled = self.filled
@@ -449,14 +450,14 @@ cdef class PublishCall(Intake):
         for sink in filled:
             sink.path.admitted = False
         self.table.copies.send_soon()
-        turn = self.table.copies.turn
-        at_once = self.full or not turn.is_open or (self.unary and not turn.stored)
-        self.full, turn.stored = False, turn.is_open
+        read_cycle = self.table.copies.read_cycle
+        at_once = self.full or not read_cycle.is_open or (self.unary and not read_cycle.stored)
+        self.full, read_cycle.stored = False, read_cycle.is_open
         for sink in filled:
             if at_once:
                 sink.owner.on_messages()
             else:
-                turn.last[sink.owner.on_messages] = None
+                read_cycle.last[sink.owner.on_messages] = None
         return 0
 
     # -- answers

@@ -2,7 +2,7 @@ cdef enum:
     MAX_QUOTAS = 3  # of one call
 
 
-cdef class Meter:
+cdef class QuotaMeter:
     cdef tuple quotas
     cdef str client
     cdef object clock

@@ -9,14 +9,14 @@ BURST_SECONDS = BURST
 
 
 @cython.final
-cdef class Bucket:
+cdef class QuotaBucket:
     """The token bucket of one client or stream. It is empty until `spent_until`, and `waiting` calls queue for it."""
 
     cdef readonly double spent_until
     cdef public int waiting
 
 
-cdef class Buckets:
+cdef class QuotaBuckets:
     """A rate limit per second, with a separate token bucket for each owner (a client or a stream)."""
 
     cdef readonly int64_t rate
@@ -33,23 +33,23 @@ cdef class Buckets:
 
     cpdef double available_at(self, str owner, double now) except? -2:
         """Return the tokens in an owner's bucket. If the result is negative, calls have to wait."""
-        cdef Bucket bucket = self.buckets.get(owner)
+        cdef QuotaBucket bucket = self.buckets.get(owner)
         if bucket is None:
             return self.rate * BURST
         return -1 if bucket.waiting else min(now - bucket.spent_until, BURST) * self.rate
 
     cpdef int charge_at(self, str owner, int64_t amount, double now) except -1:
         """Take `amount` tokens from an owner's bucket."""
-        cdef Bucket bucket = self.buckets.get(owner)
+        cdef QuotaBucket bucket = self.buckets.get(owner)
         if bucket is None:
-            bucket = self.buckets[owner] = Bucket()
+            bucket = self.buckets[owner] = QuotaBucket()
             bucket.spent_until = now - BURST
         bucket.spent_until = max(bucket.spent_until, now - BURST) + <double> amount / self.rate
         return 0
 
 
 @cython.final
-cdef class Meter:
+cdef class QuotaMeter:
     """The quota state of one publish call, which charges each message to the quotas of its client and its stream.
 
     If a quota is exhausted, `due` holds that quota, the owner and the amount. The call's task then queues for the
@@ -68,7 +68,7 @@ cdef class Meter:
         self.paid |= 1 << self.quotas.index(self.due[0])
 
     cdef bint charge(self, str stream, int64_t size) except -1:
-        cdef Buckets quota
+        cdef QuotaBuckets quota
         cdef int64_t amount
         cdef str owner
         cdef Py_ssize_t i

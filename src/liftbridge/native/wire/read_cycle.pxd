@@ -1,9 +1,9 @@
-cdef class Turn:
+cdef class ReadCycle:
     cdef readonly bint is_open
     cdef list outgoing  # the send buffers to flush
     cdef dict last  # the callbacks of `before_end`
     cdef dict calls  # the callbacks of `later`
-    cdef dict resting  # the callbacks of `at_rest`
+    cdef dict resting  # the callbacks of `when_idle`
     cdef bint stored  # whether a publish call has used the direct path in this cycle
     cdef bint polled  # whether the poller began this cycle
     cdef bint lingers  # see `linger`
@@ -11,15 +11,15 @@ cdef class Turn:
 
     cpdef int begin(self) except -1
     cpdef int end(self) except -1
-    cpdef int at_rest(self, call) except -1
-    # Run the callbacks of `at_rest`. The poller calls this when it is idle.
+    cpdef int when_idle(self, call) except -1
+    # Run the callbacks of `when_idle`. The poller calls this when it is idle.
     cdef int rest(self) except -1
 
 
 cdef class SendBuffer:
-    cdef Turn turn
+    cdef ReadCycle read_cycle
     cdef SocketCore connection
-    cdef Account account  # also counts `queued`, if it is set
+    cdef BufferAccount account  # also counts `queued`, if it is set
     cdef ByteBuffer data
     cdef bint due  # whether the end of the read cycle will flush this buffer
     cdef dict waiters
@@ -39,10 +39,10 @@ cdef class SendBuffer:
     cdef int notify(self) except -1
     cdef inline void count(self, int64_t change) noexcept
     # Count the queued bytes in `account` from now on.
-    cdef void charge(self, Account account) noexcept
+    cdef void charge(self, BufferAccount account) noexcept
 
 
-cdef class Account:
+cdef class BufferAccount:
     cdef public int64_t connections
     cdef public int64_t held  # bytes of requests
     cdef public int64_t unsent  # bytes of responses
@@ -50,7 +50,7 @@ cdef class Account:
     cdef int64_t max_unsent
     cdef int64_t write_buffer
 
-    cpdef bint too_much(self, int64_t held) noexcept
+    cpdef bint exceeds_share(self, int64_t held) noexcept
     cpdef int64_t write_room(self, int64_t unsent) noexcept
 
     # Internal to this part:

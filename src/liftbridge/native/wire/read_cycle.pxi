@@ -1,8 +1,8 @@
 # Read cycles, the send buffers that are flushed at their end, and the server-wide limit on buffered bytes.
 #
 # Waking a task takes twice as long as the system call that sends a message. A reader therefore handles its data inline,
-# in a read cycle (`Turn`). The `SendBuffer` of each socket collects what is written during the cycle, and is flushed
-# with one system call when the cycle ends.
+# in a read cycle (`ReadCycle`). The `SendBuffer` of each socket collects what is written during the cycle, and is
+# flushed with one system call when the cycle ends.
 #
 # Invariant: a read cycle contains no Trio checkpoint.
 #
@@ -11,10 +11,10 @@
 cdef enum:
     # At this size and above, a system call is cheaper than a copy into the send buffer.
     DIRECT_WRITE_BYTES = 32768
-    MIN_SHARE_BYTES = 65536  # the bytes that a connection may always hold; see `Account`
+    MIN_SHARE_BYTES = 65536  # the bytes that a connection may always hold; see `BufferAccount`
 
 
-cdef class Turn:
+cdef class ReadCycle:
     """The handling of one socket read, with writes deferred to its end.
 
     All readers of an event loop share one instance, and each `with` block is one read cycle.
@@ -78,7 +78,7 @@ cdef class Turn:
         """Ask the poller to wait longer after this read cycle, because another server is about to send data."""
         self.lingers = True
 
-    cpdef int at_rest(self, call) except -1:
+    cpdef int when_idle(self, call) except -1:
         """Schedule `call` to run once, in its own read cycle, when the poller waits for a sync or returns to Trio.
 
         One call can then handle the work of many read cycles. If the poller did not begin the current cycle, `call`
@@ -105,8 +105,8 @@ cdef class SendBuffer:
     its connection and continue on another one, as that of a NATS connection does.
     """
 
-    def __cinit__(self, Turn turn not None, *args, **kwargs):
-        self.turn = turn
+    def __cinit__(self, ReadCycle read_cycle not None, *args, **kwargs):
+        self.read_cycle = read_cycle
         self.waiters = {}
 
     def __dealloc__(self):
@@ -139,10 +139,10 @@ cdef class SendBuffer:
         put(&self.data, data, length)
         self.count(length)
         if not self.due and self.connection is not None:
-            if not self.turn.is_open and not self.turn.outgoing:
-                self.connection.schedule_turn()
+            if not self.read_cycle.is_open and not self.read_cycle.outgoing:
+                self.connection.schedule_read_cycle()
             self.due = True
-            self.turn.outgoing.append(self)
+            self.read_cycle.outgoing.append(self)
         return 0
 
     cpdef int flush(self) except -1:
@@ -188,14 +188,14 @@ cdef class SendBuffer:
         if self.account is not None:
             self.account.unsent += change
 
-    cdef void charge(self, Account account) noexcept:
+    cdef void charge(self, BufferAccount account) noexcept:
         cdef int64_t queued = self.queued
         self.count(-queued)
         self.account = account
         self.count(queued)
 
 
-cdef class Account:
+cdef class BufferAccount:
     """The request and response bytes that all connections of a server buffer, and the limits on them.
 
     Below a limit, a connection may use any part of it. Above the limit, only connections that hold more than an equal
@@ -212,7 +212,7 @@ cdef class Account:
         cdef int64_t equal = limit // (2 * (self.connections if self.connections > 1 else 1))
         return equal if equal > MIN_SHARE_BYTES else MIN_SHARE_BYTES
 
-    cpdef bint too_much(self, int64_t held) noexcept:
+    cpdef bint exceeds_share(self, int64_t held) noexcept:
         """Return whether a connection that holds `held` bytes of requests exceeds its share."""
         return self.held > self.max_held and held > self.share(self.max_held)
 

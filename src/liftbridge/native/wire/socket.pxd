@@ -1,6 +1,6 @@
 cdef class SocketCore:
     cdef readonly int fd
-    cdef readonly Turn turn
+    cdef readonly ReadCycle read_cycle
     cdef readonly SendBuffer output
     # The `ssl.SSLObject` after its handshake, or None, and its two memory BIOs.
     cdef public object session, tls_input, tls_output

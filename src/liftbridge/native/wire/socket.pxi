@@ -23,14 +23,15 @@ cdef class SocketCore:
     """The synchronous reading and writing of a non-blocking socket, with optional TLS.
 
     Subclasses define three methods. `wait_writable` arranges a call of `on_writable` when the socket has room,
-    `schedule_turn` schedules a read cycle to flush what a task has written, and `break_off` handles a write error.
+    `schedule_read_cycle` schedules a read cycle to flush what a task has written, and `break_off` handles a write
+    error.
     """
 
-    def __init__(self, int fd, Turn turn not None):
+    def __init__(self, int fd, ReadCycle read_cycle not None):
         self.fd = fd
-        self.turn = turn
+        self.read_cycle = read_cycle
         self.max_read = MAX_READ_BYTES // 2
-        self.output = SendBuffer(turn)
+        self.output = SendBuffer(read_cycle)
         self.output.connection = self
         self.output.is_open = True
 
@@ -66,9 +67,9 @@ cdef class SocketCore:
         cdef size_t most = min(self.max_read, MAX_READ_BYTES) if self.read_was_full else SMALL_READ_BYTES
         cdef ssize_t count = 0
         cdef uint8_t* target
-        if self.turn.buffer is None:
-            self.turn.buffer = memoryview(mmap(-1, PLAINTEXT_BYTES + MAX_READ_BYTES, flags=MAP_PRIVATE))
-        buffer = self.turn.buffer
+        if self.read_cycle.buffer is None:
+            self.read_cycle.buffer = memoryview(mmap(-1, PLAINTEXT_BYTES + MAX_READ_BYTES, flags=MAP_PRIVATE))
+        buffer = self.read_cycle.buffer
         target = <uint8_t*> PyMemoryView_GET_BUFFER(buffer).buf + offset
         if self.session is None or not self.tls_input.pending:  # otherwise records came with the handshake
             with nogil:

@@ -1,17 +1,17 @@
-cdef class Intake:
+cdef class InlineRequestHandler:
     # Internal to this part:
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1
 
 
 cdef class CallStream(InboundStream):
-    cdef readonly Flow flow
+    cdef readonly ConnectionFlow flow
     cdef readonly uint32_t id
     cdef public int64_t send_window  # how many bytes the client accepts
     cdef public size_t max_message  # the maximum size of a request in bytes
     cdef public int64_t needed  # how many bytes the waiting handler needs, 0 while it does not wait
     cdef public bint responding  # whether the response has begun
-    cdef public bint mid_item  # whether a task has sent only part of a message
-    # An `Intake`, or a function that gets the requests and returns how many bytes it has handled.
+    cdef public bint mid_message  # whether a task has sent only part of a message
+    # An `InlineRequestHandler`, or a function that gets the requests and returns how many bytes it has handled.
     cdef public object intake
     cdef int64_t full_window
     cdef int64_t owed

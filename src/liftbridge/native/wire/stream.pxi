@@ -15,7 +15,7 @@ cdef enum:
 STREAM_CHUNK = CHUNK_BYTES
 
 
-cdef class Intake:
+cdef class InlineRequestHandler:
     """The base of objects that process requests inline, in the read cycle that received them."""
 
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1:
@@ -31,7 +31,7 @@ cdef class CallStream(InboundStream):
     precedes the first response.
     """
 
-    def __cinit__(self, Flow flow not None, uint32_t stream_id, *args, **kwargs):
+    def __cinit__(self, ConnectionFlow flow not None, uint32_t stream_id, *args, **kwargs):
         self.flow = flow
         self.id = stream_id
 
@@ -63,8 +63,8 @@ cdef class CallStream(InboundStream):
         cdef const uint8_t* data = self.inbound.data + self.start
         find_whole(data, self.inbound.length - self.start, self.max_message, &found)
         if found.end:
-            if isinstance(self.intake, Intake):
-                used = (<Intake> self.intake).take_in(data, found.end)
+            if isinstance(self.intake, InlineRequestHandler):
+                used = (<InlineRequestHandler> self.intake).take_in(data, found.end)
             else:
                 used = self.intake(self.peek(found.end))
             self.take(used, used)
@@ -123,7 +123,7 @@ cdef class CallStream(InboundStream):
 
     cdef int64_t free_room(self) noexcept:
         cdef int64_t room
-        if self.finished or self.mid_item:
+        if self.finished or self.mid_message:
             return 0
         room = self.flow.send_room()
         if self.send_window < room:

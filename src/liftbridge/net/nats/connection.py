@@ -45,8 +45,8 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.native._wire import CollectingSink, NatsParser, Sink
-from liftbridge.net.nats.gaps import Gap
+from liftbridge.native._wire import CollectingSink, NatsParser, SubscriptionSink
+from liftbridge.net.nats.gaps import DeliveryGap
 from liftbridge.net.nats.link import FLUSH_TIMEOUT, NatsLink
 from liftbridge.net.nats.outage import OutageLogger
 from liftbridge.net.nats.probes import anybody_may_publish, read_max_payload
@@ -59,7 +59,7 @@ from liftbridge.net.nats.transport import (
     discovered_servers,
     open_connection,
 )
-from liftbridge.net.sockets import SendBuffer, Turn, wait_sent
+from liftbridge.net.sockets import ReadCycle, SendBuffer, wait_sent
 from liftbridge.util.backoff import Backoff
 
 CONNECT_TIMEOUT = 5.0
@@ -134,7 +134,7 @@ class NatsConnection:
         credentials: NatsCredentials,
         pace: Callable[[], Awaitable[None] | None] | None = None,
         ping_interval: float = PING_INTERVAL,
-        turn: Turn | None = None,
+        read_cycle: ReadCycle | None = None,
     ) -> None:
         self._servers = [NatsAddress(url) for url in servers]
         self._discovered: list[NatsAddress] = []
@@ -148,8 +148,8 @@ class NatsConnection:
         self._ping_interval = ping_interval
         self._log = logging.getLogger(f"liftbridge.nats.{purpose}")
         self._subscriptions = SubscriptionTable(self._log)
-        self._turn = turn or Turn()
-        self.writer = SendBuffer(self._turn)
+        self._read_cycle = read_cycle or ReadCycle()
+        self.writer = SendBuffer(self._read_cycle)
         self.writer.limit = MAX_PENDING
         self.writer.max_message = DEFAULT_MAX_PAYLOAD
         self._parser = NatsParser()  # belongs to `_link`, or to the next link while disconnected
@@ -166,7 +166,7 @@ class NatsConnection:
         self._refusal_logged_at = -REFUSAL_LOG_INTERVAL
         self.outage = OutageLogger()
         self.inboxes = "_INBOX"
-        self.on_gap: Callable[[Gap], None] | None = None
+        self.on_gap: Callable[[DeliveryGap], None] | None = None
         self.last_error = ""
         self.reconnects = 0
         self.moves = 0
@@ -241,7 +241,12 @@ class NatsConnection:
         return self._subscriptions.refusals
 
     async def subscribe(
-        self, subject: str, sink: Sink, queue: str = "", *, on_change: Callable[[str], None] | None = None
+        self,
+        subject: str,
+        sink: SubscriptionSink,
+        queue: str = "",
+        *,
+        on_change: Callable[[str], None] | None = None,
     ) -> int:
         """Deliver the messages on `subject` to `sink`. Returns the id of the subscription.
 
@@ -272,7 +277,9 @@ class NatsConnection:
             raise NatsPermissionError(f"NATS refuses the subscription to {subject!r}: {ping.refusal}")
         return sid
 
-    def request(self, subject: str, sink: Sink, queue: str, on_change: Callable[[str], None]) -> int:
+    def request(
+        self, subject: str, sink: SubscriptionSink, queue: str, on_change: Callable[[str], None]
+    ) -> int:
         """Subscribe like `subscribe`, but return immediately. Use `wait_answers` to wait for the response."""
         subscription = self._subscriptions.add(subject, queue, sink, on_change)
         self._parser.attach(subscription.sid, sink)
@@ -405,7 +412,9 @@ class NatsConnection:
                 await trio.sleep(delay)
 
     async def _open(self, servers: Sequence[NatsAddress]) -> EstablishedConnection:
-        return await open_connection(servers, self._name, self._credentials, CONNECT_TIMEOUT, turn=self._turn)
+        return await open_connection(
+            servers, self._name, self._credentials, CONNECT_TIMEOUT, read_cycle=self._read_cycle
+        )
 
     async def _use(self, links: trio.Nursery, opened: EstablishedConnection) -> None:
         """Run a new link, and any links that replace it through migration, until the connection is lost."""
@@ -659,7 +668,7 @@ class NatsConnection:
         messages could otherwise overtake.
         """
         if old.is_open:
-            old.opened.stream.replace_output(SendBuffer(self._turn))
+            old.opened.stream.replace_output(SendBuffer(self._read_cycle))
         if not old.silent:
             await old.wait_answer(old.ping())
         if probe_arrives is not None:
@@ -710,7 +719,7 @@ class NatsConnection:
         if self.on_gap is not None and any(
             not each.subject.startswith(own) for each in self._subscriptions.wanted
         ):
-            self.on_gap(Gap(since, until, reason))
+            self.on_gap(DeliveryGap(since, until, reason))
 
 
 class _ProbeReceiver:

@@ -20,7 +20,7 @@ logger = logging.getLogger("liftbridge.nats")
 
 
 @dataclass(frozen=True)
-class Gap:
+class DeliveryGap:
     """A period in which messages from NATS may have been lost. Times are in ns since the epoch."""
 
     begin: int
@@ -34,20 +34,20 @@ class Gap:
         )
 
 
-class Gaps:
+class DeliveryGapTracker:
     """The number of delivery gaps since the server started, and the most recent one."""
 
     def __init__(self) -> None:
         self.count = 0
-        self.last: Gap | None = None
+        self.last: DeliveryGap | None = None
 
-    def add(self, gap: Gap) -> None:
+    def add(self, gap: DeliveryGap) -> None:
         self.count += 1
         self.last = gap
         logger.warning("%s; publishers that wait for acks know which of theirs", gap)
 
     @property
-    def shown(self) -> Gap | None:
+    def shown(self) -> DeliveryGap | None:
         """The newest gap, if it ended within SHOWN_SECONDS."""
         if self.last is None or time.time_ns() - self.last.end > SHOWN_SECONDS * 10**9:
             return None

@@ -200,7 +200,7 @@ class NatsLink:
     def _parse(self) -> None:
         """Parse the received data and notify the owners of the sinks."""
         self.received_at = now = time.time_ns()
-        while (line := self.parser.hand_out(now)) is not None:
+        while (line := self.parser.dispatch_messages(now)) is not None:
             self._control(line)
 
     def _control(self, line: bytes) -> None:

@@ -26,7 +26,7 @@ PROBE_TIMEOUT = 5.0
 _HELD = 1  # the id of the subscription from `hold`; reply inboxes use higher ids
 
 
-class Presence:
+class PresenceProbe:
     """A separate NATS connection that checks whether it is the only subscriber of a subject. Use
     `async with`.
 
@@ -44,7 +44,7 @@ class Presence:
         self._parser = NatsParser()
         self._last = _HELD
 
-    async def __aenter__(self) -> Presence:
+    async def __aenter__(self) -> PresenceProbe:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -108,7 +108,7 @@ class Presence:
         """Wait for the answer to a PING. Returns whether NATS has accepted everything before it."""
         accepted = True
         while True:
-            while (line := self._parser.hand_out(time.time_ns())) is not None:
+            while (line := self._parser.dispatch_messages(time.time_ns())) is not None:
                 verb = line[:4].upper()
                 if verb == b"PONG":
                     return accepted

@@ -33,7 +33,7 @@ from itertools import islice
 
 import trio
 
-from liftbridge.native._wire import Sink
+from liftbridge.native._wire import SubscriptionSink
 
 # A log line names at most this many subscriptions, and gives only a count of the rest.
 MAX_LOGGED_SUBJECTS = 5
@@ -63,7 +63,7 @@ class NatsSubscription:
     sid: int
     subject: str
     queue: str
-    sink: Sink
+    sink: SubscriptionSink
     on_change: Callable[[str], None] | None
     refusal: str | None = None
 
@@ -114,7 +114,7 @@ class SubscriptionTable:
         return list(islice(self._missing.values(), count))
 
     def add(
-        self, subject: str, queue: str, sink: Sink, on_change: Callable[[str], None] | None
+        self, subject: str, queue: str, sink: SubscriptionSink, on_change: Callable[[str], None] | None
     ) -> NatsSubscription:
         self._last_sid += 1
         subscription = NatsSubscription(self._last_sid, subject, queue, sink, on_change)

@@ -39,7 +39,7 @@ from nats.aio.transport import Transport
 
 from liftbridge.net.nats import asyncio_bridge
 from liftbridge.net.nats.credentials import read_credentials
-from liftbridge.net.sockets import SocketConnection, Turn
+from liftbridge.net.sockets import ReadCycle, SocketConnection
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -109,8 +109,8 @@ class EstablishedConnection:
 class TrioTransport(Transport):
     """A nats-py transport that is called from asyncio and performs its I/O in Trio."""
 
-    def __init__(self, turn: Turn) -> None:
-        self._turn = turn
+    def __init__(self, read_cycle: ReadCycle) -> None:
+        self._read_cycle = read_cycle
         self.stream: SocketConnection | None = None
         self.buffered = bytearray()
         self._greeted = False
@@ -122,7 +122,9 @@ class TrioTransport(Transport):
 
         async def open_stream() -> None:
             with fail_after(connect_timeout):
-                self.stream = await SocketConnection.connect(uri.hostname or "", uri.port or 4222, self._turn)
+                self.stream = await SocketConnection.connect(
+                    uri.hostname or "", uri.port or 4222, self._read_cycle
+                )
 
         await asyncio_bridge.BRIDGE.call_trio(open_stream)
 
@@ -199,9 +201,9 @@ class TrioTransport(Transport):
 class NatsHandshakeClient(Client):
     """nats-py's client, reduced to the handshake. With `tls_wanted`, it requires TLS."""
 
-    def __init__(self, turn: Turn, *, tls_wanted: bool) -> None:
+    def __init__(self, read_cycle: ReadCycle, *, tls_wanted: bool) -> None:
         super().__init__()
-        self._turn = turn
+        self._read_cycle = read_cycle
         self._tls_wanted = tls_wanted
 
     async def _process_info(self, info: Any, initial_connection: bool = False) -> None:
@@ -217,7 +219,7 @@ class NatsHandshakeClient(Client):
     async def _select_next_server(self) -> None:
         """Try the only server once. nats-py would try twice and then report no cause."""
         server = self._server_pool[0]
-        self._transport = TrioTransport(self._turn)
+        self._transport = TrioTransport(self._read_cycle)
         await self._transport.connect(server.uri, 0, self.options["connect_timeout"])
         self._current_server = server
 
@@ -248,7 +250,7 @@ async def open_connection(
     connect_timeout: float,
     *,
     echo: bool = True,
-    turn: Turn | None = None,
+    read_cycle: ReadCycle | None = None,
 ) -> EstablishedConnection:
     """Connect to the first of `servers` that answers.
 
@@ -257,8 +259,8 @@ async def open_connection(
 
     Must run inside `asyncio_bridge.BRIDGE.opened()`. `name` is shown in NATS monitoring. `connect_timeout` is
     in seconds and applies to each step of the handshake. With `echo`, the connection receives its own
-    publishes. Pass `turn` to share read cycles with other connections. Raises NatsConnectError if no server
-    accepts the connection.
+    publishes. Pass `read_cycle` to share read cycles with other connections. Raises NatsConnectError if no
+    server accepts the connection.
     """
     failures: dict[int, str] = {}
     found: list[EstablishedConnection] = []
@@ -266,7 +268,9 @@ async def open_connection(
     async def attempt(number: int, over: trio.Event) -> None:
         server = servers[number]
         try:
-            opened = await _open_one(server, name, credentials, connect_timeout, echo, turn or Turn())
+            opened = await _open_one(
+                server, name, credentials, connect_timeout, echo, read_cycle or ReadCycle()
+            )
         except Exception as error:  # if the other side speaks another protocol, nats-py can raise anything
             failures[number] = f"{server}: {_describe_error(error, connect_timeout)}"
         else:
@@ -325,10 +329,10 @@ async def _open_one(
     credentials: NatsCredentials,
     connect_timeout: float,
     echo: bool,
-    turn: Turn,
+    read_cycle: ReadCycle,
 ) -> EstablishedConnection:
     tls_wanted = credentials.tls is not None or server.url.startswith("tls://")
-    client = NatsHandshakeClient(turn, tls_wanted=tls_wanted and not credentials.tls_first)
+    client = NatsHandshakeClient(read_cycle, tls_wanted=tls_wanted and not credentials.tls_first)
     credentials = login(server.url, credentials)
     path = credentials.credentials
     signed = await trio.to_thread.run_sync(read_credentials, path) if path else None

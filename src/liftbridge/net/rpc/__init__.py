@@ -6,29 +6,29 @@ peer, and `context` what a handler knows about its call. `inline_calls` serves c
 `peer_calls` serves calls between servers.
 """
 
-from .call import Undecided, inline, raw_requests
-from .context import CallContext, Frames, Metadata, Outlet, Request
+from .call import GuardNotReady, inline, raw_requests
+from .context import CallContext, MessageFrames, Metadata, Request, ResponseOutlet
 from .errors import RpcFailedError, Status, StatusCode, rpc_error
 from .health import HealthServicer
 from .inline_calls import InlineCall
-from .limits import Limits
+from .limits import RpcLimits
 from .peer_calls import RawCall, RawHandler, RawService
 from .server import RpcServer, client_address
 
 __all__ = [
     "RpcServer",
     "client_address",
-    "Limits",
-    "Frames",
+    "RpcLimits",
+    "MessageFrames",
     "CallContext",
     "Metadata",
-    "Outlet",
+    "ResponseOutlet",
     "Request",
     "Status",
     "StatusCode",
     "RpcFailedError",
     "rpc_error",
-    "Undecided",
+    "GuardNotReady",
     "raw_requests",
     "inline",
     "InlineCall",

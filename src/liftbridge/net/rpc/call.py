@@ -18,9 +18,9 @@ from purerpc import Cardinality
 
 from liftbridge.protocol.grpc_messages import message_frame
 
-from .context import CallContext, Frames, Request
+from .context import CallContext, MessageFrames, Request
 from .errors import Status, StatusCode, rpc_error
-from .inline_calls import Deadlines, InlineCall, InlineHandler
+from .inline_calls import InlineCall, InlineCallDeadlines, InlineHandler
 from .peer_calls import RawCall, RawHandler, RawService
 from .stream import Stream
 
@@ -29,7 +29,7 @@ _RAW_REQUESTS = "_liftbridge_raw_requests"
 _BEGIN = "_liftbridge_begin"
 # A guard checks every call before its handler runs. It receives the context, the request (None for a stream
 # of requests), and a function that aborts the call with a status. It may return a function to be called when
-# the handler ends, or raise RpcFailedError or `Undecided`. See also `inline`.
+# the handler ends, or raise RpcFailedError or `GuardNotReady`. See also `inline`.
 Guard = Callable[[CallContext, "Message | None", Callable[[Status], None]], "Callable[[], None] | None"]
 _STREAMED_REQUESTS = frozenset({Cardinality.STREAM_UNARY, Cardinality.STREAM_STREAM})
 _STREAMED_RESPONSES = frozenset({Cardinality.UNARY_STREAM, Cardinality.STREAM_STREAM})
@@ -38,7 +38,8 @@ Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 
 def raw_requests(handler: Handler) -> Handler:
-    """Pass the requests of a client-streaming handler as `Frames`: everything that has arrived, undecoded."""
+    """Pass the requests of a client-streaming handler as `MessageFrames`: everything that has arrived,
+    undecoded."""
     setattr(handler, _RAW_REQUESTS, True)
     return handler
 
@@ -57,7 +58,7 @@ def inline(begin: Callable[[Any, bytes, InlineCall], bool]) -> Callable[[Handler
     return mark
 
 
-class Undecided(Exception):  # noqa: N818 # not an error
+class GuardNotReady(Exception):  # noqa: N818 # not an error
     """Raised by a guard that cannot decide yet. The server awaits `wait()` and then calls the guard again.
 
     `wait` may raise RpcFailedError to reject the call.
@@ -91,7 +92,7 @@ class RpcMethod:
         if begin is not None and self.streaming:
             raise TypeError(f"{name} is a streaming method, but `inline` only supports unary methods")
 
-    def try_inline(self, stream: Stream, deadlines: Deadlines) -> bool:
+    def try_inline(self, stream: Stream, deadlines: InlineCallDeadlines) -> bool:
         """Try to serve a call whose request is complete without starting a task.
 
         If this returns False, nothing has happened and the caller must use `run`.
@@ -118,7 +119,7 @@ class RpcMethod:
         while self._guard is not None:
             try:
                 stream.on_handler_end = self._guard(context, message, stream.abort)
-            except Undecided as undecided:
+            except GuardNotReady as undecided:
                 wait = undecided.wait
             else:
                 return
@@ -189,9 +190,9 @@ class RpcMethod:
             # Receiving a buffered message is not a checkpoint, so let other tasks run here.
             await trio.lowlevel.checkpoint()
 
-    async def _batches(self, stream: Stream) -> AsyncIterator[Frames]:
+    async def _batches(self, stream: Stream) -> AsyncIterator[MessageFrames]:
         while (data := await stream.receive_batch()) is not None:
-            yield Frames(data)
+            yield MessageFrames(data)
             await trio.lowlevel.checkpoint()
 
     def _decode(self, data: bytes) -> Message:
@@ -219,17 +220,19 @@ class RawRpcMethod(RpcMethod):
         await self._handler(RawCall(stream, request.context))
 
 
-async def _send(stream: Stream, response: Frames | Message) -> None:
+async def _send(stream: Stream, response: MessageFrames | Message) -> None:
     """Send one response or a batch. Waits until the client has room."""
     await stream.send(_framed(response))
 
 
-def _framed(response: Frames | Message) -> bytes | bytearray | memoryview:
-    """Return a response as length-prefixed bytes. `Frames` are already encoded."""
-    return response.data if isinstance(response, Frames) else message_frame(response.SerializeToString())
+def _framed(response: MessageFrames | Message) -> bytes | bytearray | memoryview:
+    """Return a response as length-prefixed bytes. `MessageFrames` are already encoded."""
+    return (
+        response.data if isinstance(response, MessageFrames) else message_frame(response.SerializeToString())
+    )
 
 
-class Methods:
+class RpcMethodTable:
     """The methods of a gRPC server by path, such as "/proto.API/Publish".
 
     Methods that a servicer does not override are omitted, so calls get UNIMPLEMENTED.

@@ -4,8 +4,8 @@ The poller calls the reader, which parses frames and starts calls, most of them 
 some without (`inline_calls`). One task owns the connection, and a watchdog closes it if it is silent.
 
 Invariants:
-- The write buffer contains at most `Limits.write_buffer` of DATA. Other frames (headers, trailers, answers to
-  control frames) are limited too, because the reader stops while the buffer is twice as full.
+- The write buffer contains at most `RpcLimits.write_buffer` of DATA. Other frames (headers, trailers, answers
+  to control frames) are limited too, because the reader stops while the buffer is twice as full.
 - Frames of one stream are sent in order. Urgent frames (PING answers, window updates) overtake the others.
 - Header blocks are decoded in order, even for rejected calls, because the compression state depends on them.
 - A misbehaving peer can affect only its own connection.
@@ -20,16 +20,16 @@ from typing import NoReturn
 
 import trio
 
-from liftbridge.native._wire import Flow, RequestReader
+from liftbridge.native._wire import ConnectionFlow, Http2FrameReader
 from liftbridge.net.sockets import SocketConnection, wait_sent
 from liftbridge.protocol import http2
 from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode, StreamFailure
 
 from . import headers
-from .call import Methods, RpcMethod
+from .call import RpcMethod, RpcMethodTable
 from .errors import Status, StatusCode
-from .inline_calls import Deadlines
-from .limits import Account, FloodDetector, Limits
+from .inline_calls import InlineCallDeadlines
+from .limits import BufferAccount, FloodDetector, RpcLimits
 from .stream import Stream
 from .timeouts import ConnectionTimeouts, TimeoutKind
 
@@ -51,11 +51,11 @@ class Connection:
     def __init__(
         self,
         transport: SocketConnection,
-        methods: Methods,
-        limits: Limits,
+        methods: RpcMethodTable,
+        limits: RpcLimits,
         peer: str,
-        account: Account,
-        deadlines: Deadlines,
+        account: BufferAccount,
+        deadlines: InlineCallDeadlines,
         *,
         over_limit: "Callable[[], str] | None" = None,
         on_uncount: "Callable[[], None] | None" = None,
@@ -77,7 +77,7 @@ class Connection:
         self._methods = methods
         self._decoder = headers.RequestDecoder(limits.max_header_list_size)
         self._streams: dict[int, Stream] = {}  # streams whose handler is running
-        self._frames = RequestReader(
+        self._frames = Http2FrameReader(
             self._streams, limits.max_frame_size, limits.connection_window, partial(_too_long, limits)
         )
         self._inline_candidates: dict[
@@ -93,9 +93,9 @@ class Connection:
         self._peer_initial_window = http2.DEFAULT_WINDOW
         self._no_table_due = False
         self._preface = http2.PREFACE  # the part of the preface that has not arrived yet
-        self.turn = transport.turn
+        self.read_cycle = transport.read_cycle
         self._writer = transport.output
-        self.flow = Flow(
+        self.flow = ConnectionFlow(
             self._writer,
             self._frames,
             account,
@@ -287,8 +287,8 @@ class Connection:
         if not self._counted:
             return
         self._counted = False
-        default = Limits()
-        self.flow.move_to(Account(default))
+        default = RpcLimits()
+        self.flow.move_to(BufferAccount(default))
         self.limits = replace(self.limits, write_buffer=default.write_buffer)
         self._max_unsent = 2 * default.write_buffer
         self.flow.max_partial_bytes = default.max_partial_bytes
@@ -332,7 +332,7 @@ class Connection:
             self.reset_by_server(failure.stream_id)
 
     def _on_data(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
-        """Handle a DATA frame that `RequestReader` left to Python, because it ends a request or
+        """Handle a DATA frame that `Http2FrameReader` left to Python, because it ends a request or
         is unusual."""
         flow_length = len(payload)
         data = http2.without_padding(flags, payload)
@@ -571,7 +571,7 @@ class Connection:
             raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"{frame} for idle stream {stream_id}")
 
 
-def _too_long(limits: Limits, length: int) -> NoReturn:
+def _too_long(limits: RpcLimits, length: int) -> NoReturn:
     raise ConnectionFailure(
         ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length} bytes; the limit is {limits.max_frame_size}"
     )

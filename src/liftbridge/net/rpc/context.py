@@ -40,13 +40,13 @@ class CallContext:
 
 
 @dataclass(frozen=True, slots=True)
-class Frames:
+class MessageFrames:
     """One or more complete length-prefixed gRPC messages, as they are sent or received."""
 
     data: "bytes | bytearray | memoryview"
 
 
-class Outlet(Protocol):
+class ResponseOutlet(Protocol):
     """An interface for sending responses from synchronous code, while the call's handler is not sending."""
 
     @property
@@ -61,9 +61,9 @@ class Request(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
     """The `request` argument of a handler: purerpc's event with the context of the call.
 
     `send` lets a handler be a coroutine that receives and sends concurrently, rather than a generator. It
-    sends one response or `Frames` as soon as flow control allows, and only one task may use it at a time.
-    `outlet` sends messages while the sending task is idle, and `inlet` handles requests while the receiving
-    task is idle.
+    sends one response or `MessageFrames` as soon as flow control allows, and only one task may use it at a
+    time. `outlet` sends messages while the sending task is idle, and `inlet` handles requests while the
+    receiving task is idle.
 
     `begin_response` sends the response headers with this metadata, before the first of a stream of responses.
     `trailing` is metadata for the status OK of a single response: lower-case names, values of printable

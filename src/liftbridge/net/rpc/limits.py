@@ -9,10 +9,10 @@ from dataclasses import dataclass, fields
 
 import trio
 
-from liftbridge.native._wire import Account, Flow
+from liftbridge.native._wire import BufferAccount, ConnectionFlow
 from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode
 
-__all__ = ["Account", "FloodDetector", "Limits", "RateLimiter"]
+__all__ = ["BufferAccount", "FloodDetector", "RpcLimits", "RateLimiter"]
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -21,7 +21,7 @@ _SMALL_UPDATE = 64  # smaller window updates make the server send tiny frames
 
 
 @dataclass(frozen=True)
-class Limits:
+class RpcLimits:
     """Limits of the gRPC server. Raises ValueError if one is not positive, or outside the range of HTTP/2."""
 
     max_connections: int = 10_000
@@ -49,7 +49,7 @@ class Limits:
     """Bytes of incomplete request messages that one connection may hold beyond its window."""
     max_held: int = 1024 * MIB
     """Bytes of buffered requests across all connections. Above this, a call is aborted if it sends more data
-    on a connection that already exceeds its share; see `Account`."""
+    on a connection that already exceeds its share; see `BufferAccount`."""
     write_buffer: int = 1 * MIB
     """Bytes of responses that wait for the socket. A handler with more to send waits."""
     max_unsent: int = 256 * MIB
@@ -123,7 +123,7 @@ class FloodDetector:
 
     __slots__ = ("_all_control_frames", "_control_frames", "_flow", "_resets", "_small_updates")
 
-    def __init__(self, limits: Limits, flow: Flow) -> None:
+    def __init__(self, limits: RpcLimits, flow: ConnectionFlow) -> None:
         self._flow = flow
         period = limits.abuse_period
         self._resets = RateLimiter(limits.max_resets, period)

@@ -19,12 +19,12 @@ from typing import Any
 
 import trio
 
-from liftbridge.net.sockets import SocketConnection, Turn
+from liftbridge.net.sockets import ReadCycle, SocketConnection
 
-from .call import Guard, Methods
+from .call import Guard, RpcMethodTable
 from .connection import Connection, log_broken
-from .inline_calls import Deadlines
-from .limits import Account, Limits
+from .inline_calls import InlineCallDeadlines
+from .limits import BufferAccount, RpcLimits
 from .tls_handshake import TlsRefusedError, accept_tls
 
 logger = logging.getLogger("liftbridge.rpc")
@@ -63,15 +63,15 @@ class RpcServer:
         self,
         services: Sequence[Any],
         *,
-        limits: "Limits | None" = None,
+        limits: "RpcLimits | None" = None,
         ssl_context: "ssl.SSLContext | None" = None,
         guard: "Guard | None" = None,
-        turn: "Turn | None" = None,
+        read_cycle: "ReadCycle | None" = None,
         starting: bool = False,
     ) -> None:
-        self._methods = Methods(starting)
+        self._methods = RpcMethodTable(starting)
         self._methods.add(services, guard)
-        self._limits = limits or Limits()
+        self._limits = limits or RpcLimits()
         self.ssl_context = ssl_context
         if ssl_context is not None:
             ssl_context.set_alpn_protocols(["h2"])
@@ -79,9 +79,9 @@ class RpcServer:
         self.connections = 0
         self._of_address: Counter[str] = Counter()
         self._reserve: Counter[str] = Counter()  # connections beyond the limits of clients, by address
-        self._account = Account(self._limits)
-        self._turn = turn or Turn()
-        self._deadlines = Deadlines()
+        self._account = BufferAccount(self._limits)
+        self._read_cycle = read_cycle or ReadCycle()
+        self._deadlines = InlineCallDeadlines()
         self.refused = 0
         self._refusals = _LogFilter(_REFUSAL_LOG_INTERVAL)
         self.tls_refused = 0
@@ -180,7 +180,7 @@ class RpcServer:
             if refusal
             else _ConnectionSlot(address, self._of_address, self._count)
         )
-        transport = SocketConnection(stream.socket, self._turn)
+        transport = SocketConnection(stream.socket, self._read_cycle)
         try:
             with slot.scope:
                 over_limit = partial(self._note_refusal, address, refusal) if refusal else None

@@ -16,8 +16,8 @@ from typing import Any, Protocol
 
 import trio
 
-from liftbridge.native._wire import STREAM_CHUNK, CallStream, Flow, data_frames
-from liftbridge.net.sockets import Turn
+from liftbridge.native._wire import STREAM_CHUNK, CallStream, ConnectionFlow, data_frames
+from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.http2 import ErrorCode, StreamFailure
@@ -25,7 +25,7 @@ from liftbridge.protocol.http2 import ErrorCode, StreamFailure
 from . import headers
 from .context import CallContext, Metadata
 from .errors import Status, StatusCode, failure_in, rpc_error, status_of
-from .limits import Limits
+from .limits import RpcLimits
 
 logger = logging.getLogger("liftbridge.rpc")
 
@@ -38,8 +38,8 @@ _EARLY_PYTHON_CLIENT = ("user-agent", "liftbridge-python")
 class StreamOwner(Protocol):
     """The part of a connection that its streams and calls use. `connection.py` documents the members."""
 
-    limits: Limits
-    turn: Turn
+    limits: RpcLimits
+    read_cycle: ReadCycle
     peer: str
     peer_certificate: dict[str, Any] | None
 
@@ -72,7 +72,12 @@ class Stream(CallStream):
     )
 
     def __init__(
-        self, flow: Flow, stream_id: int, connection: StreamOwner, head: headers.RequestHead, send_window: int
+        self,
+        flow: ConnectionFlow,
+        stream_id: int,
+        connection: StreamOwner,
+        head: headers.RequestHead,
+        send_window: int,
     ) -> None:
         self.open_windows(send_window, connection.limits.stream_window)
         self.connection = connection
@@ -105,7 +110,7 @@ class Stream(CallStream):
     # Receiving: called by the reader of the connection.
 
     def feed(self, data: bytes | bytearray, flow_length: int) -> None:
-        """Handle the payload of a DATA frame that the connection's `RequestReader` has not taken.
+        """Handle the payload of a DATA frame that the connection's `Http2FrameReader` has not taken.
 
         `data` has no padding, and `flow_length` is what the frame takes from the windows. Raises
         StreamFailure if the client exceeds the window or has already ended the stream.
@@ -220,15 +225,15 @@ class Stream(CallStream):
 
     async def send(self, data: bytes | bytearray | memoryview) -> None:
         """Send complete length-prefixed messages. Waits while the client or the socket cannot accept more."""
-        assert not self.mid_item, "one task at a time sends, and none after it was cancelled"
+        assert not self.mid_message, "one task at a time sends, and none after it was cancelled"
         view = memoryview(data)
         flow = self.flow
         position, size = 0, len(view)
         while position < size:
             count = await self._reserve(min(size - position, STREAM_CHUNK))
-            self.mid_item = position + count < size
+            self.mid_message = position + count < size
             frames = data_frames(self.id, view[position : position + count], flow.frame_size)
-            with self.connection.turn:  # flush now, not in the next iteration of Trio's loop
+            with self.connection.read_cycle:  # flush now, not in the next iteration of Trio's loop
                 if not self.responding:
                     flow.write(self.response_headers())
                 flow.write(frames)
@@ -337,7 +342,7 @@ class Stream(CallStream):
         """End the response with `status`. No effect after the end of the stream."""
         if self.finished:
             return
-        if self.mid_item:
+        if self.mid_message:
             # Trailers after an incomplete message would be reported as a broken message and not with this
             # status. Clients map REFUSED_STREAM to UNAVAILABLE and CANCEL to CANCELLED.
             unavailable = status.status_code is StatusCode.UNAVAILABLE

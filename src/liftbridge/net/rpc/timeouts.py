@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 import trio
 
-from .limits import Limits
+from .limits import RpcLimits
 
 
 class TimeoutKind(enum.Enum):
@@ -26,7 +26,7 @@ class ConnectionTimeouts:
 
     __slots__ = ("_incomplete_since", "_limits", "has_settings", "idle_since", "last_received")
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: RpcLimits) -> None:
         self._limits = limits
         self.has_settings = False  # the client's SETTINGS have arrived
         self.last_received = trio.current_time()  # when the client last sent something

@@ -1,6 +1,6 @@
 """The server side of the TLS handshake. A failure produces an alert for the client and a reason for the log.
 
-Tests: tests/cli/test_cli_connection.py.
+Tests: tests/cli/access/test_cli_connection.py.
 """
 
 import ssl

@@ -19,9 +19,9 @@ import uuid
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
-from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker, WithdrawReplicas
+from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind, WithdrawReplicas
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.comparison import Position
+from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import HeartbeatResult
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
@@ -230,7 +230,7 @@ class SimulatedBroker:
         self.replicas = {}
         self.lease = Lease(self.settings.lease)
         self.controller: SimulatedController = SimulatedController(self)
-        self._ended = Ended.CLEAN
+        self._ended = ShutdownKind.CLEAN
         self._withdrawing: dict[PartitionKey, bool] = {}
         self._withdrawal: int | None = None
         self._registration: int | None = None
@@ -271,15 +271,15 @@ class SimulatedBroker:
         self._home.replace(_BOOT, [self._boot])
         self._home.sync(lambda: None)
 
-    def _how_it_ended(self) -> Ended:
+    def _how_it_ended(self) -> ShutdownKind:
         boot = self._home.read(_BOOT)
         if self.incarnation == self._cluster.first_incarnations.get(self.name):
-            return Ended.CLEAN
+            return ShutdownKind.CLEAN
         if not boot or boot[0] is DAMAGED:
-            return Ended.LOST
+            return ShutdownKind.LOST
         if self._home.read(_CLEAN) or (self.settings.knows_boot and boot[0] == self._boot):
-            return Ended.CLEAN
-        return Ended.UNCLEAN
+            return ShutdownKind.CLEAN
+        return ShutdownKind.UNCLEAN
 
     def _opened(self) -> None:
         self.running = True
@@ -564,7 +564,7 @@ class SimulatedBroker:
             stream = self.machine.cluster.stream_by_id(where[0])
             log = self.logs.get(where)
             if log is not None and stream is not None and not stream.partitions[where[1]].leader:
-                found[where] = Position(log.last_epoch, log.next_offset, log.synced_offset, log.lost)
+                found[where] = LogEndPosition(log.last_epoch, log.next_offset, log.synced_offset, log.lost)
         if found and self.epoch:
             self.send(source, LogEndResponse(self.name, self.epoch, found))
 

@@ -35,7 +35,12 @@ import uuid
 from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
-from liftbridge.core.metadata.broker_operations import Ended, FenceBroker, RegisterBroker, WithdrawReplicas
+from liftbridge.core.metadata.broker_operations import (
+    FenceBroker,
+    RegisterBroker,
+    ShutdownKind,
+    WithdrawReplicas,
+)
 from liftbridge.core.metadata.model import Guarantees, Partition, PartitionKey
 from liftbridge.core.metadata.operations import DeleteStream, Operation
 from liftbridge.core.metadata.replica_operations import AlterIsr, ChangeLeaders
@@ -43,7 +48,13 @@ from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.replication.follower import Follower
 from liftbridge.core.replication.leader import Leader
 from liftbridge.core.replication.lease import Lease
-from liftbridge.core.replication.messages import Accepted, Answer, Fence, Fenced, FetchPosition
+from liftbridge.core.replication.messages import (
+    FenceReason,
+    FetchAccepted,
+    FetchFenced,
+    FetchPosition,
+    FetchResponse,
+)
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.sim.cluster.copies import UniqueMessageCheck
 from liftbridge.sim.cluster.machine import MetadataMachine
@@ -251,9 +262,9 @@ class ClusterChecks:
 
     def _registered(self, operation: RegisterBroker) -> None:
         broker = self._brokers[operation.broker]
-        if operation.ended is not Ended.CLEAN:
+        if operation.ended is not ShutdownKind.CLEAN:
             for history in self.histories.values():
-                if operation.ended is Ended.LOST or not history.guarantees.synced:
+                if operation.ended is ShutdownKind.LOST or not history.guarantees.synced:
                     history.losers.add(broker.name)  # conservative: it may have lost nothing
         if broker.incarnation == operation.incarnation:
             for where, history in self.histories.items():
@@ -501,24 +512,29 @@ class ClusterChecks:
             self.fail(f"J-12: {mark} is committed, but only {have} replicas have it")
 
     def answered(
-        self, replica: CheckedReplica, leader: Leader, fetch: FetchPosition, answer: Answer, before: object
+        self,
+        replica: CheckedReplica,
+        leader: Leader,
+        fetch: FetchPosition,
+        answer: FetchResponse,
+        before: object,
     ) -> None:
         """Check a leader's response to a fetch. `before` is its earlier `follower_state` for the sender."""
         name, after = replica.broker.name, follower_state(leader, fetch.broker)
         stated = (fetch.broker_epoch, fetch.session, fetch.next_offset)
-        if isinstance(answer, Fenced):
+        if isinstance(answer, FetchFenced):
             if before != after:
                 self.fail(
                     f"J-13: a fenced fetch changed the follower state of {name} from {before} to {after}"
                 )
-            if answer.reason is Fence.NOT_LEADING and fetch.leader_epoch > leader.epoch:
+            if answer.reason is FenceReason.NOT_LEADING and fetch.leader_epoch > leader.epoch:
                 self.fail(f"J-13: {name} in epoch {leader.epoch} answers NOT_LEADING to the newer {fetch}")
             return
         newest = replica.fetches.get(fetch.broker, (0, 0, 0))
         if fetch.leader_epoch != leader.epoch or stated[:2] < newest[:2] or stated < newest:
             self.fail(f"J-13: {name} in epoch {leader.epoch} accepts the outdated {fetch} after {newest}")
-        replica.fetches[fetch.broker] = stated if isinstance(answer, Accepted) else (*stated[:2], 0)
-        has_all = isinstance(answer, Accepted) and fetch.next_offset >= len(replica.history.exposed)
+        replica.fetches[fetch.broker] = stated if isinstance(answer, FetchAccepted) else (*stated[:2], 0)
+        has_all = isinstance(answer, FetchAccepted) and fetch.next_offset >= len(replica.history.exposed)
         # A fetch that was sent before the follower lost data and restarted proves nothing.
         broker = self._brokers[fetch.broker]
         if has_all and fetch.broker_epoch == broker.epoch:
@@ -526,7 +542,7 @@ class ClusterChecks:
             if has_synced or not replica.history.guarantees.synced:
                 replica.history.unaware.discard(fetch.broker)
         progress = leader.followers[fetch.broker]
-        if isinstance(answer, Accepted) and progress.next_offset != fetch.next_offset:
+        if isinstance(answer, FetchAccepted) and progress.next_offset != fetch.next_offset:
             self.fail(f"J-11: {name} records the position {progress.next_offset} for {fetch}")
 
     # -- leases

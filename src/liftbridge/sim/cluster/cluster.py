@@ -6,13 +6,13 @@ import uuid
 from collections.abc import Callable
 from random import Random
 
-from liftbridge.core.metadata.broker_operations import Ended, RegisterBroker, UnfenceBroker
+from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind, UnfenceBroker
 from liftbridge.core.metadata.elections import most_complete
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import Guarantees, PartitionKey, StreamSettings
 from liftbridge.core.metadata.operations import CreateStream, DeleteStream, JoinGroup, LeaveGroup, Operation
 from liftbridge.core.metadata.placement import BrokerLoad, Placement, place
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange, Mode
+from liftbridge.core.metadata.replica_operations import ChangeLeaders, ElectionMode, LeaderChange
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import Members, NodeId, Options, Raft, Snapshot, SnapshotMeta
 from liftbridge.core.replication.leader import Leader
@@ -102,7 +102,9 @@ class SimulatedCluster:
         for name in self.brokers:
             incarnation = self.first_incarnations[name] = uuid.UUID(int=random.getrandbits(128))
             epoch = state.applied_index + 1
-            registration = RegisterBroker(name, incarnation, feature_level=FEATURE_LEVEL, ended=Ended.CLEAN)
+            registration = RegisterBroker(
+                name, incarnation, feature_level=FEATURE_LEVEL, ended=ShutdownKind.CLEAN
+            )
             state.apply(epoch, registration)
             state.apply(epoch + 1, UnfenceBroker(name, epoch))
         self._streams += 1
@@ -185,7 +187,7 @@ class SimulatedCluster:
                 continue
             ends = {name: self.brokers[name].logs[where] for name in partition.replicas}
             best = most_complete({name: (log.last_epoch, log.next_offset) for name, log in ends.items()})
-            self.ask(ChangeLeaders((LeaderChange(*where, partition.epoch, best, Mode.FORCED),)))
+            self.ask(ChangeLeaders((LeaderChange(*where, partition.epoch, best, ElectionMode.FORCED),)))
 
     def create(self) -> None:
         """Create another stream."""

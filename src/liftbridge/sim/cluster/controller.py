@@ -1,18 +1,19 @@
-"""The controller of a simulated cluster: it receives heartbeats and proposes what `Control` returns.
+"""The controller of a simulated cluster: it receives heartbeats and proposes what `ControllerDecisions`
+returns.
 
 A broker acts as the controller while it is the Raft leader and has applied an entry of its own term, so that
 it knows all committed metadata. It confirms a heartbeat only after a majority has confirmed its leadership
 since the heartbeat arrived. Otherwise a disconnected or suspended controller could extend leases while its
 successor fences the same brokers.
 
-Invariant: each leadership has its own `Control`.
+Invariant: each leadership has its own `ControllerDecisions`.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from liftbridge.core.metadata.controller_decisions import Control, HeartbeatResult
+from liftbridge.core.metadata.controller_decisions import ControllerDecisions, HeartbeatResult
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.sim.cluster.context import BrokerContext
 from liftbridge.sim.cluster.messages import (
@@ -27,7 +28,7 @@ from liftbridge.sim.cluster.messages import (
 class HeartbeatBarrier(NamedTuple):
     """Heartbeat responses that are held until a majority has confirmed the controller's leadership."""
 
-    control: Control
+    control: ControllerDecisions
     answers: tuple[tuple[int, HeartbeatResponse], ...]
 
 
@@ -42,7 +43,7 @@ class SimulatedController:
     """The controller role of a simulated broker. `control` is None unless the broker is the Raft leader."""
 
     def __init__(self, broker: BrokerContext) -> None:
-        self.control: Control | None = None
+        self.control: ControllerDecisions | None = None
         self._broker = broker
         self._term = 0
         self._answers: list[tuple[int, HeartbeatResponse]] = []
@@ -60,7 +61,7 @@ class SimulatedController:
         if self.control is None or self._term != core.term:
             self._end()
             self._term = core.term
-            self.control = Control(broker.machine.cluster, now, session=broker.settings.session)
+            self.control = ControllerDecisions(broker.machine.cluster, now, session=broker.settings.session)
             broker.note("decide", core.term)
         for operation in self.control.due(now):
             self._propose(self.control, operation)
@@ -75,7 +76,7 @@ class SimulatedController:
         self._answers.clear()
         self._waiting = False
 
-    def _propose(self, control: Control, operation: Operation) -> None:
+    def _propose(self, control: ControllerDecisions, operation: Operation) -> None:
         broker = self._broker
         broker.note("due", operation)
 

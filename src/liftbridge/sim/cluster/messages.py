@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final, NamedTuple
 
-from liftbridge.core.metadata.comparison import Position
+from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import HeartbeatResult
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.state import Outcome
@@ -62,7 +62,7 @@ class LogEndRequest(NamedTuple):
 class LogEndResponse(NamedTuple):
     broker: str
     broker_epoch: int
-    positions: Mapping[PartitionKey, Position]
+    positions: Mapping[PartitionKey, LogEndPosition]
 
 
 class ProposalRequest(NamedTuple):

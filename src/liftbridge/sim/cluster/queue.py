@@ -18,8 +18,8 @@ from random import Random
 from typing import Any
 
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.queues.core import Queue
-from liftbridge.core.queues.state import Call, QueueState, Settings, Time
+from liftbridge.core.queues.core import QueueStateMachine
+from liftbridge.core.queues.state import ClockReading, QueueState, RetrySettings, WorkerCall
 from liftbridge.core.queues.stored import HEAD, decode
 from liftbridge.core.queues.table import Answer, QueueTable, Request
 from liftbridge.core.replication.leader import Leader
@@ -67,7 +67,7 @@ class WorkerConnection:
     def __init__(self, worker: SimulatedWorker, leader: QueueLeader) -> None:
         self.worker = worker
         self.leader = leader
-        self.call: Call | None = None
+        self.call: WorkerCall | None = None
         self.up = OrderedPipe(leader.queue, leader.hears)
         self.down = OrderedPipe(leader.queue, lambda: leader.is_heard() and not worker.frozen)
 
@@ -78,12 +78,12 @@ class QueueLeader:
     def __init__(self, queue: SimulatedQueue, broker: SimulatedBroker) -> None:
         self.queue = queue
         self.broker = broker
-        self.core: Queue | None = None
+        self.core: QueueStateMachine | None = None
         self._replica = broker.replicas[queue.where]
         assert isinstance(self._replica.role, Leader)
         self._role = self._replica.role
         self._fenced = self._burying = False
-        self._connections: dict[Call, WorkerConnection] = {}
+        self._connections: dict[WorkerCall, WorkerConnection] = {}
         self._to_store, self._from_store = OrderedPipe(queue, self.is_heard), OrderedPipe(queue, self.hears)
         self._fence = queue_state_pb2.Fence(
             name=queue_state_pb2.Name(stream="s", group="g"),
@@ -110,9 +110,9 @@ class QueueLeader:
         """Whether this broker's messages currently reach the workers and the state store."""
         return not self.queue.is_cut or self.queue.network.reaches(self.broker.host.number, self.queue.host)
 
-    def _now(self) -> Time:
+    def _now(self) -> ClockReading:
         # The wall clock is the true time, because skewing it would only make the run longer.
-        return Time(self.broker.now * _NS, self.broker.scheduler.now * _NS)
+        return ClockReading(self.broker.now * _NS, self.broker.scheduler.now * _NS)
 
     def _ask(self, request: Request, answered: Callable[[Answer], None]) -> None:
         def decide() -> None:
@@ -129,10 +129,10 @@ class QueueLeader:
             self._step()
 
     def _loaded(self, answer: Answer) -> None:
-        state = QueueState(settings=Settings(max_deliver=3, retry_delay_ms=10, max_retry_delay_ms=40))
+        state = QueueState(settings=RetrySettings(max_deliver=3, retry_delay_ms=10, max_retry_delay_ms=40))
         if HEAD in answer.parts:
             state = decode(answer.parts, self._now(), self.broker.settings.lease * _NS)
-        self.core = Queue(state, self.queue.max_open, self._role.high_watermark + 1, self._now())
+        self.core = QueueStateMachine(state, self.queue.max_open, self._role.high_watermark + 1, self._now())
         if self.core.check_log(self._replica.log.epochs, self._replica.log.next_offset):
             self.queue.went_back()
         self.broker.note("queue", "loaded at", state.next)
@@ -183,7 +183,7 @@ class QueueLeader:
             self._burying = True
             self._to_store.send(self._store_letters, dying, core.since(dying))
 
-    def _respond(self, call: Call, leased: bool, jobs: Sequence[tuple[int, int]]) -> None:
+    def _respond(self, call: WorkerCall, leased: bool, jobs: Sequence[tuple[int, int]]) -> None:
         connection = self._connections[call]
         if call.ended:
             connection.down.send(connection.worker.broken, connection)
@@ -274,7 +274,7 @@ class SimulatedQueue:
         if not self._history.unclean:
             self._cluster.checks.fail("J-23: a queue was rewound without an unclean election")
 
-    def _core(self) -> Queue | None:
+    def _core(self) -> QueueStateMachine | None:
         running = [leader.core for leader in self._leaders.values() if leader.runs]
         return running[0] if len(running) == 1 else None
 

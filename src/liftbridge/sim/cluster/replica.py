@@ -20,11 +20,19 @@ from typing import NamedTuple
 
 from liftbridge.core.metadata.model import Guarantees, Partition, PartitionKey, Stream
 from liftbridge.core.metadata.replica_operations import AlterIsr
-from liftbridge.core.metadata.replicas import Changed, Result
-from liftbridge.core.replication.follower import Append, Damaged, Follower, Refetch, Restart, Truncate, Wait
-from liftbridge.core.replication.isr import Unknown
+from liftbridge.core.metadata.replicas import Changed, PartitionChangeResult
+from liftbridge.core.replication.follower import (
+    AppendBatches,
+    CommittedDataLost,
+    Follower,
+    ResetLog,
+    RestartSession,
+    TruncateLog,
+    WaitForMetadata,
+)
+from liftbridge.core.replication.isr import UnknownOutcome
 from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.messages import Data, Fence, Fenced, FetchPosition, ToFollower
+from liftbridge.core.replication.messages import Data, FenceReason, FetchFenced, FetchPosition, ToFollower
 from liftbridge.sim.cluster.checks import follower_state
 from liftbridge.sim.cluster.context import BrokerContext
 from liftbridge.sim.cluster.known_messages import NEXT
@@ -294,8 +302,8 @@ class SimulatedReplica:
             early = fetch.leader_epoch > max(known, self.epoch) or (
                 fetch.leader_epoch == known and role is None
             )
-            reason = Fence.UNKNOWN_LEADER_EPOCH if early else Fence.NOT_LEADING
-            fenced = Fenced(known, fetch.session, reason)
+            reason = FenceReason.UNKNOWN_LEADER_EPOCH if early else FenceReason.NOT_LEADING
+            fenced = FetchFenced(known, fetch.session, reason)
             self.broker.send(source, LeaderMessage(self.where, message.link, 0, fenced, ()))
             return
         link = self._links.get(fetch.broker)
@@ -335,7 +343,7 @@ class SimulatedReplica:
         answer = leader.handle_fetch(fetch, self.broker.now)
         self.broker.checks.answered(self, leader, fetch, answer, before)
         self._reply(fetch.broker, answer, ())
-        if not isinstance(answer, Fenced):
+        if not isinstance(answer, FetchFenced):
             self._commit()
             self._send(leader, fetch.broker)
 
@@ -475,8 +483,8 @@ class SimulatedReplica:
 
         def on_answer(outcome: object) -> None:
             if self.role is leader:
-                result = outcome.results[0] if isinstance(outcome, Changed) else Unknown.UNKNOWN
-                assert isinstance(result, Result | Unknown)
+                result = outcome.results[0] if isinstance(outcome, Changed) else UnknownOutcome.UNKNOWN
+                assert isinstance(result, PartitionChangeResult | UnknownOutcome)
                 leader.resolve(change, result, self.broker.now)
                 self._commit()
 
@@ -511,7 +519,7 @@ class SimulatedReplica:
             return
         if message.link != link.number and not self.broker.settings.datagrams:
             return
-        if isinstance(message.message, Fenced):  # possibly from a broker without a link
+        if isinstance(message.message, FetchFenced):  # possibly from a broker without a link
             self._act(role, message)
             return
         for each in self._arrived(link, message):
@@ -523,13 +531,13 @@ class SimulatedReplica:
         if self.role is not follower or self._busy:
             return
         action = follower.receive(message.message)
-        if isinstance(action, Append):
+        if isinstance(action, AppendBatches):
             self._append(follower, message, action.count)
-        elif isinstance(action, Truncate):
+        elif isinstance(action, TruncateLog):
             self._cut(action.offset, drop=False)
-        elif isinstance(action, Restart):
+        elif isinstance(action, ResetLog):
             self._cut(action.offset, drop=True)
-        elif isinstance(action, Refetch):
+        elif isinstance(action, RestartSession):
             if self.broker.settings.datagrams:
                 self._link = (
                     None  # reconnect after a delay, or reordered messages would cause a reconnect loop
@@ -541,11 +549,11 @@ class SimulatedReplica:
                 )
             else:
                 self._connect()
-        elif isinstance(action, Wait):
+        elif isinstance(action, WaitForMetadata):
             self._link = None
             if action.retry:
                 self.broker.later(30 * MILLISECOND, self._reconnect, follower)
-        elif isinstance(action, Damaged):
+        elif isinstance(action, CommittedDataLost):
             self.broker.checks.fail(f"J-14: {self.broker.name} wrongly reports its log as damaged: {action}")
         if self.role is follower:
             self.broker.checks.check_watermark(self)

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from operator import attrgetter
 from typing import NamedTuple
 
-from liftbridge.core.replication.messages import Batch
+from liftbridge.core.replication.messages import BatchInfo
 from liftbridge.sim.cluster.known_messages import MessageIdTable, ProducerSequenceTable, SequencePosition
 from liftbridge.sim.disk import DAMAGED, SimulatedDisk
 
@@ -43,9 +43,9 @@ class SimulatedBatch(NamedTuple):
         return self.first + len(self.records)
 
     @property
-    def span(self) -> Batch:
+    def span(self) -> BatchInfo:
         count = len(self.records)
-        return Batch(self.first, self.first + count, self.epoch, _BATCH_BYTES + _RECORD_BYTES * count)
+        return BatchInfo(self.first, self.first + count, self.epoch, _BATCH_BYTES + _RECORD_BYTES * count)
 
 
 class ReplicaLog:

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from liftbridge.core.metadata.revision import RANDOM_BITS, Revision
+from liftbridge.core.metadata.revision import RANDOM_BITS, DataDirectoryRevision
 from liftbridge.core.raft import Members, NodeId, Options, Snapshot, SnapshotMeta
 from liftbridge.sim.disk import Files
 from liftbridge.sim.raft.checks import RaftChecks
@@ -237,7 +237,7 @@ class RaftCluster:
         """Back up the disk of a host, then advance its data revision as a running server would."""
         if host.node is None or host.core is None:
             return
-        revision = Revision(self.revisions.get(host.number, 0))
+        revision = DataDirectoryRevision(self.revisions.get(host.number, 0))
         self.copies[host.number] = host.node, revision.own, host.disk.copy()
         revision.issue(revision.following(self.world.random.getrandbits(RANDOM_BITS)))
         self.revisions[host.number] = revision.own
@@ -255,7 +255,7 @@ class RaftCluster:
         self.world.note("restore", host.number, node)
         host.kill()
         host.disk.restore(copy)
-        revision = Revision(stored)
+        revision = DataDirectoryRevision(stored)
         revision.compare(self.revisions[host.number])
         if revision.newer:
             self.wiped.add(node)

@@ -22,7 +22,7 @@ from liftbridge.core.raft import (
     Ready,
     Snapshot,
     SnapshotMeta,
-    Stored,
+    StoredRaftState,
 )
 from liftbridge.sim.disk import DiskFullError
 from liftbridge.sim.raft.machine import ChecksumMachine, StateMachine
@@ -197,7 +197,7 @@ class RaftHost:
     def _begin(self) -> None:
         """Create the core from the stored state."""
         assert self.storage is not None and self.node is not None
-        stored: Stored = self.storage.stored()
+        stored: StoredRaftState = self.storage.stored()
         self.machine = self._new_machine()
         if stored.snapshot is not None:
             self.machine.restore(stored.snapshot.state)

@@ -26,7 +26,7 @@ from liftbridge.core.raft import (
     Ready,
     Snapshot,
     SnapshotMeta,
-    Stored,
+    StoredRaftState,
     decode_members,
 )
 from liftbridge.sim.disk import DAMAGED, DiskFullError, InjectedCrashError, SimulatedDisk
@@ -178,9 +178,9 @@ class RaftStorage:
 
         self._disk.sync(over)
 
-    def stored(self) -> Stored:
+    def stored(self) -> StoredRaftState:
         """Return the state from which the core starts."""
-        return Stored(self.view.hard, self._snapshot, tuple(self._entries))
+        return StoredRaftState(self.view.hard, self._snapshot, tuple(self._entries))
 
     # ---- jobs ----
 

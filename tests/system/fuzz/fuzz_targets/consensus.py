@@ -24,11 +24,11 @@ from liftbridge.core.raft import (
     Message,
     Options,
     Raft,
-    Removed,
+    RemovalNotice,
     SnapshotChunk,
     SnapshotMeta,
     SnapshotReply,
-    Stored,
+    StoredRaftState,
     TimeoutNow,
     VoteReply,
     VoteRequest,
@@ -77,7 +77,7 @@ def messages() -> list[Message]:
         SnapshotChunk(*head, 4, meta, 4, 7, checksum, state[4:]),
         SnapshotReply(*head, INCARNATION, 1, 3, 7, True),
         TimeoutNow(*head),
-        Removed(*head, 9),
+        RemovalNotice(*head, 9),
     ]
 
 
@@ -131,7 +131,7 @@ def take(core: Raft, data: bytes, *, addressed: bool) -> None:
 
 
 def follower() -> Raft:
-    return Raft(1, INCARNATION, Stored(HardState(3), None, ENTRIES), OPTIONS, 0)
+    return Raft(1, INCARNATION, StoredRaftState(HardState(3), None, ENTRIES), OPTIONS, 0)
 
 
 def leader() -> Raft:

@@ -21,12 +21,12 @@ import trio.testing
 from hpack import Decoder, Encoder
 
 from fuzz_targets.script import Script, pieces, written
-from liftbridge.net.rpc import Frames, Limits, StatusCode, raw_requests, rpc_error
-from liftbridge.net.rpc.call import Methods
+from liftbridge.net.rpc import MessageFrames, RpcLimits, StatusCode, raw_requests, rpc_error
+from liftbridge.net.rpc.call import RpcMethodTable
 from liftbridge.net.rpc.connection import Connection
-from liftbridge.net.rpc.inline_calls import Deadlines
-from liftbridge.net.rpc.limits import Account
-from liftbridge.net.sockets import SocketConnection, Turn
+from liftbridge.net.rpc.inline_calls import InlineCallDeadlines
+from liftbridge.net.rpc.limits import BufferAccount
+from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.protocol import http2
 
@@ -39,7 +39,7 @@ WORDS = (
     b"\x20", b"\x3f\xe1\x1f", b"12345678",
 )  # fmt: skip
 
-LIMITS = Limits(
+LIMITS = RpcLimits(
     max_concurrent_streams=4, max_request_message=2000, max_header_list_size=600, max_continuations=3,
     stream_window=64 << 10, connection_window=64 << 10, max_partial_bytes=4000, max_held=8000,
     write_buffer=2000, max_unsent=4000, max_resets=10, max_control_frames=20,
@@ -70,10 +70,10 @@ class Api(api_grpc.APIServicer):
     @raw_requests
     async def PublishAsync(self, input_messages, request):
         async for batch in input_messages:
-            yield Frames(batch.data)
+            yield MessageFrames(batch.data)
 
 
-METHODS = Methods()
+METHODS = RpcMethodTable()
 METHODS.add([Api()])
 
 
@@ -217,10 +217,10 @@ async def converse(data: bytes, clock: trio.testing.MockClock) -> bytes:
         for piece in (pieces(step, cuts) if isinstance(step, bytes) else [step])
     ]
     near, far = trio.socket.socketpair()
-    client, server = trio.SocketStream(near), SocketConnection(far, Turn())
-    account = Account(LIMITS)
+    client, server = trio.SocketStream(near), SocketConnection(far, ReadCycle())
+    account = BufferAccount(LIMITS)
     account.connections = 1
-    connection = Connection(server, METHODS, LIMITS, "test", account, Deadlines())
+    connection = Connection(server, METHODS, LIMITS, "test", account, InlineCallDeadlines())
     received = bytearray()
     begun = trio.current_time()
     waited = 0

@@ -14,9 +14,9 @@ from fuzz_targets.script import Script, written
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import (
     DrainBroker,
-    Ended,
     FenceBroker,
     RegisterBroker,
+    ShutdownKind,
     UnfenceBroker,
     UnregisterBroker,
     WithdrawReplicas,
@@ -77,7 +77,7 @@ def seeds() -> Iterator[bytes]:
     brokers = [
         operations.decode(operation.encode())
         for operation in (
-            RegisterBroker("b", uuid.UUID(int=1), ("b:1",), "r", 1, Ended.CLEAN),
+            RegisterBroker("b", uuid.UUID(int=1), ("b:1",), "r", 1, ShutdownKind.CLEAN),
             UnfenceBroker("b", 1),
             operations.CreateStream("orders", "o", "", ID, 1, StreamSettings(), (Placement(("b",), "b"),)),
             AlterIsr((IsrChange(ID, 0, 3, "b", 3, (("b", 1),)),)),

@@ -15,11 +15,11 @@ from fuzz_targets.script import Script, pieces, written
 from liftbridge.client._publish.partitioners import partition_of_key
 from liftbridge.native._wire import (
     AckRouter,
-    Obstacle,
+    PublishObstacle,
+    ReadCycle,
     RouteTable,
     SendBuffer,
     StreamRoute,
-    Turn,
     whole_messages,
 )
 from liftbridge.proto import api_pb2
@@ -107,7 +107,7 @@ def run(data: bytes) -> None:
 
 def upstream(max_message: int, *, is_open: bool = True) -> SendBuffer:
     """The way to NATS."""
-    way = SendBuffer(Turn())
+    way = SendBuffer(ReadCycle())
     way.max_message = max_message
     way.is_open = is_open
     return way
@@ -124,10 +124,10 @@ def feed(call, wire: bytes, cuts: bytes) -> bool:
         try:
             while at < end:
                 at += call.feed(memoryview(arrived)[at:end])
-                if call.obstacle is Obstacle.PARTITION_NOT_READY:
+                if call.obstacle is PublishObstacle.PARTITION_NOT_READY:
                     assert at < end and call.blocked[:2] == ("closed", 1)
                     at += call.feed(memoryview(arrived)[at:end], "waited in vain")
-                call.limit_checked = call.obstacle is Obstacle.PAYLOAD_LIMIT
+                call.limit_checked = call.obstacle is PublishObstacle.PAYLOAD_LIMIT
         except ValueError:
             return True
         arrived = arrived[end:]

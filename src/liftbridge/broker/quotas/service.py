@@ -20,18 +20,18 @@ from itertools import islice
 import trio
 
 from liftbridge.broker.authz import identity_of
-from liftbridge.broker.authz.access import Access
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.parts import Part, Parts
+from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.buckets import RECENT_SECONDS, Quota
 from liftbridge.broker.quotas.publishing import PublishQuotas
-from liftbridge.broker.quotas.reading import PacedReader
+from liftbridge.broker.quotas.reading import ReadThrottle
 from liftbridge.broker.replication.replica import key_of
+from liftbridge.broker.services import Service, ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.net.rpc import CallContext, Request, client_address
 from liftbridge.proto import cluster_pb2
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 
 POLL_INTERVAL = 2.0
 # The maximum number of clients or streams that are named for one quota.
@@ -40,15 +40,15 @@ MAX_NAMED = 20
 logger = logging.getLogger("liftbridge.quotas")
 
 
-class Quotas(Part):
+class QuotaService(Service):
     """The service that owns the publish and read quotas, and reports who exceeds them."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._authorizer = parts[Access].authorizer
-        self._streams = parts[Partitions].streams
-        self._paths = parts[Partitions].publisher.paths
-        self._publishing = publishing = PublishQuotas(parts.config, self._client_of)
-        self._read = Quota("quotas.client.read.bytes", parts.config.quotas.client_read_bytes)
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._authorizer = services[AccessControlService].authorizer
+        self._streams = services[PartitionService].streams
+        self._paths = services[PartitionService].publisher.paths
+        self._publishing = publishing = PublishQuotas(services.config, self._client_of)
+        self._read = Quota("quotas.client.read.bytes", services.config.quotas.client_read_bytes)
         self._of_streams = publishing.stream_bytes
         self._all = [quota for quota in (*publishing.active, self._read) if quota.rate]
         self.publishing = publishing if publishing.active else None
@@ -68,11 +68,11 @@ class Quotas(Part):
         """Return the streams whose quotas apply to a message on a subject."""
         return self._paths.recorders(subject) if self._of_streams.rate else ()
 
-    def reader(self, request: Request) -> PacedReader | None:
+    def reader(self, request: Request) -> ReadThrottle | None:
         """Return the throttle for a call that reads messages, or None if there is no read quota."""
         if not self._read.rate:
             return None
-        return PacedReader(self._read, self._client_of(request.context), request)
+        return ReadThrottle(self._read, self._client_of(request.context), request)
 
     async def _watch(self) -> None:
         logged: set[tuple[str, str, bool]] = set()
@@ -123,7 +123,7 @@ class Quotas(Part):
         for name, (_, rate) in islice(self._exceeded.items(), MAX_NAMED):
             yield cluster_pb2.ReachedQuota(quota=quota.key, limit=quota.rate, stream=name, from_nats=rate)
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         limit = found.gauge("quota_limit", "The quotas that are set, per second.")
         slowed = found.gauge(
             "quota_slowed", "Clients or streams that a quota has slowed down in the last 10 s."

@@ -16,16 +16,16 @@ from liftbridge.broker.cluster.nats_paths import NATS_PATH, NatsRouteMonitor
 from liftbridge.broker.cluster.sessions import LocalPartitions
 from liftbridge.broker.cluster.stop_wait import STOPS, ShutdownDelay
 from liftbridge.broker.cluster.upgrade import UPGRADE, UpgradeManager
-from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.datadir.part import Storage
+from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.parts import Part, Parts, ServerProblem
+from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 
 
-class Metadata(Part):
+class MetadataService(Service):
     """The service that owns the cluster membership and the metadata controller.
 
     Attributes:
@@ -39,13 +39,13 @@ class Metadata(Part):
     upgrade: UpgradeManager
     _is_open = False
 
-    def __init__(self, parts: Parts) -> None:
-        self._config, self._data = parts.config, parts.data
-        connections = parts[Connections]
-        self.cluster = cluster = Cluster(parts)
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._config, self._data = services.config, services.data
+        connections = services[ConnectionService]
+        self.cluster = cluster = Cluster(services)
         connections.rpc.add([cluster.peers.service], starting=True)
         self._nats_paths = NatsRouteMonitor(
-            parts.data.server_id,
+            services.data.server_id,
             lambda: cluster.peers.linked,
             connections.publishes,
             connections.streams,
@@ -71,7 +71,7 @@ class Metadata(Part):
         }
         self._is_open = True
 
-    async def join(self, partitions: LocalPartitions, storage: Storage) -> None:
+    async def join(self, partitions: LocalPartitions, storage: StorageService) -> None:
         """Start participating in the cluster. Returns when the other servers can connect to this one."""
         await self.tasks.start(
             partial(
@@ -111,7 +111,7 @@ class Metadata(Part):
             )
             yield ServerProblem("unreachable", text, advice)
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         if not self._is_open:
             return
         controller, state = self.controller, self.controller.state

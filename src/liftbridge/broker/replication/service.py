@@ -10,25 +10,29 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.parts import Part, Parts
-from liftbridge.broker.replication.held_messages import JOIN, TAKE, HeldMessages
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.replication.held_messages import JOIN, TAKE, HandoverBuffer
 from liftbridge.broker.replication.range_comparison import COMPARE_RANGE, RangeComparison, Spend
 from liftbridge.broker.replication.range_transfer import READ_RANGE, RangeSource
 from liftbridge.broker.replication.repairer import FINDERS, Repairer
 from liftbridge.broker.replication.replica import Replica
 from liftbridge.broker.replication.replicator import Replicator
 from liftbridge.broker.replication.stalled_leaders import StalledLeaderDetector
+from liftbridge.broker.services import Service, ServiceRegistry
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 
 
-class Replication(Part):
+class ReplicationService(Service):
     """The service that owns the replicator, held messages, log repair and stalled-leader detection."""
 
-    def __init__(self, parts: Parts) -> None:
-        config, connections, metadata = parts.config.clustering, parts[Connections], parts[Metadata]
+    def __init__(self, services: ServiceRegistry) -> None:
+        config, connections, metadata = (
+            services.config.clustering,
+            services[ConnectionService],
+            services[MetadataService],
+        )
         cluster = metadata.cluster
         self._metadata = metadata
         self.replicator = Replicator(
@@ -39,7 +43,7 @@ class Replication(Part):
             max_idle=config.replica_max_idle_wait / 1e9,
             fill_rate=config.replica_fill_max_rate,
         )
-        self.held_messages = HeldMessages(
+        self.held_messages = HandoverBuffer(
             metadata.controller,
             connections.streams,
             connections.acks,
@@ -80,7 +84,7 @@ class Replication(Part):
         }
         return comparison
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         repairer = self.repairer
         text = "Damaged ranges of offsets that were found in logs, by the part that found them."
         damage = found.counter("log_damage_found_total", text)

@@ -21,7 +21,7 @@ from collections.abc import Iterable
 
 import trio
 
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.mirror_sources import KEY
 from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.mirrors.copier import PROBLEM_DELAY, MessageCopier
@@ -32,15 +32,15 @@ from liftbridge.broker.mirrors.promotion import MirrorPromoter
 from liftbridge.broker.mirrors.sources import SourceRegistry
 from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, StateCopierDependencies
 from liftbridge.broker.mirrors.target import MirrorWriter, report
-from liftbridge.broker.partition_health import Cause
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.partitions.partition import Partition, State
-from liftbridge.broker.parts import Part, Parts, ServerProblem, ServerStartError
+from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.services import ServerProblem, ServerStartError, Service, ServiceRegistry
 from liftbridge.broker.stream_state.kinds import StateStores
 from liftbridge.core.metadata.model import PartitionKey, Stream
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 
 # How often the sources file is checked for changes while there are mirrors.
 SOURCES_POLL_INTERVAL = 2.0
@@ -50,22 +50,25 @@ PARTITION_POLL_INTERVAL = 0.2
 _logger = logging.getLogger("liftbridge.mirrors")
 
 
-class Mirrors(Part):
+class MirrorService(Service):
     """The service that runs the copiers of mirrors. `creation` and `promotion` handle operators' requests."""
 
-    def __init__(self, parts: Parts) -> None:
-        self._controller, self._streams = parts[Metadata].controller, parts[Partitions].streams
-        self._max_listed = parts.config.http.metrics_max_partitions
-        self._sources = SourceRegistry(parts.config.mirrors.sources_file)
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._controller, self._streams = (
+            services[MetadataService].controller,
+            services[PartitionService].streams,
+        )
+        self._max_listed = services.config.http.metrics_max_partitions
+        self._sources = SourceRegistry(services.config.mirrors.sources_file)
         self._mirrors: set[uuid.UUID] = set()
         self._tasks: dict[PartitionKey, trio.CancelScope] = {}
         self._copiers: dict[PartitionKey, trio.CancelScope] = {}
         self._changed = trio.Event()
         self._missed = 0
         self._state_copiers: dict[PartitionKey, MirrorStateCopier] = {}
-        self.creation = MirrorCreator(parts.config, self._controller, self._streams, self._sources)
-        ends = EndOffsetQuery(parts, self._copiers.__contains__)
-        self.promotion = MirrorPromoter(parts, self._sources, ends, self._state_copiers.get)
+        self.creation = MirrorCreator(services.config, self._controller, self._streams, self._sources)
+        ends = EndOffsetQuery(services, self._copiers.__contains__)
+        self.promotion = MirrorPromoter(services, self._sources, ends, self._state_copiers.get)
         self._services = StateCopierDependencies(
             self._controller, self._sources, self.creation, ends, self._state_copiers.__len__
         )
@@ -133,13 +136,16 @@ class Mirrors(Part):
                 if partition is not None and (mirror := partition.stream.mirror) is not None:
                     if divergence := mirror.check_of(key[1]).divergence:
                         reason = f"the mirror has stopped, because source {mirror.source} {divergence}"
-                        report(partition, MirrorError(Cause.MIRROR_DIVERGED, reason, RECREATE_ADVICE).problem)
+                        report(
+                            partition,
+                            MirrorError(ProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE).problem,
+                        )
                     elif not mirror.stopped:
                         await self._copy(key, partition)
                     elif trio.current_time() >= stopped_since + PROBLEM_DELAY:
                         advice = f"run `liftbridge mirror promote {partition.stream.name}` again"
                         reason = "the mirror has stopped for a promotion, which has not ended"
-                        report(partition, MirrorError(Cause.MIRROR_STOPPED, reason, advice).problem)
+                        report(partition, MirrorError(ProblemCause.MIRROR_STOPPED, reason, advice).problem)
                     else:
                         stopped_since = min(stopped_since, trio.current_time())
                 await trio.sleep(PARTITION_POLL_INTERVAL)
@@ -149,7 +155,7 @@ class Mirrors(Part):
     def _leading(self, key: PartitionKey) -> Partition | None:
         """Return a partition if this server currently leads it as a mirror."""
         partition = self._streams.replica(key)
-        if partition is None or partition.state is not State.LEADING or partition.leading is None:
+        if partition is None or partition.state is not ReplicaState.LEADING or partition.leading is None:
             return None
         return None if partition.leading.mirror is None else partition
 
@@ -168,7 +174,8 @@ class Mirrors(Part):
             _logger.exception("mirror %s has failed", partition)
             if self._leading(key) is partition:
                 report(
-                    partition, MirrorError(Cause.MIRROR_STOPPED, f"the mirror has failed: {error!r}").problem
+                    partition,
+                    MirrorError(ProblemCause.MIRROR_STOPPED, f"the mirror has failed: {error!r}").problem,
                 )
         else:
             return
@@ -184,7 +191,7 @@ class Mirrors(Part):
         if self._sources.failure:
             yield ServerProblem("mirror_sources", self._sources.failure, "correct the file")
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         text = (
             "Offsets that the source of a mirror has committed and the mirror has not, while that is known."
         )

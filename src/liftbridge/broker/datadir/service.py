@@ -13,24 +13,24 @@ import trio
 from liftbridge.broker.datadir.boot_marker import BOOT_FILE, power_may_be_lost, remember_boot
 from liftbridge.broker.datadir.clock import ClockWatch
 from liftbridge.broker.datadir.free_space import DiskSpace
-from liftbridge.broker.parts import Part, Parts, ServerProblem
+from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
 from liftbridge.log import Flusher
 from liftbridge.log.flusher import LATENCY_BOUNDS
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 
 logger = logging.getLogger("liftbridge")
 
 
-class Storage(Part):
+class StorageService(Service):
     """The storage service. `power_lost` is whether the machine may have rebooted since the last run."""
 
     clock: ClockWatch
     power_lost: bool
 
-    def __init__(self, parts: Parts) -> None:
-        self._path = parts.data.path
-        self.flusher = Flusher(parts.turn)
-        self.space = DiskSpace(self._path, parts.config.streams.disk_min_free)
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._path = services.data.path
+        self.flusher = Flusher(services.read_cycle)
+        self.space = DiskSpace(self._path, services.config.streams.disk_min_free)
 
     async def start(self) -> None:
         self.clock = await trio.to_thread.run_sync(ClockWatch.open, self._path)
@@ -53,7 +53,7 @@ class Storage(Part):
                 "disk_full", self.space.problem.reason, self.space.problem.advice, unready=True
             )
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         found.gauge("disk_free_bytes", "Bytes free on the disk of data.dir.", self.space.free)
         text = "1 when messages are refused because of streams.disk.min.free."
         found.gauge("disk_low", text, self.space.low)

@@ -19,7 +19,7 @@ import trio
 
 from liftbridge.native._wire import MAX_UNCONFIRMED_BYTES, CopyQueue
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
-from liftbridge.net.sockets import Turn
+from liftbridge.net.sockets import ReadCycle
 
 # The delay before a PING, so that one PING confirms many copies. Every PING delays concurrent messages.
 CONFIRM_DELAY = 0.1
@@ -36,8 +36,8 @@ class NatsCopyQueue(CopyQueue):
     The owner must run the task `run`, and call `lose` when the connection is lost.
     """
 
-    def __init__(self, connection: NatsConnection, turn: Turn) -> None:
-        super().__init__(turn, connection.writer)
+    def __init__(self, connection: NatsConnection, read_cycle: ReadCycle) -> None:
+        super().__init__(read_cycle, connection.writer)
         self._connection = connection
         self._added = trio.Event()
         self._confirmed = trio.Event()

@@ -17,7 +17,7 @@ from typing import Any, Protocol, TypeVar
 
 from liftbridge.protocol.subjects import has_wildcards, matches
 
-CONFIRMED = "liftbridge-filter"
+FILTER_CONFIRMED_HEADER = "liftbridge-filter"
 """The response header with which a server confirms that it applies a subscription's filter."""
 
 MAX_KEYS = 10_000

@@ -30,10 +30,10 @@ from liftbridge.broker.api.server_health import DESCRIBE, HEALTH, HealthCollecto
 from liftbridge.broker.api.state_stores import ClusterStateStores
 from liftbridge.broker.api.stream_admin import PLAN_PURGE, StreamAdmin
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
-from liftbridge.broker.authz.access import Access
-from liftbridge.broker.cluster.part import Metadata
-from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.datadir.part import Storage
+from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerifier
 from liftbridge.broker.forwarding.forwarder import Forwarder
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
@@ -42,24 +42,24 @@ from liftbridge.broker.internal_streams.cursor_listing import LIST, CursorListin
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.internal_streams.missing_cursors import STORE_MISSING, CursorInitializer
 from liftbridge.broker.internal_streams.publisher import InternalPublisher
-from liftbridge.broker.mirrors.part import Mirrors
-from liftbridge.broker.partitions.consumer_groups import REPORT, ConsumerGroups
-from liftbridge.broker.partitions.part import Partitions
-from liftbridge.broker.parts import Part, Parts, ServerProblem, ServerStartError
+from liftbridge.broker.mirrors.service import MirrorService
+from liftbridge.broker.partitions.consumer_groups import REPORT, ConsumerGroupManager
+from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, by_cause
 from liftbridge.broker.queues.queues import QueueManager
-from liftbridge.broker.quotas.part import Quotas
-from liftbridge.broker.replication.part import Replication
+from liftbridge.broker.quotas.service import QuotaService
+from liftbridge.broker.replication.service import ReplicationService
+from liftbridge.broker.services import ServerProblem, ServerStartError, Service, ServiceRegistry
 from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 
 # Timeouts during shutdown: for notifying health watchers, and for open calls to finish.
 HEALTH_NOTIFY_TIMEOUT = 1.0
 SHUTDOWN_GRACE_PERIOD = 1.0
 
 
-class Api(Part):
+class ApiService(Service):
     """The service that creates the gRPC servicers and registers the handlers of requests between servers."""
 
     _clients: ApiServicer
@@ -67,17 +67,17 @@ class Api(Part):
     _group_lags: GroupLagMonitor | None = None
     _queues: QueueManager | None = None
 
-    def __init__(self, parts: Parts) -> None:
-        self._parts = parts
-        self._connections, self._metadata = parts[Connections], parts[Metadata]
-        self._partitions = parts[Partitions]
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._services = services
+        self._connections, self._metadata = services[ConnectionService], services[MetadataService]
+        self._partitions = services[PartitionService]
         cluster, controller = self._metadata.cluster, self._metadata.controller
-        self._groups = ConsumerGroups(controller, parts.config.groups)
-        self._stream_admin = StreamAdmin(parts)
-        self._erasing = EraseHandler(parts)
-        self._health = HealthCollector(parts)
-        self._explaining = ExplainHandler(parts, self._health)
-        self._subscriptions = OpenSubscriptions(controller.broker, parts[Access].authorizer)
+        self._groups = ConsumerGroupManager(controller, services.config.groups)
+        self._stream_admin = StreamAdmin(services)
+        self._erasing = EraseHandler(services)
+        self._health = HealthCollector(services)
+        self._explaining = ExplainHandler(services, self._health)
+        self._subscriptions = OpenSubscriptions(controller.broker, services[AccessControlService].authorizer)
         self._callers = ForwardedIdentityVerifier()
         cluster.answers |= {
             GET_KEY: self._callers.answer_key,
@@ -96,8 +96,8 @@ class Api(Part):
 
         Raises BootstrapError, InternalStreamError and ServerStartError.
         """
-        config, metadata, partitions = self._parts.config, self._metadata, self._partitions
-        await metadata.join(partitions.local, self._parts[Storage])
+        config, metadata, partitions = self._services.config, self._metadata, self._partitions
+        await metadata.join(partitions.local, self._services[StorageService])
         publisher = InternalPublisher(partitions.publisher, config.clustering.namespace)
         try:
             await partitions.publisher.start()
@@ -113,7 +113,9 @@ class Api(Part):
         self._add_services(publisher)
         self._connections.health.set_serving(True)
         self.tasks.start_soon(self._connections.warn_if_open)
-        self.tasks.start_soon(self._parts[Access].run, self._connections.rpc.use_tls, self._use_peer_tls)
+        self.tasks.start_soon(
+            self._services[AccessControlService].run, self._connections.rpc.use_tls, self._use_peer_tls
+        )
         partitions.start_scrubbing()
 
     def _use_peer_tls(self, ssl_context: ssl.SSLContext) -> None:
@@ -123,9 +125,9 @@ class Api(Part):
 
     def _add_services(self, publisher: InternalPublisher) -> None:
         """Create the components that depend on the internal streams, and register the gRPC servicers."""
-        config, controller, partitions = self._parts.config, self._metadata.controller, self._partitions
+        config, controller, partitions = self._services.config, self._metadata.controller, self._partitions
         broker, state, streams = controller.broker, controller.state, partitions.streams
-        cluster, data, ask = self._metadata.cluster, self._parts.data, self._metadata.cluster.ask_broker
+        cluster, data, ask = self._metadata.cluster, self._services.data, self._metadata.cluster.ask_broker
         internal = InternalPartitions(state, streams, partitions.pausing.ready)
         cursors = CursorStore(
             state, controller.refresh, internal, publisher, config.cursors.index_max_bytes, data.path
@@ -151,29 +153,31 @@ class Api(Part):
             activity = ActivityPublisher(config.activity, data.path, controller, internal, publisher)
             controller.subscribe(activity.note, activity.on_snapshot)
             self.tasks.start_soon(activity.run)
-        authorizer = self._parts[Access].authorizer
+        authorizer = self._services[AccessControlService].authorizer
         responses = MetadataResponseBuilder(broker, self._connections.addresses, state, streams)
-        forwarder = self._forwarder = Forwarder(self._parts, self.tasks, self._callers, responses.servers_at)
+        forwarder = self._forwarder = Forwarder(
+            self._services, self.tasks, self._callers, responses.servers_at
+        )
         self._clients = ApiServicer(
-            self._parts, cursors, self._groups, group_starts, self._subscriptions, responses, forwarder
+            self._services, cursors, self._groups, group_starts, self._subscriptions, responses, forwarder
         )
         self._queues = QueueManager(
-            self._parts, self.tasks, partial(self._erasing.copy_erasures, only_stored=True)
+            self._services, self.tasks, partial(self._erasing.copy_erasures, only_stored=True)
         )
-        workers = QueueServicer(self._queues, authorizer, self._parts[Quotas], forwarder)
+        workers = QueueServicer(self._queues, authorizer, self._services[QuotaService], forwarder)
         stores = ClusterStateStores(
             state, cursors, listing, missing_cursors, self._queues.store, self._erasing
         )
-        self._parts[Mirrors].use_stores(stores)
+        self._services[MirrorService].use_stores(stores)
         operators = ClusterServicer(
-            self._parts,
+            self._services,
             self._stream_admin,
             self._health,
             GroupAdmin(controller, cursors, listing, offsets),
             DescribeReadersHandler(
                 controller, listing, offsets, self._subscriptions, self._health, workers.admin
             ),
-            RestoreHandler(self._parts, stores, self._health.describe),
+            RestoreHandler(self._services, stores, self._health.describe),
             erasing=self._erasing,
             explaining=self._explaining,
             forwarder=forwarder,
@@ -196,7 +200,7 @@ class Api(Part):
         )
         # A removed server has no leadership left to transfer, but may still hold messages for the next leader
         # of its last one.
-        await self._parts[Replication].held_messages.wait_all_taken()
+        await self._services[ReplicationService].held_messages.wait_all_taken()
         with trio.move_on_after(HEALTH_NOTIFY_TIMEOUT):
             await health.wait_notified()
         await self._forwarder.go_subscriptions.before_ending_publishers()
@@ -210,7 +214,7 @@ class Api(Part):
     def _queue_problems(self) -> dict[str, list[ServerProblem]]:
         return by_cause(self._partitions.streams, () if self._queues is None else self._queues.loaded())
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         add_problem_metrics(found, self._queue_problems())
         if self._queues is not None:
             self._queues.add_metrics(found)
@@ -221,7 +225,7 @@ class Api(Part):
         lags = self._group_lags.current
         text = "Messages that a consumer group has yet to read, for the positions that this server stores."
         family = found.gauge("group_lag", text)
-        if len(lags) <= self._parts.config.http.metrics_max_partitions:
+        if len(lags) <= self._services.config.http.metrics_max_partitions:
             for each in lags:
                 labels = {"group": each.group, "stream": each.stream, "partition": str(each.partition)}
                 family.add(each.lag, **labels)

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from liftbridge.broker.partition_health import Cause, Problem
-from liftbridge.broker.partitions.reception import NatsSubscriptions
+from liftbridge.broker.partition_health import Problem, ProblemCause
+from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
 
@@ -41,7 +41,7 @@ class OfflineRole(ReplicaRole):
     @property
     def is_lost(self) -> bool:
         """Whether the log may lack messages that it once had."""
-        return self.problem.cause is Cause.LOG_DAMAGED
+        return self.problem.cause is ProblemCause.LOG_DAMAGED
 
     @property
     def refuses(self) -> bool:

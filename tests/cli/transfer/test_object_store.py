@@ -13,7 +13,7 @@ from cli_support import NOBODY, cli
 from s3_server import KEY_ID, S3, SECRET, TOKEN, error
 from werkzeug.wrappers import Response
 
-from liftbridge.backup.objects.store import Address, Store, StoreError
+from liftbridge.backup.objects.store import ObjectStore, StorageAddress, StoreError
 from liftbridge.tables import TableError, table
 
 URL = "s3://bucket/nothing"
@@ -124,9 +124,9 @@ def test_storage_without_bulk_deletion_can_be_used(s3, monkeypatch):
     s3.gate = lambda request, answer: error(403, "AccessDenied") if request.method == "POST" else answer()
     s3.put(URL, "name", b"")
     with pytest.raises(StoreError, match="AWS_DISABLE_BULK_DELETE=true"):
-        Store(Address.of(URL)).delete(["name"])
+        ObjectStore(StorageAddress.of(URL)).delete(["name"])
     monkeypatch.setenv("AWS_DISABLE_BULK_DELETE", "true")
-    Store(Address.of(URL)).delete(["name"])
+    ObjectStore(StorageAddress.of(URL)).delete(["name"])
     assert s3.objects(URL) == {}
 
 
@@ -134,7 +134,7 @@ def test_deletion_of_one_object_may_be_denied(s3):
     denied = "<Error><Key>nothing/name</Key><Code>AccessDenied</Code><Message>no</Message></Error>"
     s3.gate = lambda request, _: Response(f"<DeleteResult>{denied}</DeleteResult>")
     with pytest.raises(StoreError, match="AccessDenied; allow that"):
-        Store(Address.of(URL)).delete(["name"])
+        ObjectStore(StorageAddress.of(URL)).delete(["name"])
 
 
 def test_a_proxy_is_used_and_its_password_is_not_shown(s3):
@@ -149,14 +149,14 @@ def test_the_missing_extra_is_named(s3, monkeypatch):
 
 
 def test_paths_are_taken_as_they_are_written(s3):
-    Store(Address.of("s3://bucket//März 100%25+/x/")).put("name", b"content")
+    ObjectStore(StorageAddress.of("s3://bucket//März 100%25+/x/")).put("name", b"content")
     assert s3.objects("s3://bucket/März 100%25+/x") == {"name": b"content"}
 
 
 def test_listing_and_deleting_go_beyond_one_page(s3):
     for number in range(1001):
         s3.put("s3://bucket/many", f"data/{number}", b"")
-    store = Store(Address.of("s3://bucket/many"))
+    store = ObjectStore(StorageAddress.of("s3://bucket/many"))
     names = list(store.list("data"))
     store.delete(names)
     assert (len(names), s3.objects("s3://bucket/many")) == (1001, {})

@@ -18,24 +18,24 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.authz.access import Access
+from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.config import SECRET_VARIABLES, NatsConfig
 from liftbridge.broker.config.tls import nats_ssl_context
-from liftbridge.broker.connections.own_addresses import OwnAddresses, find_own_addresses
+from liftbridge.broker.connections.own_addresses import AdvertisedAddresses, find_own_addresses
 from liftbridge.broker.connections.port import limits_of, listen
-from liftbridge.broker.parts import Part, Parts, ServerProblem
+from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
 from liftbridge.nats.embedded import EmbeddedNats
 from liftbridge.net.nats.connection import NatsConnection
-from liftbridge.net.nats.gaps import Gaps
+from liftbridge.net.nats.gaps import DeliveryGapTracker
 from liftbridge.net.nats.transport import NatsCredentials, without_secrets
 from liftbridge.net.poller import allow_spinning
 from liftbridge.net.rpc import HealthServicer, RpcServer
-from liftbridge.util.prometheus import Families
+from liftbridge.util.prometheus import MetricFamilies
 
 logger = logging.getLogger("liftbridge")
 
 
-class NatsServer(Part):
+class EmbeddedNatsService(Service):
     """The service that runs the embedded NATS server, if it is enabled.
 
     `host` and `port` are passed to `EmbeddedNats` unless there is a NATS configuration file.
@@ -45,8 +45,8 @@ class NatsServer(Part):
         is_exposed: whether other machines can reach the embedded NATS server.
     """
 
-    def __init__(self, parts: Parts, host: str | None, port: int | None) -> None:
-        self._nats = nats = parts.config.nats
+    def __init__(self, services: ServiceRegistry, host: str | None, port: int | None) -> None:
+        self._nats = nats = services.config.nats
         self._server = EmbeddedNats(
             config_file=nats.embedded_config,
             host=None if nats.embedded_config else host,
@@ -55,7 +55,7 @@ class NatsServer(Part):
             password=nats.password or "",
             token=nats.token or "",
             log_to=logging.getLogger("liftbridge.nats.server"),
-            runtime_dir=parts.data.path / "nats",
+            runtime_dir=services.data.path / "nats",
             withheld=SECRET_VARIABLES,
         )
         self.urls = list(nats.servers)
@@ -69,7 +69,7 @@ class NatsServer(Part):
                 self.urls, self.is_exposed = [url], self._server.is_exposed
 
 
-class Connections(Part):
+class ConnectionService(Service):
     """The service that owns this server's NATS connections and its gRPC port.
 
     Attributes:
@@ -82,18 +82,18 @@ class Connections(Part):
 
     logs_waits = True
     bound: tuple[str, int]
-    addresses: OwnAddresses
+    addresses: AdvertisedAddresses
 
-    def __init__(self, parts: Parts) -> None:
-        self._config = config = parts.config
-        self._access, nats = parts[Access], parts[NatsServer]
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._config = config = services.config
+        self._access, nats = services[AccessControlService], services[EmbeddedNatsService]
         self._is_exposed = nats.is_exposed
         connect = partial(
             NatsConnection,
             nats.urls,
-            name=f"LIFT.{config.clustering.namespace}.{parts.data.server_id}",
+            name=f"LIFT.{config.clustering.namespace}.{services.data.server_id}",
             credentials=_credentials(config.nats, nats.urls),
-            turn=parts.turn,
+            read_cycle=services.read_cycle,
         )
         self.streams, self.acks = connect(purpose="streams"), connect(purpose="acks")
         self.publishes = connect(purpose="publishes")
@@ -101,14 +101,14 @@ class Connections(Part):
         for connection in self._to_nats:
             connection.outage = self.acks.outage  # so that they log an outage once
             connection.inboxes = f"{config.clustering.namespace}.ack"
-        self.gaps = Gaps()
+        self.gaps = DeliveryGapTracker()
         self.streams.on_gap = self.gaps.add
         self.health = HealthServicer(serving=False)
         self.rpc = RpcServer(
             [self.health],
             limits=limits_of(config),
             ssl_context=self._access.server_tls,
-            turn=parts.turn,
+            read_cycle=services.read_cycle,
             starting=True,
         )
 
@@ -128,7 +128,7 @@ class Connections(Part):
         self.addresses = await self._find_addresses(host)
         await self.tasks.start(self.rpc.serve, listeners)
 
-    async def _find_addresses(self, host: str) -> OwnAddresses:
+    async def _find_addresses(self, host: str) -> AdvertisedAddresses:
         """Find out how others reach this server, which listens on `host`."""
         config, port = self._config, self.bound[1]
         return await trio.to_thread.run_sync(
@@ -207,7 +207,7 @@ class Connections(Part):
         if self.gaps.shown is not None:
             yield ServerProblem("nats_gap", str(self.gaps.shown))
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         connected = found.gauge("nats_connected", "1 when a connection to NATS is up.")
         reconnects = found.counter("nats_reconnects_total", "Connections to NATS that were lost.")
         text = "Writes to NATS that were dropped because the send buffer was full or closed."

@@ -16,28 +16,28 @@ from operator import attrgetter
 
 import trio
 
-from liftbridge.broker.cluster.part import Metadata
+from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.cluster.sessions import LocalPartitions
-from liftbridge.broker.connections.part import Connections
-from liftbridge.broker.datadir.part import Storage
-from liftbridge.broker.partition_health import Cause
+from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.datadir.service import StorageService
+from liftbridge.broker.partition_health import ProblemCause
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.leadership_transfer import HOLD, MOVE, RESUME, LeadershipTransfer
 from liftbridge.broker.partitions.long_delays import RetentionCache
-from liftbridge.broker.partitions.partition import Partition, State
+from liftbridge.broker.partitions.partition import Partition, ReplicaState
 from liftbridge.broker.partitions.pausing import PauseManager
-from liftbridge.broker.partitions.publisher import Publisher
-from liftbridge.broker.partitions.readiness import READY, Readiness
+from liftbridge.broker.partitions.publisher import NatsPublisher
+from liftbridge.broker.partitions.readiness import READY, PartitionReadiness
 from liftbridge.broker.partitions.scrubber import LogScrubber
-from liftbridge.broker.partitions.streams import Streams
-from liftbridge.broker.parts import Part, Parts, ServerProblem
-from liftbridge.broker.replication.part import Replication
+from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.replication.service import ReplicationService
+from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.log import Throttle
 from liftbridge.log.flusher import LATENCY_BOUNDS
-from liftbridge.util.prometheus import Families, Kind
+from liftbridge.util.prometheus import Kind, MetricFamilies
 
 # How long a shutdown waits for NATS to receive the last acks and copies.
 LAST_ACKS_TIMEOUT = 2.0
@@ -47,7 +47,7 @@ CATCH_UP_POLL_INTERVAL = 2.0
 logger = logging.getLogger("liftbridge.streams")
 
 
-class Partitions(Part):
+class PartitionService(Service):
     """The service that runs the partition replicas of this server and their background maintenance.
 
     Attributes:
@@ -57,10 +57,10 @@ class Partitions(Part):
         local: the callbacks through which the controller queries the replicas.
     """
 
-    def __init__(self, parts: Parts) -> None:
-        config, connections, storage = parts.config, parts[Connections], parts[Storage]
-        controller, cluster = parts[Metadata].controller, parts[Metadata].cluster
-        replication = parts[Replication]
+    def __init__(self, services: ServiceRegistry) -> None:
+        config, connections, storage = services.config, services[ConnectionService], services[StorageService]
+        controller, cluster = services[MetadataService].controller, services[MetadataService].cluster
+        replication = services[ReplicationService]
         self._max_listed = config.http.metrics_max_partitions
         self._remember_boot = storage.remember_boot
         self._acks = connections.acks
@@ -73,11 +73,13 @@ class Partitions(Part):
             throttle=cleaner_rate,
             clock=storage.clock.now,
         )
-        self.publisher = Publisher(connections.publishes, config.clustering.namespace, parts.turn)
+        self.publisher = NatsPublisher(
+            connections.publishes, config.clustering.namespace, services.read_cycle
+        )
         self.retentions = self.publisher.routes.retentions = RetentionCache(config, controller)
-        self.streams = Streams(
+        self.streams = ReplicaManager(
             config,
-            parts.data.path,
+            services.data.path,
             controller.state,
             broker=controller.broker,
             registered=cluster.is_registered,
@@ -99,7 +101,7 @@ class Partitions(Part):
             self._scrub_rate,
             interval=config.streams.scrub_interval / 1e9,
         )
-        self.readiness = Readiness(controller, self.streams, cluster.ask_broker, cluster.is_linked)
+        self.readiness = PartitionReadiness(controller, self.streams, cluster.ask_broker, cluster.is_linked)
         self.pausing = PauseManager(controller, self.streams, self.readiness, time.time_ns)
         self.transfer = LeadershipTransfer(
             controller,
@@ -154,11 +156,11 @@ class Partitions(Part):
         if hindrance := self.eraser.hindrance:
             yield ServerProblem("not_erased", hindrance)
 
-    def add_metrics(self, metrics: Families) -> None:
+    def add_metrics(self, metrics: MetricFamilies) -> None:
         partitions = list(self.streams)
         states = metrics.gauge("partitions", "Partitions of this server, by state.")
         counted = Counter(partition.state for partition in partitions)
-        for state in State:
+        for state in ReplicaState:
             states.add(counted[state], state=state.value)
         text = "Replicas of this server that are not in sync and are copied from other servers."
         metrics.gauge("replicas_filling", text, self._progress.replicas)
@@ -168,7 +170,7 @@ class Partitions(Part):
         text = "Partitions of this server with a problem, by its cause."
         problems = metrics.gauge("partitions_with_problem", text)
         causes = Counter(problem.cause for each in partitions if (problem := each.problem) is not None)
-        for cause in Cause:
+        for cause in ProblemCause:
             problems.add(causes[cause], cause=cause.value)
         text = "Time from the receipt of messages until their last ack, seconds."
         acks = metrics.add("histogram", "ack_seconds", text)
@@ -183,7 +185,7 @@ class Partitions(Part):
         self._add_messages(metrics, partitions)
         self._add_checks(metrics)
 
-    def _add_copies(self, metrics: Families) -> None:
+    def _add_copies(self, metrics: MetricFamilies) -> None:
         """Add the metrics of the direct path."""
         copies = self.publisher.copies
         text = "Messages that this server stored directly, without a round trip through NATS."
@@ -194,7 +196,7 @@ class Partitions(Part):
         text = "NATS copies of direct messages that came back to their leader and were dropped."
         metrics.counter("copies_returned_total", text, self.streams.counts.copies_dropped)
 
-    def _add_messages(self, metrics: Families, partitions: Sequence[Partition]) -> None:
+    def _add_messages(self, metrics: MetricFamilies, partitions: Sequence[Partition]) -> None:
         """Add the totals, and the per-partition metrics unless there are too many partitions."""
         counts = self.streams.counts
         text = "Messages stored without their NATS headers, as those cannot be recorded."
@@ -218,7 +220,7 @@ class Partitions(Part):
             if name in sums:
                 metrics.add(kind, name, f"{text} All partitions together.", sums[name])
 
-    def _add_checks(self, metrics: Families) -> None:
+    def _add_checks(self, metrics: MetricFamilies) -> None:
         """Add the metrics of the scrubber."""
         scrubber = self.scrubber
         text = "Bytes of stored messages that were read and checked in the background."

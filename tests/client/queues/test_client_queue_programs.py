@@ -18,7 +18,7 @@ from servers import until
 
 from liftbridge.client import sync
 
-PAGE = (Path(__file__).parents[2] / "docs" / "guides" / "queues.md").read_text(encoding="utf-8")
+PAGE = (Path(__file__).parents[3] / "docs" / "guides" / "queues.md").read_text(encoding="utf-8")
 # A job prints its value, and lasts until the test sends a line.
 WORKER = """
 import sys

@@ -1,10 +1,10 @@
 """The base class of the server's services, and the registry that holds the state of the whole server.
 
-`app.py` lists the services in startup order. Each finds the earlier ones in `Parts`, registers its handlers
-for other servers' requests with the cluster, and reports what it is waiting for, its problems and its
-metrics. Reporting only reads existing counters and never delays the data path.
+`app.py` lists the services in startup order. Each finds the earlier ones in `ServiceRegistry`, registers its
+handlers for other servers' requests with the cluster, and reports what it is waiting for, its problems and
+its metrics. Reporting only reads existing counters and never delays the data path.
 
-The server does not know about HTTP. It passes `Parts` to an observer, which runs from the start.
+The server does not know about HTTP. It passes `ServiceRegistry` to an observer, which runs from the start.
 """
 
 from __future__ import annotations
@@ -19,8 +19,8 @@ import trio
 
 from liftbridge.broker.config import Config
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.net.sockets import Turn
-from liftbridge.util.prometheus import Families
+from liftbridge.net.sockets import ReadCycle
+from liftbridge.util.prometheus import MetricFamilies
 
 # A reason for waiting is logged only if two consecutive checks see it, so a normal startup logs none.
 WAIT_CHECK_INTERVAL = 1.0
@@ -62,7 +62,7 @@ class ServerProblem:
         return f"{self.reason}; {self.advice}" if self.advice else self.reason
 
 
-class Part:
+class Service:
     """The base class of a server's services. A service is constructed from those that started before it.
 
     Attributes:
@@ -73,7 +73,7 @@ class Part:
     tasks: trio.Nursery
     logs_waits = False
 
-    def __init__(self, parts: Parts) -> None:
+    def __init__(self, services: ServiceRegistry) -> None:
         pass
 
     async def start(self) -> None:
@@ -94,49 +94,49 @@ class Part:
         """Return the service's current problems that affect the whole server."""
         return ()
 
-    def add_metrics(self, found: Families) -> None:
+    def add_metrics(self, found: MetricFamilies) -> None:
         """Add the service's metrics to `found`."""
 
 
-AnyPart = TypeVar("AnyPart", bound=Part)
+AnyPart = TypeVar("AnyPart", bound=Service)
 
 
-class Parts:
-    """The registry of a server's started services. Index it by class: `parts[Storage]`.
+class ServiceRegistry:
+    """The registry of a server's started services. Index it by class: `services[Storage]`.
 
     Attributes:
         turn: the read cycle shared by the readers of all connections.
         serving: whether the server accepts requests of clients.
     """
 
-    def __init__(self, config: Config, data: DataDirectory, *started: Part) -> None:
+    def __init__(self, config: Config, data: DataDirectory, *started: Service) -> None:
         self.config = config
         self.data = data
-        self.turn = Turn()
+        self.read_cycle = ReadCycle()
         self.serving = self.stopping = False
-        self._started = {type(part): part for part in started}
+        self._started = {type(service): service for service in started}
 
     def __getitem__(self, kind: type[AnyPart]) -> AnyPart:
         return cast(AnyPart, self._started[kind])
 
-    def __iter__(self) -> Iterator[Part]:
+    def __iter__(self) -> Iterator[Service]:
         return iter(self._started.values())
 
-    def __contains__(self, kind: type[Part]) -> bool:
+    def __contains__(self, kind: type[Service]) -> bool:
         return kind in self._started
 
     @asynccontextmanager
-    async def running(self, create: Callable[[Parts], Part]) -> AsyncIterator[None]:
+    async def running(self, create: Callable[[ServiceRegistry], Service]) -> AsyncIterator[None]:
         """Create and start a service, and stop it at the end of the block."""
-        part = create(self)
+        service = create(self)
         try:
-            async with background() as part.tasks:
-                self._started[type(part)] = part
-                await part.start()
+            async with background() as service.tasks:
+                self._started[type(service)] = service
+                await service.start()
                 yield
-                await part.stop()
+                await service.stop()
         finally:
-            await part.close()
+            await service.close()
 
     def unready(self) -> list[str]:
         """Return the reasons why clients should not use this server now, one sentence each."""
@@ -149,11 +149,11 @@ class Parts:
 
     def problems(self) -> list[ServerProblem]:
         """Return the problems of the whole server. A server with problems may still serve clients."""
-        return [problem for part in self for problem in part.problems()]
+        return [problem for service in self for problem in service.problems()]
 
-    def _waiting(self) -> Part | None:
+    def _waiting(self) -> Service | None:
         """Return the first service that is waiting for something."""
-        return next((part for part in self if part.wait), None)
+        return next((service for service in self if service.wait), None)
 
     async def log_waits(self) -> None:
         """Log what the server waits for, once for each reason."""
@@ -169,5 +169,5 @@ class Parts:
                 logger.info("%s", logged)
 
 
-Observe = Callable[[Parts], Callable[..., Awaitable[None]]]
+Observe = Callable[[ServiceRegistry], Callable[..., Awaitable[None]]]
 """Returns a task that observes the services. The task raises OSError if it cannot start."""

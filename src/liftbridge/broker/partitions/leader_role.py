@@ -2,9 +2,9 @@
 
 Messages do not pass through this module. `PartitionSink` (`native/wire/partition.pxi`) receives them from
 NATS or directly from publish calls (`direct_paths.py`), validates them, adds them to a batch, and encodes
-their acks with the offsets that they will get. `Committer` (`native/wire/commit.pxi`) appends the batch after
-each read. Once the batch is synced and replicated, the committer makes it visible to subscribers and releases
-the acks. Each leadership has a new sink, so any state about earlier messages must come from the log.
+their acks with the offsets that they will get. `BatchCommitter` (`native/wire/commit.pxi`) appends the batch
+after each read. Once the batch is synced and replicated, the committer makes it visible to subscribers and
+releases the acks. Each leadership has a new sink, so any state about earlier messages must come from the log.
 
 If a write fails and the log stays intact, as on a full disk, only that batch is lost. Its publishers get
 negative acks with the reason, and subscribers continue to read. If the log itself has failed, the partition
@@ -25,15 +25,15 @@ from collections.abc import Mapping, Sequence
 import trio
 
 from liftbridge.broker.datadir.free_space import write_trial
-from liftbridge.broker.partition_health import Cause, Problem, Source, log_problem
+from liftbridge.broker.partition_health import Problem, ProblemCause, ProblemSource, log_problem
 from liftbridge.broker.partitions.mirror_progress import MirrorProgress
-from liftbridge.broker.partitions.reception import NatsSubscriptions
+from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
-from liftbridge.broker.replication.followers import Followers
+from liftbridge.broker.replication.followers import PartitionFollowers
 from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.log import BatchBuilder
-from liftbridge.native._wire import Committer, NatsParser, PartitionSink, ProtocolError
+from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, ProtocolError
 
 # Suffixes that clients match: they resend after the first, and report an unknown outcome after the second.
 PUBLISH_AGAIN = "; publish again"
@@ -41,12 +41,12 @@ MAY_BE_STORED = "; the message may have been stored or not"
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
 # The sources of problems that end with the leadership.
 _LEADER_PROBLEMS = (
-    Source.SUBSCRIPTION,
-    Source.MORE_SUBJECTS,
-    Source.WRITES,
-    Source.IDS,
-    Source.MIRROR,
-    Source.MIRROR_STATE,
+    ProblemSource.SUBSCRIPTION,
+    ProblemSource.MORE_SUBJECTS,
+    ProblemSource.WRITES,
+    ProblemSource.IDS,
+    ProblemSource.MIRROR,
+    ProblemSource.MIRROR_STATE,
 )
 
 logger = logging.getLogger("liftbridge.partition")
@@ -80,7 +80,7 @@ class LeaderRole(ReplicaRole):
         services = replica.services
         self._replica, self._log = replica, replica.log
         self._ingest, self._clock = services.ingest, services.clock
-        self._committer = Committer(self, replica)
+        self._committer = BatchCommitter(self, replica)
         self._subscriptions: NatsSubscriptions | None = None
         self._counted = -1  # the message count at the last call of `shrink_buffers`
         self._ids_dropped = self._log.known.dropped
@@ -102,9 +102,9 @@ class LeaderRole(ReplicaRole):
         self._committer.followers = self._replica.services.replicator.lead(self._replica)
 
     @property
-    def followers(self) -> Followers | None:
+    def followers(self) -> PartitionFollowers | None:
         """The replication state of the followers, or None if the partition has a single replica."""
-        followers: Followers | None = self._committer.followers
+        followers: PartitionFollowers | None = self._committer.followers
         return followers
 
     @property
@@ -140,12 +140,15 @@ class LeaderRole(ReplicaRole):
             return
         texts = {subject: f"NATS does not deliver {subject!r}: {why}" for subject, why in refused.items()}
         for subject in self._replica.stream.zero_subjects:
-            texts.pop(subject, None)  # only a warning; see `Streams.zero_subject_warnings`
+            texts.pop(subject, None)  # only a warning; see `ReplicaManager.zero_subject_warnings`
         first = texts.pop(self._subject, "")
         other = next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
         problems = self._replica.problems
-        problems.set(Source.SUBSCRIPTION, Problem(Cause.NATS_REFUSED, first) if first else None)
-        problems.set(Source.MORE_SUBJECTS, Problem(Cause.NATS_REFUSED, other, stores=True) if other else None)
+        problems.set(ProblemSource.SUBSCRIPTION, Problem(ProblemCause.NATS_REFUSED, first) if first else None)
+        problems.set(
+            ProblemSource.MORE_SUBJECTS,
+            Problem(ProblemCause.NATS_REFUSED, other, stores=True) if other else None,
+        )
 
     async def wait_subscribed(self) -> None:
         """Wait until NATS knows the current subjects."""
@@ -273,7 +276,7 @@ class LeaderRole(ReplicaRole):
         """End the leadership immediately. Unlike `stop` and `hand_over`, this sends no negative acks."""
         super().end()
         self._committer.ended = True
-        self._sink.leave_known()
+        self._sink.detach_deduplication()
         self._replica.services.paths.remove(self._replica.stream, self._replica.model.id, self._sink)
         if self._subscriptions is not None:
             self._subscriptions.end()
@@ -297,14 +300,14 @@ class LeaderRole(ReplicaRole):
         known.expire(self._clock())
         if forgotten := known.dropped - self._ids_dropped:
             problem = Problem(
-                Cause.IDS_FORGOTTEN,
+                ProblemCause.IDS_FORGOTTEN,
                 f"the ids of messages need more than streams.dedup.max.bytes, so {forgotten} were forgotten "
                 "before their time: a message that is sent again may be stored twice",
                 "raise the limit, or shorten the dedup window of the stream",
                 stores=True,
             )
         self._ids_dropped = known.dropped
-        self._replica.problems.set(Source.IDS, problem)
+        self._replica.problems.set(ProblemSource.IDS, problem)
 
     # -- callbacks of the committer
 
@@ -344,25 +347,25 @@ class LeaderRole(ReplicaRole):
         """Refuse the batch that could not be written, and report why."""
         replica = self._replica
         if self._log.failed is not None:
-            problem = log_problem(f"the log failed: {error}", error, Cause.WRITE_FAILED)
+            problem = log_problem(f"the log failed: {error}", error, ProblemCause.WRITE_FAILED)
             self.refuse_batch(problem)
             replica.take_offline(problem)
             return
         problem = log_problem(
-            f"the message cannot be written: {error}", error, Cause.WRITE_FAILED, reads=True
+            f"the message cannot be written: {error}", error, ProblemCause.WRITE_FAILED, reads=True
         )
         self.refuse_batch(problem)
         if not self._committer.refused_batches:  # log this once, because the disk may be full for a long time
             text = "%s cannot store messages and refuses them until it can; reading continues: %s"
             logger.error(text, replica, error)
         self._committer.refused_batches += 1
-        replica.problems.set(Source.WRITES, problem)
+        replica.problems.set(ProblemSource.WRITES, problem)
 
     def note_stored_again(self) -> None:
         """Report that writes work again."""
         refused, self._committer.refused_batches = self._committer.refused_batches, 0
         logger.warning("%s stores messages again; %d batches were refused", self._replica, refused)
-        self._replica.problems.set(Source.WRITES, None)
+        self._replica.problems.set(ProblemSource.WRITES, None)
 
     async def try_to_write(self) -> None:
         """Probe the disk with a test write, so that recovery is detected even if no messages arrive."""
@@ -381,7 +384,7 @@ class LeaderRole(ReplicaRole):
         """
         replica, sink = self._replica, self._sink
         if not enough_in_sync:
-            sink.reason = str(replica.problems.get(Source.METADATA) or "")
+            sink.reason = str(replica.problems.get(ProblemSource.METADATA) or "")
             sink.refuse_uncommitted(self._clock())
             replica.send_refusals(sink)
         else:
