@@ -4,6 +4,6 @@
 the value parsing and formatting that they share, lives here. Nothing in this package prints: failures raise
 `CommandError` (`errors.py`), and warnings are returned or passed to a callback.
 
-Commands must start quickly, so a module that a command's parser imports gets Trio and the client
-from `deferred.py`.
+Commands must start quickly, so modules that are loaded to build a command's parser import Trio and the
+client lazily, through `deferred.py`.
 """

@@ -1,8 +1,8 @@
 """Writes and reads backup files.
 
 A new file gets its final name only after it is complete and has been read back, so an interrupted backup
-leaves an older one untouched. An incomplete backup gets a different name, so that it never replaces a more
-complete one.
+leaves an older backup at that path untouched. A backup that lacks some of its data gets the suffix
+`.incomplete`, so that it never replaces a complete one.
 """
 
 from __future__ import annotations
@@ -27,9 +27,9 @@ if TYPE_CHECKING:
 async def write_backup_file(
     client: lc.Client, names: Sequence[str], path: Path, reporter: BackupReporter, *, deletions: bool
 ) -> tuple[StreamExporter, Path]:
-    """Back up streams to a regular file, and return the export and the path that the file was given.
+    """Back up streams to a regular file, and return the finished exporter and the file's final path.
 
-    With `deletions`, a stream that is deleted meanwhile makes the backup incomplete.
+    If `deletions` is true, the backup counts as incomplete when a stream is deleted while it runs.
     """
     # Write through a symlink, so that a link to the newest backup stays a link.
     written = Path(os.path.realpath(path)) if path.is_symlink() else path

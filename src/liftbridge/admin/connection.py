@@ -2,7 +2,8 @@
 
 Flags take precedence over environment variables, which take precedence over the saved context. The default is
 a server on this machine. Each setting is resolved separately, with one exception: if a server is given
-without a context, the current context is ignored, because its certificate is meant for other servers.
+without a context, the current saved context is ignored entirely, because its credentials are meant for other
+servers.
 """
 
 from __future__ import annotations
@@ -154,7 +155,7 @@ def _resolve_token(
 def _check_private(path: Path) -> None:
     """Raise ValueError if users outside the file's owner and group have access to it."""
     if path.stat().st_mode & 0o007:
-        raise ValueError(f"everybody on this machine may use it; `chmod 600 {path}` keeps it private")
+        raise ValueError(f"everybody on this machine may use this file; `chmod 600 {path}` keeps it private")
 
 
 def _expand_path(file: str | None) -> str | None:

@@ -2,8 +2,8 @@
 
 The file holds addresses, paths and a timeout. Keys and tokens stay in their own files, but the mode is still
 0600 because the file reveals where servers are. It is replaced atomically, so a crash leaves either the old
-or the new version. An invalid entry is reported as an error and never ignored: a connection that silently
-lost its TLS would be worse than none.
+or the new version. An invalid entry is reported as an error and never ignored: ignoring it could make a
+command silently connect without TLS.
 """
 
 from __future__ import annotations
@@ -128,11 +128,11 @@ def save(file: Path | None, contexts: SavedContexts) -> None:
 def _parse_file(raw: bytes) -> SavedContexts:
     """Parse the contents of a context file. Raises ValueError."""
     if len(raw) > _MAX_BYTES:
-        raise ValueError(f"it is larger than {_MAX_BYTES} bytes")
+        raise ValueError(f"the file is larger than {_MAX_BYTES} bytes")
     document: Any = json.loads(decode(raw))
     entries = document.get("contexts") if isinstance(document, dict) else None
     if not isinstance(entries, dict) or document.keys() - {"current", "contexts"}:
-        raise ValueError("it must be a JSON object with only `current` and the object `contexts`")
+        raise ValueError("the file must be a JSON object with only `current` and the object `contexts`")
     contexts = {name: _parse_context(name, entry) for name, entry in entries.items()}
     current = document.get("current")
     if current is not None and current not in contexts:

@@ -1,8 +1,8 @@
 """The exit statuses of commands, and the mapping from exceptions to a status and a message.
 
 All commands that talk to a server use these statuses, so a script can distinguish a missing stream from an
-unreachable server without parsing text. A number is never reused. An error message is one line with the
-cause, the location and the next step.
+unreachable server without parsing text. A status number is never given a new meaning. An error message is one
+line with the cause, the location and the next step.
 """
 
 from __future__ import annotations
@@ -126,7 +126,7 @@ _TLS_CAUSES = (
 )
 _CAUSES = (
     ("cannot connect to 127.0.0.1:9292:", _START_SERVER),
-    ("has no leader", "`liftbridge cluster status` shows them"),
+    ("has no leader", "`liftbridge cluster status` shows the affected partitions"),
     ("service not known", "check the name of the host in --server or the context"),
     ("cannot connect to", "start the server there, or name another one with --server or a context"),
     ("Liftbridge has a port of its own", ""),
@@ -179,6 +179,6 @@ def contains_exception(error: BaseException, kind: type[BaseException]) -> bool:
 def _error_text(error: lc.LiftbridgeError, advice: str) -> str:
     text = error.message or error.code.name if isinstance(error, lc.RpcError) else str(error)
     if isinstance(error, (lc.StreamExistsError, lc.PartitionReadonlyError, lc.PartitionPausedError)):
-        # Drop the advice, which names client methods.
+        # Drop the advice in the error message, since it refers to Python methods rather than commands.
         text = text.partition("; ")[0].partition(": publish to it")[0]
     return f"{text}; {advice}" if advice and advice not in text else text

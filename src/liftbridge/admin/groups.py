@@ -1,10 +1,10 @@
 """Finds and deletes consumer groups, with fallbacks for older servers and restricted clients.
 
-Without the `DescribeGroups` call, the API returns a group only by its id, and its assignments only to its
-members. Requesting assignments counts as a heartbeat, so doing it on behalf of a member would keep a dead
-member in the group. The fallback therefore reconstructs groups and members from the join and leave events in
-the activity stream, and reads positions from the cursor `__group:<id>` of each partition. It cannot find
-groups without members.
+Without the `DescribeGroups` call, the API cannot list groups, and it returns a group's partition assignments
+only to the group's members. Requesting assignments counts as a heartbeat, so doing it on behalf of a member
+would keep a dead member in the group. The fallback therefore reconstructs groups and members from the join
+and leave events in the activity stream, and reads positions from the cursor `__group:<id>` of each partition.
+It cannot find groups without members.
 """
 
 from __future__ import annotations
@@ -26,12 +26,12 @@ _MAX_GROUPS_PER_REQUEST = 1000  # so that the ids fit into one request
 _GROUP_CURSOR_PREFIX = "__group:"
 
 Members = Mapping[str, Sequence[str]]
-"""The subscribed streams of each member, by consumer id."""
+"""The subscribed streams of each group member, keyed by consumer id."""
 
 
 @dataclass(frozen=True)
 class GroupListing:
-    """Consumer groups by id, with warnings about information that could not be retrieved."""
+    """Consumer groups keyed by id, with warnings about information that could not be retrieved."""
 
     groups: Mapping[str, ConsumerGroup]
     members_known: bool = True
@@ -60,7 +60,7 @@ async def list_groups(client: lc.Client) -> GroupListing:
 
 
 async def describe_groups(client: lc.Client, ids: Sequence[str]) -> GroupListing:
-    """Reconstruct the given groups and their positions. Groups without members are omitted."""
+    """Describe the given groups without the `DescribeGroups` call. Groups without members are omitted."""
     groups = await _existing_groups(client, ids)
     warnings: list[str] = []
     members: dict[str, dict[str, list[str]]] | None = None
@@ -148,8 +148,9 @@ async def _positions(
 async def delete_group(client: lc.Client, name: str) -> int:
     """Delete the positions of a group without members, and return how many there were.
 
-    Older servers have no call for this, and older policies do not allow it. In both cases the positions are
-    deleted one by one, which needs the permissions `DescribeGroups` and `SetCursor`.
+    Older servers have no call that deletes a group, and older authorization policies do not allow the call.
+    In both cases the positions are deleted one by one, which needs the permissions `DescribeGroups` and
+    `SetCursor`.
     """
     try:
         return await client.cluster.delete_group(name)

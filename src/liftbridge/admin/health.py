@@ -20,7 +20,8 @@ MESSAGE_PROBLEMS = {
     "ids_forgotten": "forgotten message ids",
 }
 
-# Problems that lie in the past, or last as long as the load or a wrong clock. `--wait` ignores them.
+# Problems that waiting does not resolve, so `--wait` ignores them: past events, and the effects of a high
+# load or a wrong clock.
 _UNAWAITABLE_CAUSES = ("nats_gap", "ids_forgotten", "clock_skew")
 
 
@@ -37,14 +38,14 @@ def is_finished(found: ClusterStatus) -> bool:
 
 
 def _has_problems(broker: BrokerStatus, *, past: bool) -> bool:
-    """Return whether a server reports problems, counting those in `_UNAWAITABLE_CAUSES` only with `past`."""
+    """Return whether a server reports problems. `_UNAWAITABLE_CAUSES` count only if `past` is true."""
     return any(past or problem.cause not in _UNAWAITABLE_CAUSES for problem in broker.problems)
 
 
 def problems_of(found: ClusterStatus, *, past: bool = True) -> list[str]:
     """Return a short phrase for each problem of the cluster; the list is empty if it is healthy.
 
-    With `past`, include problems that waiting cannot resolve, such as messages that may have been missed.
+    If `past` is true, include problems that waiting cannot resolve, such as possibly missed messages.
     """
     words = []
     if not found.controller:

@@ -165,6 +165,6 @@ def subject_list(text: str) -> list[str]:
 def reset_target(text: str) -> ResetTarget:
     """Parse the position to which a consumer group or a work queue is reset."""
     found = start_position(text)
-    if isinstance(found, str):  # `new` and `latest` differ for subscriptions only
+    if isinstance(found, str):  # for a reset, `new` means the same as `latest`
         return "earliest" if found == "earliest" else "latest"
     return found

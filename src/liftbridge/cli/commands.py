@@ -1,8 +1,8 @@
 """The table of commands. `main.py` dispatches through it, and `--help` and shell completion list it.
 
-A command is a module with a function `parser()`, whose parser sets the default `run` to the function that
-executes the command. Modules are imported on demand, so that a command that sends one request does not load
-the server.
+Each command is a module with a function `parser()`. The parser that it returns sets `options.run` to the
+function that executes the command. Modules are imported on demand, so that a command that sends one request
+does not load the server.
 """
 
 from __future__ import annotations

@@ -148,8 +148,8 @@ def help_text() -> str:
 def parse_flags(argv: Sequence[str]) -> tuple[str | None, dict[str, object]]:
     """Parse the server's command line.
 
-    Returns the path given with `--config`, or None, and the values of all other flags by configuration key.
-    Raises SystemExit after printing the help, the version or a usage error.
+    Returns the path given with `--config`, or None, and the values of all other flags, keyed by configuration
+    key. Raises SystemExit after printing the help, the version or a usage error.
     """
     try:
         given = _parse(argv)
@@ -175,7 +175,7 @@ def _fail(message: str, suggested: str = "") -> NoReturn:
 
 
 def _parse(argv: Sequence[str]) -> dict[str, object]:
-    """Return the value of each flag in `argv` by the flag's name. Raises FlagError."""
+    """Return the values of the flags in `argv`, keyed by flag name. Raises FlagError."""
     given: dict[str, object] = {}
     used: dict[str, str] = {}
     tokens = iter(argv)

@@ -1,7 +1,7 @@
 """The entry point: `liftbridge [flags]` starts a server, and `liftbridge COMMAND` runs a command.
 
-`commands.py` lists the commands, and `liftbridge.admin.errors` defines their exit statuses. Every command
-pays for this module's imports, so it imports as little as possible.
+`commands.py` lists the commands, and `liftbridge.admin.errors` defines their exit statuses. This module is
+loaded for every command, so it imports as little as possible to keep startup fast.
 """
 
 from __future__ import annotations
@@ -159,7 +159,7 @@ def _cached_completion(shell: str) -> str:
 
 
 def _source_fingerprint() -> str:
-    """Return a comment line with the name, size and modification time of every source of the script."""
+    """Return a comment line with the name, size and mtime of each source file that affects completion."""
     found = []
     settings = os.path.join(_FOLDER, os.pardir, "protocol")  # noqa: PTH118
     for folder in (settings, *sorted(path for path, _, _ in os.walk(_FOLDER) if "__pycache__" not in path)):

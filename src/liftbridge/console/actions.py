@@ -24,7 +24,7 @@ from liftbridge.util.quantities import INT64_MAX
 
 Document = dict[str, object]
 _MAX_PLAN_ROWS = 200
-"""The most moves or positions of a preview that are sent to the page, together with the total count."""
+"""The maximum number of partition moves or group positions that the preview of an action lists."""
 
 
 @dataclass(frozen=True)
@@ -35,7 +35,7 @@ class ConsoleAction:
         command: validates the arguments and builds the equivalent command line.
         run: makes the change, and returns a result whose `done` field is a sentence for the user.
         plan: previews what `run` would do, without changing anything.
-        refreshes: whether the change affects the page's lists, so that the response waits for a new poll.
+        refreshes: whether to poll the cluster again before responding, so that the page shows the change.
     """
 
     command: Callable[[ActionArguments], CommandLine]
@@ -171,7 +171,7 @@ def _purge_command(given: ActionArguments) -> CommandLine:
 def _purge_limit(given: ActionArguments) -> int | datetime:
     limit = given.position("before")
     if not isinstance(limit, (int, datetime)):
-        raise ApiError(400, "before is neither an offset nor a time")
+        raise ApiError(400, "the purge limit `before` is neither an offset nor a time")
     return limit
 
 
@@ -412,4 +412,4 @@ ACTIONS: dict[str, ConsoleAction] = {
     ),
     "elect": ConsoleAction(_elect_command, _elect),
 }
-"""All actions, by their name in the URL."""
+"""All actions, keyed by their name in the URL."""

@@ -65,7 +65,7 @@ from liftbridge.util.quantities import INT64_MAX
 
 STATIC = Path(__file__).with_name("static")
 MAX_ROWS = 200
-_MAX_LOGGED_CHARACTERS = 300  # of a command line
+_MAX_LOGGED_CHARACTERS = 300  # an action's command line is truncated to this length in the log
 
 _logger = logging.getLogger("liftbridge.console")
 
@@ -296,7 +296,7 @@ class ApiHandlers:
         return name, [number]
 
     async def message(self, request: Request) -> Response:
-        """Return one complete message, or the next one if it no longer exists."""
+        """Return the untruncated message at an offset, or the next message if that one was removed."""
         stream, partition = text_param(request, "stream"), int_param(request, "partition")
         found = await read_message(self._poller.client, stream, partition, int_param(request, "offset"))
         return json_response(message_document(found))
@@ -307,7 +307,7 @@ class ApiHandlers:
         return cast("Response", TailResponse(feed, request.scope["still_allowed"]))
 
     async def news(self, request: Request) -> Response:
-        """Return the messages since a live view's previous poll. The page chooses the view's id."""
+        """Return the messages that arrived since the browser last polled this live view."""
         name = (request.scope["user"], text_param(request, "view"), request.url.query)
         return json_response(await self._live.news(name, lambda: self._feed_of(request)))
 
@@ -381,7 +381,7 @@ class ApiHandlers:
 
     async def do(self, request: Request) -> Response:
         if not self._settings.allow_changes:
-            text = "this console may not change anything"
+            text = "this console is read-only and may not change anything"
             raise ApiError(403, text, "Run the command line, or start the console with --allow-changes.")
         action, given = await _action_of(request)
         line = action.command(given).line()

@@ -1,7 +1,8 @@
 """Detects changes between two polls of the cluster, such as lost servers and new leaders.
 
 The activity stream records only what clients requested, not what the cluster did by itself. The console
-therefore keeps these changes in memory while it runs. Each one has the time of the poll that detected it.
+therefore detects the cluster's own changes, and keeps them in memory while it runs. Each one has the time of
+the poll that detected it.
 """
 
 from __future__ import annotations

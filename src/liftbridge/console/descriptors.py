@@ -56,7 +56,7 @@ def _pool(data: bytes) -> tuple[descriptor_pool.DescriptorPool, tuple[str, ...]]
         raise ApiError(400, f"the descriptors cannot be used: {error}", _PROTOC_ADVICE) from None
     names = [name for each in files for name in _messages(each.package, each.message_type)]
     if not names:
-        raise ApiError(400, "the descriptors have no messages", _PROTOC_ADVICE)
+        raise ApiError(400, "the descriptors have no message types", _PROTOC_ADVICE)
     return pool, tuple(sorted(names))
 
 

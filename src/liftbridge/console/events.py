@@ -121,7 +121,7 @@ def _change_document(change: ClusterChange) -> dict[str, object]:
 
 
 def event_of(message: Message) -> dict[str, object] | None:
-    """Decode an event, or return None for a foreign message that was published on the activity subject."""
+    """Decode an event, or return None if the message is not a valid activity event."""
     try:
         event = api_pb2.ActivityStreamEvent.FromString(message.value)
     except DecodeError:
@@ -132,7 +132,7 @@ def event_of(message: Message) -> dict[str, object] | None:
     return {
         "time": message.timestamp / 1e6,
         "kind": kind,
-        "text": printable(_text(kind, detail)),  # a name may contain bidirectional controls
+        "text": printable(_text(kind, detail)),  # names may contain Unicode bidi control characters
         "level": "note",
         "stream": getattr(detail, "stream", "") or None,
         "group": getattr(detail, "groupId", "") or None,

@@ -4,8 +4,8 @@ The response has one JSON line for each chunk of the file, and the page assemble
 show progress, and detect a response that a proxy or a restart has truncated.
 
 Invariants:
-- The last line has the field `end`, which reports whether a limit was reached and which partitions could not
-  be read.
+- The last line has the field `end`, which reports whether the export was cut off by its size or count limit
+  and which partitions could not be read.
 - A line is sent at least every second while the browser keeps reading, so that no proxy times out.
 - An export stops when its request is cancelled, and soon after its user loses access.
 """

@@ -99,13 +99,13 @@ class CsvFormat:
         return self._line(cells)
 
     def _cells(self, data: bytes) -> tuple[str, str]:
-        """Return the cell text for `data` (empty if binary), and its base64 unless the text is exact."""
+        """Return two cells: `data` as text (empty if binary), and its base64 if the text differs from it."""
         try:
             text = data.decode()
         except UnicodeDecodeError:
             text = ""
         shown = "" if _CONTROL.search(text) else escape_formulas(text, self._separator)
-        # The prefix is needed because base64 may start with a plus sign or look like a number.
+        # The `base64:` prefix keeps a spreadsheet from reading the cell as a formula or a number.
         return shown, "" if shown.encode() == data else f"base64:{base64.b64encode(data).decode()}"
 
     def _json(self, headers: object) -> str:
@@ -141,4 +141,4 @@ FORMATS: dict[str, Callable[[], ExportFormat]] = {
     "csv": partial(CsvFormat, ","),
     "csv-semicolons": partial(CsvFormat, ";"),
 }
-"""All formats, by their name in the URL."""
+"""All export formats, keyed by their name in the URL."""

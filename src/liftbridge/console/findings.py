@@ -1,7 +1,7 @@
 """Derives the cluster's problems from a snapshot, each with its location, start time and advice.
 
-Partitions that share a cause are merged into one finding. If a lost server explains why partitions are
-under-replicated, they become part of that server's finding.
+Partitions that share a cause are merged into one finding. Partitions that are under-replicated only because a
+server is down are reported in that server's finding.
 
 A state that an operator requested, such as a drained server, is not a fault. It has the level `note`, and its
 finding explains how to end it.
@@ -75,7 +75,7 @@ def counted(count: int, word: str) -> str:
 
 
 def sentence_start(stream: str, partitions: Sequence[int], *, past: bool = False) -> str:
-    """Return the subject and verb of a sentence about the partitions, or else the whole stream."""
+    """Return the start of a sentence, such as `Partition 1 of orders is` or `Stream orders is`."""
     one, several = ("was", "were") if past else ("is", "are")
     if not partitions:
         return f"Stream {stream} {one}"
@@ -122,7 +122,7 @@ def _of_status(status: ClusterStatus) -> Iterator[HealthFinding]:
 
 
 def _explained_by(status: ClusterStatus, away: set[str]) -> int:
-    """Return the number of under-replicated partitions if lost servers explain all of them, or else 0."""
+    """Return the number of under-replicated partitions, or 0 unless all are caused by the `away` servers."""
     lacking = [each for each in status.troubled if _is_under_replicated(each)]
     if away and all(set(each.replicas) - set(each.isr) - set(each.adding) <= away for each in lacking):
         return status.under_replicated
@@ -251,7 +251,7 @@ def _sentence(text: str) -> str:
 
 
 def _notices(status: ClusterStatus) -> Iterator[HealthFinding]:
-    """Yield the non-fatal problems that servers report, such as mistakes in their files."""
+    """Yield the non-fatal problems that servers report, such as errors in their configuration files."""
     saying: dict[str, list[str]] = {}
     for broker in status.brokers:
         for notice in broker.notices:
@@ -323,7 +323,7 @@ def _of_upgrade(status: ClusterStatus) -> Iterator[HealthFinding]:
 
 
 def _of_metadata(metadata: Metadata) -> Iterator[HealthFinding]:
-    """Yield the findings that leaders and ISRs reveal, which is all that the original Go server provides."""
+    """Derive findings from leaders and ISRs alone, for servers without a status call (the Go original)."""
     every = [(name, each) for name, info in metadata.streams.items() for each in info.partitions.values()]
     offline = [(name, each.id) for name, each in every if not each.leader and not each.paused]
     if offline:

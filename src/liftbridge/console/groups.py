@@ -13,7 +13,7 @@ from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import ApiError
 
 CACHE_TTL = 2.0
-"""The minimum number of seconds for which all browsers share one result."""
+"""The minimum number of seconds for which a fetched list of groups or queues is cached."""
 
 
 class GroupCache:

@@ -5,8 +5,9 @@ A foreign web page can make a browser send requests to the console. Three checks
   as one site. The console therefore accepts only IP addresses, `localhost` and its configured names.
 - **A custom header.** Another site cannot add it without a CORS preflight, which the console never approves.
 - **Origin and Sec-Fetch-Site.** The browser must report that the request comes from this site. Reverse
-  proxies often rewrite the Host header, so a configured name is accepted as the origin too. With a login, any
-  origin that the browser reports as same-origin is accepted, because a rebound name has no session.
+  proxies often rewrite the Host header, so a configured name is accepted as the origin too. If a login is
+  required, any origin that the browser reports as same-origin is accepted, because a page that uses DNS
+  rebinding does not have the session cookie.
 
 A reverse proxy may serve the console below a path prefix, which is stripped here. The static files contain no
 secrets and are served to everyone; only the API needs a login.
@@ -76,13 +77,13 @@ class AccessGuard:
             await self._app(scope, receive, send)
             return
         if scope["type"] != "http":
-            return  # a WebSocket, which the server rejects unless it is accepted
+            return  # a WebSocket; returning without accepting it rejects the connection
 
         async def protected(message: Message) -> None:
             if message["type"] == "http.response.start":
                 headers = [*message.get("headers", ()), *SECURITY_HEADERS]
                 if all(name != b"cache-control" for name, _ in headers):
-                    headers.append((b"cache-control", b"no-cache"))  # never reuse an older version's files
+                    headers.append((b"cache-control", b"no-cache"))  # revalidate files after an upgrade
                 message["headers"] = headers
             await send(message)
 
@@ -107,8 +108,7 @@ class AccessGuard:
         await self._app(scope, receive, protected)
 
     def _slash_redirect(self, path: str) -> str:
-        """Return a redirect target that adds the trailing slash to a proxy prefix such as `/logs`, or
-        else "".
+        """Return the redirect target if `path` is a proxy prefix without its trailing slash, or else "".
 
         Without the slash, the browser would resolve the page's relative URLs against the wrong directory.
         """
@@ -152,7 +152,7 @@ class AccessGuard:
         return site == "same-origin" and bool(self._login or self._user_header)
 
     def _is_still_allowed(self, user: str | None, headers: Headers) -> bool:
-        """Return whether a request's user is still logged in, for long-running responses."""
+        """Return whether a request's user is still logged in. Streaming responses check this periodically."""
         return self._user(headers) == user
 
     def _user(self, headers: Headers) -> str | None:

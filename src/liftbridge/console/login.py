@@ -3,8 +3,8 @@
 `liftbridge token create NAME --password` writes user names and scrypt hashes to a file. The file is reloaded
 when it changes, so a revoked user is logged out. Sessions are kept in memory and end at a restart.
 
-Guessing is deliberately slow: scrypt takes a fraction of a second, and only one password is checked at a
-time. An unknown name takes as long as a wrong password.
+Guessing passwords is deliberately slow: scrypt takes a fraction of a second, and only one password is checked
+at a time. An unknown name takes as long as a wrong password.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ from liftbridge.protocol.filters import Filter as ServerFilter
 from liftbridge.util.words import ADDED_HEADERS
 
 PREVIEW_BYTES = 600
-"""The most bytes of a value, key or header that a message list shows."""
+"""The maximum number of bytes of a value, key or header that a message list shows."""
 
 
 def bytes_document(data: bytes, maximum: int | None = None) -> dict[str, object]:
@@ -70,7 +70,7 @@ class MessageFilter:
         key: a substring of the key.
         subject: a substring of the subject, or a NATS pattern if it contains `*` or `>`.
         header: `NAME`, or `NAME=TEXT` for a header whose value contains the text.
-        exact: match the key, subject and header exactly. Servers can do that, so only matches are sent.
+        exact: match the key, subject and header exactly. The server then does this filtering.
     """
 
     text: str = ""
@@ -100,7 +100,7 @@ class MessageFilter:
         return found
 
     def matches(self, message: Message) -> bool:
-        """Return whether a message that has passed the server's filter also matches the rest."""
+        """Return whether a message that has passed the server's filter also matches the local filters."""
         if self.text and self.text.encode().lower() not in message.value.lower():
             return False
         if self.exact:

@@ -1,13 +1,13 @@
 """Reads a page of filtered messages from one partition or all, forwards or backwards.
 
-Partitions are merged by time, and each contributes up to a page of messages. A partition that was not read to
-its end may have more messages after the last one read, so the page stops at that point and the next page
-continues from it.
+Partitions are merged by time, and each contributes up to a page of messages. If a partition was not read to
+its end, its unread messages may sort before messages from other partitions. The page therefore ends at the
+last message read from that partition, and the next page continues from there.
 
 A filter may have to scan many messages. After a few seconds the page returns what was found and how far the
 scan got. Servers apply the filters that they support, and report their position even while nothing matches.
 
-Invariants: a page is returned in bounded time, and holds only the beginning of long messages. Reading changes
+Invariants: a page is returned in bounded time, and long messages in it are truncated. Reading changes
 nothing, so a paused partition is skipped and reported instead of being resumed.
 """
 
@@ -27,7 +27,7 @@ from liftbridge.console.responses import ApiError, to_api_error
 READ_TIMEOUT = 4.0
 MAX_CONCURRENT_READS = 16
 MAX_PARTITIONS = 500
-"""The most partitions that can be read in one query."""
+"""The maximum number of partitions that one query may read."""
 
 
 @dataclass(frozen=True)
@@ -60,7 +60,7 @@ class MessageQuery:
         return Timestamp(after.time + (partition < after.partition))
 
     def subscription(self, client: lc.Client, partition: int, start: StartPosition) -> lc.Subscription:
-        """Subscribe to a partition up to its start or end, with the filters that the server can apply."""
+        """Subscribe from `start` to the partition's end (or beginning, if backward), with server filters."""
         stop: StopPosition = None if self.backward else "latest"
         only = self.filter.in_server()
         return client.subscribe(self.stream, partition, start=start, stop=stop, reverse=self.backward, **only)
@@ -75,8 +75,9 @@ class MessageQuery:
             )
 
     def is_in_range(self, place: MessagePosition) -> bool:
-        """Return whether a position belongs to this page or a later one, as a seek by time may start
-        too early.
+        """Return whether a message position belongs to this page or a later one.
+
+        A subscription that starts at a time may also deliver messages that belong to an earlier page.
         """
         if self.after is not None:
             return place < self.after if self.backward else place > self.after
@@ -101,7 +102,7 @@ class _PartitionScan:
 
 
 async def browse(client: lc.Client, wanted: MessageQuery) -> dict[str, object]:
-    """Read a page. Raises ApiError if there are too many partitions, or if the only one is unreadable."""
+    """Read a page of messages. Raises ApiError for too many partitions or an unreadable single partition."""
     wanted.check_partitions()
     parts = {number: _PartitionScan() for number in wanted.partitions}
     limit = anyio.CapacityLimiter(MAX_CONCURRENT_READS)

@@ -1,15 +1,16 @@
 """Polls the cluster on behalf of all browsers.
 
 The console should put almost no load on the servers. It polls every two seconds while a page is open and
-every 30 seconds otherwise, and a new request ends the long interval early. With many partitions a poll takes
-longer, so the interval grows with it, up to ten seconds.
+every 30 seconds otherwise, and a browser request during the 30-second wait triggers a poll at once. With many
+partitions a poll takes longer, so the interval grows with the duration of a poll, up to ten seconds.
 
 The first poll can take seconds, so it has two steps: first the servers and their problems, then all streams.
 A hung server can block a poll until the timeouts expire, so a poll that takes much longer than the previous
 one is reported as a failure while it is still running (`late`).
 
-A finding is dated from when it was first seen, unless a server reports its start. Differences between two
-polls are recorded as events, because server failures and leader changes do not appear in the activity stream.
+A problem's start time is the time of the first poll that saw it, unless a server reports when it began.
+Differences between two polls are recorded as events, because server failures and leader changes do not appear
+in the activity stream.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from liftbridge.console.snapshot import ClusterSnapshot, take_partial_snapshot, 
 INTERVAL, MAX_INTERVAL = 2.0, 10.0
 IDLE_INTERVAL = 30.0
 INTERVAL_FACTOR = 10
-"""The polling interval is this multiple of a poll's duration, within the limits above."""
+"""The polling interval is this multiple of a poll's duration, between INTERVAL and MAX_INTERVAL."""
 VIEWER_TIMEOUT = 15.0
 """Seconds after the last request during which a user is assumed to be watching."""
 RECONNECT_DELAY = 1.0
@@ -73,7 +74,7 @@ class ClusterPoller:
         self._poll_requested = anyio.Event()
         self._watched = 0.0
         self._idle = False
-        """Whether the poller is waiting for the long interval because no page is open."""
+        """Whether the poller is sleeping for IDLE_INTERVAL because no page is open."""
         self._took = 0.0  # duration of the last successful poll, excluding the first
 
     # -- for requests ----------------------------------------------------------------------------------
@@ -125,7 +126,9 @@ class ClusterPoller:
         found = self._seen(partial)
         if found is None:
             self.client  # noqa: B018  # raises the connection error, if any
-            raise ApiError(503, "the console has not seen the cluster yet", "Wait a moment.")
+            raise ApiError(
+                503, "the console has not finished its first poll of the cluster", "Wait a moment."
+            )
         return found
 
     def _seen(self, partial: bool) -> ClusterSnapshot | None:

@@ -37,7 +37,7 @@ class QueueCache:
         self._polled = anyio.Event()
 
     async def run(self) -> None:
-        """Refresh the overview's notes in the background, so that a failed server cannot delay it."""
+        """Fetch the queue warnings in the background, so that a failed server cannot delay the overview."""
         while True:
             await self._poll_wanted.wait()
             try:
@@ -48,14 +48,14 @@ class QueueCache:
             self._poll_wanted, self._polled = anyio.Event(), anyio.Event()
 
     async def notes(self) -> list[HealthFinding]:
-        """Return the overview's notes on queues. Servers report blocked queues and lost jobs."""
+        """Return the overview page's warnings about dead jobs, queues without workers and paused queues."""
         self._poll_wanted.set()
         with anyio.move_on_after(_OVERVIEW_TIMEOUT):
             await self._polled.wait()
         return self._notes
 
     async def _latest(self, *, fresh: bool = False) -> dict[tuple[str, str], QueueDescription]:
-        """Return the queues by stream and group, fetching them if stale. Raises LiftbridgeError."""
+        """Return the queues keyed by (stream, group), refetched if stale. Raises LiftbridgeError."""
         async with self._lock:
             begun = time.monotonic()
             if fresh or begun >= self._stale_at:

@@ -21,9 +21,7 @@ MAX_PARAM_LENGTH = 4096
 
 
 class ApiError(Exception):
-    """A failed console request, with its HTTP status, the cause as the message, and the next step
-    in `advice`.
-    """
+    """A failed console request. `status` is the HTTP status, and `advice` tells the user what to do next."""
 
     def __init__(self, status: int, text: str, advice: str = "") -> None:
         super().__init__(text)

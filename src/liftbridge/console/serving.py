@@ -109,8 +109,8 @@ def _is_not_cancellation(record: logging.LogRecord) -> bool:
 class CertificateReloader:
     """An HTTPS context that reloads its certificate when the files change.
 
-    The constructor raises OSError or ValueError. A reload with a mismatched pair is ignored, because the new
-    certificate may be written before its key.
+    The constructor raises OSError or ValueError. If the certificate and the key do not match at a reload, the
+    old certificate stays in use, because a renewal may write the new certificate before its key.
     """
 
     def __init__(self, certificate: Path, key: Path | None) -> None:
@@ -131,12 +131,12 @@ class CertificateReloader:
             await self._files.wait_changed()
             self._files.note_reading()
             try:
-                # Try the files on a scratch context first, since a context keeps a certificate even if it
-                # rejects the key.
+                # Test the files on a throwaway SSLContext first. A failed load would leave the live context
+                # with the new certificate but without its key.
                 self._loaded()
                 load_pair(self.context, self._certificate, self._key, self._phrase)
             except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
-                text = "the changed certificate %s cannot be used: %s; the last one stays in use"
+                text = "the changed certificate %s cannot be used: %s; the previous certificate stays in use"
                 _logger.warning(text, self._certificate, error)
             else:
                 _logger.info("the certificate %s was reloaded", self._certificate)

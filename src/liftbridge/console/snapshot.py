@@ -1,7 +1,7 @@
 """Takes a snapshot of the cluster, which all pages and all browsers share.
 
-The first release and the original Go server report less, and a policy may deny some calls. Unavailable values
-are None, and `missing` gives the reasons.
+Version 0.1 and the original Go server report less information, and an authorization policy may deny some
+calls. Unavailable values are None, and `missing` gives the reasons.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ class ClusterSnapshot:
     missing: tuple[str, ...] = ()
     """The reasons why some values are unknown."""
     disks: Mapping[str, int] = field(default_factory=dict)
-    """Stored bytes by server, assuming that each replica is as large as its leader's log."""
+    """The bytes stored on each server, assuming that each replica is as large as its leader's log."""
     partial: bool = False
     """Whether the snapshot covers only the servers, and not yet the streams."""
 

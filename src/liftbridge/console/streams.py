@@ -1,6 +1,4 @@
-"""The stream list and the stream page. Both are paginated here, because a cluster may have
-100,000 partitions.
-"""
+"""The JSON for the stream list and the stream page, paginated since there may be 100,000 partitions."""
 
 from __future__ import annotations
 
@@ -32,7 +30,7 @@ _ORDERS: dict[str, Callable[[StreamSummary], Any]] = {
 }
 ORDERS = tuple(_ORDERS)
 MAX_PARTITIONS_PER_REQUEST = 500
-"""The partition limit of one `OldestMessageTimes` request, unless a single stream has more."""
+"""The maximum number of partitions in one `OldestMessageTimes` request. A larger stream is sent alone."""
 _COLUMNS = [field for field in FIELDS if field.page]
 _READERS_INTERVAL_FACTOR = (
     10  # the readers page polls at this multiple of the time that its last request took
@@ -72,7 +70,7 @@ def list_document(
     `ORDERS`, `down` sorts in descending order, and `internal` includes the server's internal streams.
     """
     if order not in _ORDERS:
-        raise ApiError(400, f"streams have no order {order[:40]!r}; there are {', '.join(ORDERS)}")
+        raise ApiError(400, f"streams cannot be sorted by {order[:40]!r}; choose one of {', '.join(ORDERS)}")
     words = search.lower().split()
     found = [
         row
@@ -100,9 +98,7 @@ class OldestMessageTimes:
     def __init__(self, poller: ClusterPoller) -> None:
         self._poller = poller
         self._times: dict[str, tuple[int, int | None]] = {}
-        """For each stream, a fingerprint of its partitions' first offsets, and the time of its
-        oldest message.
-        """
+        """For each stream, a hash of its partitions' first offsets, and the time of its oldest message."""
 
     async def add(self, snapshot: ClusterSnapshot, rows: Collection[dict[str, Any]]) -> None:
         """Add the field `oldest` to each stream row. It is None while the time is not known yet."""
@@ -205,7 +201,7 @@ def form_documents() -> list[dict[str, object]]:
 
 
 def settings_documents(settings: StreamSettings | None) -> list[dict[str, object]]:
-    """Return a stream's effective settings, starting with those in the form."""
+    """Return a stream's effective settings, starting with those that the settings form offers."""
     if settings is None:
         return []
     return [

@@ -1,8 +1,8 @@
 """Delivers the new messages of a stream to the browser as they arrive.
 
-The page polls, and `LiveViews` buffers the messages between polls. An endless response would occupy one of
-the six connections per host that all browser tabs share, and some proxies would buffer it. Programs can still
-request one (`TailResponse`), with a JSON line for each batch.
+The page polls, and `LiveViews` buffers the messages between polls. A never-ending HTTP response would occupy
+one of the six connections per host that all browser tabs share, and some proxies would buffer it. Programs
+can still request such a response (`TailResponse`), which has a JSON line for each batch.
 
 Invariants:
 - A fast stream cannot exhaust the memory of the browser or of this process. A batch has a limited number of

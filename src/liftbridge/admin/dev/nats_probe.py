@@ -1,8 +1,8 @@
 """Detects a NATS server that is already running, so that `liftbridge dev` can reuse it.
 
-Many developers have one on port 4222. It is reused only if no other Liftbridge cluster uses the same
+Many developers already run NATS on port 4222. It is reused only if no other Liftbridge cluster uses the same
 namespace on it, because two such clusters would record and respond to each other's messages. The probe sends
-a request to the namespace's discovery subject, and NATS reports immediately if it has no responders.
+a request to the namespace's discovery subject, and NATS reports immediately if it has no subscribers.
 """
 
 from __future__ import annotations

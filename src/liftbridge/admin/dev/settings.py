@@ -54,7 +54,7 @@ def overrides(options: DevSettings, number: int = 1) -> dict[str, object]:
         "nats.embedded": first and not nats,
         "clustering.raft.bootstrap.seed": first,
         "clustering.secret": options.secret,
-        # A plain server disables these, as the original does. In development, every feature should work.
+        # Cursors and the activity stream are off by default, but every feature should work in development.
         "cursors.stream.partitions": 8,
         "activity.stream.enabled": True,
         "data.dir": str(place),
@@ -66,7 +66,7 @@ def overrides(options: DevSettings, number: int = 1) -> dict[str, object]:
 def start_console_process(
     servers: Sequence[str], port: int = CONSOLE_PORT
 ) -> tuple[str, subprocess.Popen[bytes]]:
-    """Start a console that may change these servers, and return its URL and its process.
+    """Start a web console for `servers` with --allow-changes, and return its URL and its process.
 
     The socket is opened before the process starts, so the URL is known immediately and an early browser
     request simply waits. If the port is in use, a free one is chosen. The caller must keep the process
@@ -84,7 +84,7 @@ def start_console_process(
             stdin=subprocess.PIPE,
             stdout=subprocess.DEVNULL,
             pass_fds=(listener.fileno(),),
-            **OWN_GROUP,  # Ctrl-C reaches only the server
+            **OWN_GROUP,  # own process group, so that Ctrl-C reaches the server but not the console
         )
         return f"http://127.0.0.1:{listener.getsockname()[1]}/", process
 

@@ -1,8 +1,8 @@
 """Supervises the local cluster of `liftbridge dev --nodes N`.
 
-The supervisor runs the NATS server, unless one is already running, and each Liftbridge server as a child
-process that the user can kill to try out failures. A server that exits is restarted after a delay. All
-servers start at the same time, because an existing cluster needs a majority to come up.
+The supervisor starts a NATS server unless one is already running. Each Liftbridge server is a child process,
+which the user can kill to try out failures. A server that exits is restarted after a delay. All servers start
+at the same time, because an existing cluster needs a majority to come up.
 
 Invariants: the servers are stopped one at a time while NATS still runs, so that each can transfer its
 leaderships. No server outlives the supervisor, however it exits, because each one stops when its standard
@@ -39,9 +39,10 @@ RESTART_DELAY = 10.0
 
 @dataclass
 class ServerProcess:
-    """A supervised server. `process` is its latest run.
+    """A supervised server. `process` is the child process that was most recently started for it.
 
-    `up` is set once the server has become ready, or once it is clear that it never will; `port` is then 0.
+    `up` is set once the server has become ready, or once it is clear that it never will. In the second case,
+    `port` stays 0.
     """
 
     name: str
@@ -52,7 +53,7 @@ class ServerProcess:
     up: trio.Event = field(default_factory=trio.Event)
 
     def close(self) -> None:
-        """Release the resources of the latest run, which has exited."""
+        """Close the readiness channel of the last child process, which has exited."""
         if self.readiness is not None:
             self.readiness.close()
 

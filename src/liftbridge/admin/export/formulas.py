@@ -1,17 +1,16 @@
 """Escapes CSV text that a spreadsheet would run as a formula.
 
-A spreadsheet that expects another separator splits a cell at a comma, a semicolon, a tab or a line break,
-since quotes protect only the file's own separator. Formulas that would start after such a split are
-escaped too.
+A spreadsheet may assume a different separator than the file uses. It then ignores the quotes and splits a
+cell at a comma, a semicolon, a tab or a line break. Formulas that start after such a split are escaped too.
 """
 
 from __future__ import annotations
 
 import re
 
-# Spreadsheets for East Asian languages also accept the full-width signs.
+# Spreadsheets for East Asian languages also accept the full-width forms of = + - and @.
 FORMULA_SIGNS = r"[=+\-@\uff1d\uff0b\uff0d\uff20]"
-# Matches each position at which a formula could start, by the file's separator.
+# For each CSV separator, a pattern that matches every position at which a formula could start.
 _FORMULAS = {
     separator: re.compile(
         rf'\A(?=\s*{FORMULA_SIGNS})|(?<=[{cuts}\t\r\n])(?=[ "]*[=\uff1d]|"*{FORMULA_SIGNS})'

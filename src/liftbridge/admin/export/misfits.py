@@ -20,7 +20,10 @@ class TypeMismatchError(CommandError):
 
 
 class TypeMismatchPolicy:
-    """A table's `on_misfit` callback, which fails with advice on flags unless nulls are allowed."""
+    """The `on_misfit` callback of a table, called for a value that does not fit its column's type.
+
+    Unless nulls are allowed, it raises an error that suggests which flags to use.
+    """
 
     def __init__(self, path: str, allow_nulls: bool, columns: Sequence[str]) -> None:
         self._path = path

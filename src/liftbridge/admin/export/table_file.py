@@ -1,8 +1,8 @@
 """Writes a table to a Parquet, Arrow or CSV file with pyarrow, which is an optional dependency.
 
 Invariants:
-- A file gets its final name only when it is complete. After an error, a pipe gets no footer, so that its
-  reader cannot mistake partial output for a complete file.
+- A file gets its final name only when it is complete. If the output is a pipe, the file footer is omitted
+  after an error, so that the reader cannot mistake partial output for a complete file.
 - No value is written as null or omitted because of its type, unless `--allow-nulls` is given.
 """
 
@@ -48,7 +48,8 @@ def write_table(table: Table, options: TableFile, warn: Callable[[str], None]) -
     The column types inferred from the first rows usually fit all rows, so they are tried first. If they do
     not, the types are widened and the file is written again.
     """
-    # Widen first if there can be no second attempt (a pipe), or if no error would reveal a narrow type.
+    # Widen the column types up front if the output cannot be rewritten (a pipe), or if a type that is too
+    # narrow would not raise an error.
     if _is_pipe(options.path) or options.allow_nulls or table.has_unknown_types:
         _widen(table)
     else:
@@ -63,8 +64,8 @@ def write_table(table: Table, options: TableFile, warn: Callable[[str], None]) -
 def _widen(table: Table) -> bool:
     try:
         return table.widen()
-    except ValueError as error:  # later rows changed whether the JSON fields get their own columns
-        raise CommandError(f"with all rows, {error}; or give the columns with --schema") from error
+    except ValueError as error:  # later rows need other columns than the first rows suggested
+        raise CommandError(f"after reading all rows: {error}; or give the columns with --schema") from error
 
 
 def _write_file(table: Table, options: TableFile, warn: Callable[[str], None]) -> int:
@@ -99,7 +100,9 @@ def _opened(name: str) -> Iterator[BinaryIO]:
 
 
 class _GuardedFile:
-    """A file wrapper that discards writes outside `passing`, so that pyarrow adds no footer after an error.
+    """A file wrapper that discards all writes except those made inside a `passing()` block.
+
+    This keeps pyarrow from appending the file footer after an error.
 
     If `shown` is true, the file is a terminal, and control characters are escaped.
     """

@@ -48,8 +48,8 @@ class OffsetRanges:
 class LogComparison:
     """The result of comparing a partition's files with the cluster.
 
-    The ranges hold the offsets that differ in the files, are damaged in the files, are missing from the
-    files, or are lost because every replica in the cluster is damaged.
+    `different`, `damaged` and `missing` hold the offsets whose messages are in that state in the files.
+    `lost` holds the offsets that are damaged on every replica in the cluster.
     """
 
     equal: int = 0

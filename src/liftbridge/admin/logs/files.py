@@ -57,8 +57,8 @@ def _is_uuid(name: str) -> bool:
 def has_server(partition: Path) -> bool:
     """Guess whether a server is running on the data directory that contains the partition.
 
-    This does not try the server's lock, because a server that was starting at that moment would find it
-    taken. A wrong guess is harmless: it only affects whether an unfinished write is reported.
+    This does not try to acquire the directory's lock, because holding it even briefly could make a starting
+    server fail. A wrong guess is harmless: it only affects whether an unfinished write is reported.
     """
     lock = partition.absolute().parent.parent.parent / LOCK_FILE
     try:
@@ -132,7 +132,7 @@ def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repai
     """Discard the damaged messages of a log that `inspector` has read. Raises CommandError."""
     if inspector.stream_id is None or inspector.partition is None:
         raise CommandError(
-            f"{partition}: no file identifies its stream; restore one segment file from a copy"
+            f"{partition}: no segment header identifies the stream; restore one segment file from a copy"
         )
     with _lock_data_directory(partition):
         try:
@@ -153,7 +153,7 @@ def _lock_data_directory(partition: Path) -> Iterator[None]:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError as error:
-            raise CommandError(f"a server runs on {lock.parent}; stop it, then repair") from error
+            raise CommandError(f"a server runs on {lock.parent}; stop it, then repair the log") from error
         yield
     finally:
         os.close(descriptor)

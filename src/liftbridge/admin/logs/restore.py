@@ -1,9 +1,9 @@
 """Publishes the messages in log files to a stream of a running server (`liftbridge log restore`).
 
-This recovers messages whose metadata is lost, such as a file-level backup, or a directory that a server kept
-because its cluster does not know the stream. The messages are published as new ones, so any cluster can
-receive them. They get new offsets and timestamps, and keep their order, partition, key, value and headers.
-The files are only read.
+This recovers messages from log files that no cluster has metadata for. Examples are a file-level backup, and
+the leftover directory of a stream that the cluster does not know. The messages are published as new ones, so
+any cluster can receive them. They get new offsets and timestamps, and keep their order, partition, key, value
+and headers. The files are only read.
 
 An error names the first message that was not stored, so that the restore can continue from there. Up to a
 thousand later messages may already be stored, and will then be duplicated.
@@ -23,7 +23,7 @@ from liftbridge.client import Outgoing, PublishFuture
 from liftbridge.log.inspection_results import Finding
 from liftbridge.log.layout import Record
 
-# messages that are published before their acks are awaited
+# The number of messages to publish before waiting for their acks.
 _MAX_IN_FLIGHT = 1000
 
 

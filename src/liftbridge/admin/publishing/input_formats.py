@@ -74,14 +74,14 @@ class MessageDefaults:
 def separator_variants(separator: str) -> tuple[bytes, ...]:
     """Return a key separator both with its backslash escapes resolved and as it was typed.
 
-    Earlier releases did not resolve escapes, so scripts may rely on the second form.
+    Earlier releases did not resolve escapes, so scripts may rely on the literal form.
     """
     typed = raw_bytes(separator)
     return _ESCAPE.sub(lambda found: found[0].decode("unicode_escape").encode("latin-1"), typed), typed
 
 
 class RecordSplitter:
-    """A splitter of input chunks into records. `end` is the terminator, or None for one record in total."""
+    """Splits input chunks into records at the terminator `end`. If `end` is None, all input is one record."""
 
     def __init__(self, name: str, end: bytes | None) -> None:
         self._name = name
@@ -182,7 +182,7 @@ class MessageReader:
         return chunk
 
     def _message(self, record: Any, line: int, *, alone: bool) -> Outgoing | None:
-        """Convert a record to a message, or None for a blank line. `alone` marks the only record."""
+        """Convert a record to a message, or None for a blank line. `alone` means the input has no others."""
         where = f"{self._name}, line {line}"
         if self._form == "json":
             return self._from_json(record, where)
@@ -222,7 +222,7 @@ class MessageReader:
 def _message_of(document: Any, defaults: MessageDefaults) -> Outgoing:
     """Convert a JSON object in the format of `liftbridge subscribe --json`. Raises ValueError."""
     if not isinstance(document, dict):
-        raise ValueError("it is not a JSON object")  # noqa: TRY004  # callers expect ValueError
+        raise ValueError("the input is not a JSON object")  # noqa: TRY004  # callers expect ValueError
     unknown = document.keys() - _FIELDS - _IGNORED_FIELDS
     if unknown:
         raise ValueError(
@@ -237,7 +237,7 @@ def _message_of(document: Any, defaults: MessageDefaults) -> Outgoing:
     found = {name: _header(name, value) for name, value in headers.items()}
     value, key = _bytes(document, "value"), _bytes(document, "key")
     if value is None:
-        raise ValueError("there is no value")
+        raise ValueError("there is no value field in the JSON object")
     headers = {**found, **(defaults.headers or {})}
     return lc.Outgoing(value, defaults.key if key is None else key, headers, partition)
 

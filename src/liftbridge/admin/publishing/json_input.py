@@ -1,7 +1,7 @@
 """Parses JSON input incrementally: one object per line, multi-line objects, or an array of objects.
 
-Each object is returned as soon as it is complete, so an array of any size needs little memory. A value that
-no further input could make valid is reported immediately.
+Each object is returned as soon as it is complete, so an array of any size needs little memory. A syntax error
+is reported immediately, unless it may only mean that the rest of the value has not arrived yet.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ _BETWEEN_ITEMS = re.compile(r"[\s,]*")
 _MAX_TOKEN_LENGTH = 16
 """A parse error this close to the end of the input may only be a truncated keyword or string escape."""
 _LARGE_VALUE_SIZE = 4 << 20
-"""A larger incomplete value is parsed again only after its size has doubled, to keep the total time linear.
-"""
+"""An incomplete value above this size is reparsed only each time it doubles, to keep parsing linear."""
 
 
 class JsonReader:
@@ -34,8 +33,9 @@ class JsonReader:
         self._in_array = False
 
     def feed(self, chunk: bytes, *, last: bool) -> list[tuple[int, Any]]:
-        """Return the values that `chunk` completes, with their line numbers. A ValueError as a value ends
-        the input.
+        """Return the values that `chunk` completes, with their line numbers.
+
+        If the input is invalid, the last item holds a ValueError instead of a value.
         """
         wrong: ValueError | None = None
         try:
@@ -57,7 +57,7 @@ class JsonReader:
             position = start
             if position == len(text):
                 if wrong is None and last and self._in_array:
-                    wrong = ValueError("the array has no end: the input is cut off")
+                    wrong = ValueError("the JSON array has no closing bracket: the input is cut off")
                 break
             try:
                 value, end = self._decode(text, position)
@@ -68,7 +68,7 @@ class JsonReader:
                     )
                 break
             except RecursionError:
-                wrong = ValueError("it is nested too deeply")
+                wrong = ValueError("the JSON value is nested too deeply")
                 break
             found.append((self._line, value))
             self._line += text.count("\n", position, end)

@@ -89,8 +89,8 @@ async def _send(client: Any, subject: str, values: Sequence[bytes], errors: list
                 Exit.FAILED,
             )
         await client.publish(subject, value)
-    # Wait until the server has the batch, which bounds nats-py's buffer. Flush twice, because the first PING
-    # overtakes messages that were queued in the same event loop iteration.
+    # Wait until the server has the batch, which bounds nats-py's buffer. A flush sends a PING; flush twice,
+    # because the first PING can overtake messages that were queued in the same event loop iteration.
     try:
         for _ in range(2):
             await client.flush(timeout=FLUSH_TIMEOUT)

@@ -4,11 +4,12 @@ The key, value and headers are kept byte for byte, except for headers that appli
 `Nats-Msg-Id` would make the leader drop the message as a duplicate, and the `Nats-Expected-*` conditions no
 longer hold. The message gets a new producer sequence number, and its time to live restarts.
 
-A copy of a dead letter would only be a second dead letter. Unless another stream is named, its job is retried
-instead, for the one group in which it failed.
+Republishing a dead letter to its own stream would only create a second dead letter. In that case the failed
+job is retried instead, and only for the group in which it failed.
 
-Invariant: the message keeps its subject only if the target stream records that subject. A copied stream's
-messages carry the subjects of the original stream, and must not be published there by mistake.
+Invariant: the message keeps its subject only if the target stream records that subject. The messages of a
+copied stream still have the original stream's subjects, so publishing on those subjects would add the
+messages to the original.
 """
 
 from __future__ import annotations
@@ -90,8 +91,8 @@ async def prepare(
 def _job_of(message: Message, stream: str) -> DeadJobRef | None:
     """Return the job that a dead letter stands for, or None for any other message.
 
-    The job's stream is derived from the dead-letter stream's name, because the header is stale after a
-    restore under a new name.
+    The job's stream is derived from the dead-letter stream's name, because the stream name in the message's
+    header is stale if the streams were restored from a backup under a new name.
     """
     try:
         group, partition, offset = (
@@ -105,7 +106,7 @@ def _job_of(message: Message, stream: str) -> DeadJobRef | None:
 
 
 async def retry(client: lc.Client, job: DeadJobRef) -> str:
-    """Retry a dead job and return a sentence about the result. Raises CommandError if its queue lacks it."""
+    """Retry a dead job and describe the result. Raises CommandError if the job can no longer be retried."""
     name = f"job {job.offset} of partition {job.partition} of stream {job.stream}"
     as_new_job = f"`--to {shlex.quote(job.stream)}` publishes it as a new job, for all groups"
     try:
@@ -114,7 +115,7 @@ async def retry(client: lc.Client, job: DeadJobRef) -> str:
         text = f"this is a dead letter, and the server cannot retry a single job ({error.message})"
         raise CommandError(f"{text}. `queue retry` retries all dead jobs, and {as_new_job}") from error
     except lc.NotFoundError as error:
-        text = f"this is the dead letter of {name}, whose queue is gone: {error.message}"
+        text = f"this is the dead letter of {name}, whose queue no longer exists: {error.message}"
         raise CommandError(f"{text}. {as_new_job}", Exit.NOT_FOUND) from error
     if before is lc.JobState.FINISHED:
         text = f"this is the dead letter of {name}, which has since been done, dropped or erased"
@@ -124,7 +125,10 @@ async def retry(client: lc.Client, job: DeadJobRef) -> str:
 
 
 async def publish(client: lc.Client, plan: RepublishPlan) -> Ack:
-    """Publish the planned message. On a subject, the ack may come from another stream that records it."""
+    """Publish the planned message and return its ack.
+
+    If the message is published on a subject, the ack may come from any stream that records that subject.
+    """
     value, key, headers = plan.message.value, plan.message.key, plan.message.headers
     if plan.subject:
         ack = await client.publish_to_subject(plan.subject, value, key=key, headers=headers)
@@ -143,7 +147,7 @@ def describe_ack(ack: Ack) -> str:
 
 async def _read(client: lc.Client, stream: str, partition: int, offset: int) -> Message:
     if offset <= (await client.partition(stream, partition)).high_watermark:
-        # Read in reverse, where an offset before the oldest message is not an error.
+        # Read in reverse, because a reverse subscription accepts an offset before the oldest message.
         async with client.subscribe(stream, partition, start=offset, stop=offset, reverse=True) as messages:
             async for message in messages:
                 if message.offset == offset:

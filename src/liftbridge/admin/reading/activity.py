@@ -69,7 +69,7 @@ async def events(
 
 
 def decode_event(message: lc.Message) -> ActivityEvent | None:
-    """Decode an event, or return None for a foreign message that was published on the activity subject."""
+    """Decode an event, or return None if the message is not a valid activity event."""
     from google.protobuf.message import DecodeError
 
     from liftbridge.proto import api_pb2

@@ -35,8 +35,8 @@ async def newest_offsets(client: lc.Client, info: StreamInfo, partitions: Sequen
         partition = info.partitions.get(number)
         if partition is None:
             continue  # the subscription will report the missing partition
-        # Fall back to the stream's metadata if the partition is paused, or if the client may subscribe but
-        # not fetch partition metadata.
+        # Ask the partition's leader. If the partition is paused or the client lacks permission for that call,
+        # use the offset in the stream's metadata.
         with suppress(lc.PermissionDeniedError):
             if not partition.paused:
                 partition = await client.partition(info.name, number)
@@ -69,7 +69,7 @@ async def progress_steps(
     except lc.PartitionReadonlyError:
         return
     except lc.RpcError as error:
-        # The server reports an empty range as an error. That is expected if it ends at a time or `latest`.
+        # The server reports an empty range as an error. Ignore that error if `stop` is a time or `latest`.
         empty = isinstance(error, lc.InvalidArgumentError) or error.reason == lc.Reason.EMPTY_RANGE
         if not empty or not (stop == "latest" or is_time(stop)):
             raise

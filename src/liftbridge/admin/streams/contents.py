@@ -1,8 +1,8 @@
 """Collects the offsets and problems of a stream's partitions.
 
 Only a partition's leader knows its offsets, so the contacted server gathers them from all leaders in one
-call. A server of the first release cannot do that; the offsets then come from its own metadata, which covers
-only its own replicas.
+call. A server of version 0.1 cannot do that; the offsets then come from its own metadata, which covers only
+its own replicas.
 
 A value that no server could provide is None here, `unknown` in a table, and null in JSON.
 """
@@ -139,7 +139,7 @@ def problem_document(problem: Problem) -> dict[str, object]:
 
 
 async def find_dead_letters(client: lc.Client, name: str, done: lc.Erasure) -> list[int] | None:
-    """Return the offsets of the erased jobs' dead letters, or None if they cannot be read."""
+    """Return the offsets of dead letters that copy the erased messages, or None if the search fails."""
     dead, jobs = name + DEAD_LETTER_SUFFIX, {b"%d" % each for each in done.offsets}
     headers = {f"{DEAD_LETTER_HEADER}Partition": b"%d" % done.partition, f"{DEAD_LETTER_HEADER}Offset": None}
     if len(jobs) == 1:

@@ -206,7 +206,10 @@ async def _wait_until_drained(client: lc.Client, broker: str) -> list[tuple[str,
 
 
 async def _broker_in_state(client: lc.Client, broker: str, state: BrokerState) -> BrokerStatus | None:
-    """Return a server's status, or None once it is removed. Raises CommandError if it has left `state`."""
+    """Return a server's status, or None once it is removed.
+
+    Raises CommandError if the server is neither in `state` nor fenced: the operation was then cancelled.
+    """
     found = (await client.cluster.status()).broker(broker)
     if found is not None and found.state not in (state, lc.BrokerState.FENCED):
         raise CommandError(

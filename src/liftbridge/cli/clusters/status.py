@@ -2,7 +2,7 @@
 
 The first line and the exit status show whether an operator has to act. Operations that an operator requested,
 such as a drain or a reassignment, are shown but do not count as problems. Only partitions with problems are
-listed, so a healthy cluster of any size takes three lines.
+listed, so the output for a healthy cluster of any size is three lines long.
 """
 
 from __future__ import annotations

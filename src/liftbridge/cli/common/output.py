@@ -121,8 +121,7 @@ def _aligned(row: Sequence[str], widths: Sequence[int], numeric: Sequence[bool])
 
 
 class TerminalReporter:
-    """The `BackupReporter` for backups, restores and copies, which shows notes and progress on standard
-    error."""
+    """A `BackupReporter` that shows notes and progress on standard error."""
 
     def __init__(self, write_note: Callable[[str], None] = note) -> None:
         self._write_note = write_note

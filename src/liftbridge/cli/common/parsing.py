@@ -1,4 +1,4 @@
-"""The argument parser of all commands. It accepts flags in any position and suggests misspelt ones.
+"""The argument parser of all commands. It accepts flags in any position and suggests fixes for typos.
 
 argparse sets an optional positional argument to None as soon as a flag precedes it, so `publish NAME --key K
 VALUE` would fail. This parser therefore reorders the command line first: flags with their values, then `--`,
@@ -116,7 +116,10 @@ class CommandParser(argparse.ArgumentParser):
 
 @cache
 def _help_width() -> int:
-    """Return the width of help texts. argparse's own lookup imports a slow module and runs for every flag."""
+    """Return the width of help texts.
+
+    argparse's default would import a slow module and query the terminal again for every flag.
+    """
     columns = os.environ.get("COLUMNS", "")
     if columns.isdecimal() and int(columns):
         return int(columns) - 2
@@ -155,7 +158,7 @@ def integer(minimum: int, maximum: int = 2**31 - 1) -> Callable[[str], int]:
 
 
 def argument(parse: Callable[[str], _T]) -> Callable[[str], _T]:
-    """Wrap `parse` as an argparse type that shows its ValueError, which argparse would hide."""
+    """Wrap `parse` as an argparse type that shows the message of a ValueError, which argparse would hide."""
 
     def parsed(text: str) -> _T:
         try:

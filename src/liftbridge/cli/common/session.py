@@ -52,7 +52,7 @@ def add_connection(parser: argparse.ArgumentParser) -> None:
 
 
 def add_client_action(parser: argparse.ArgumentParser, action: ClientAction) -> None:
-    """Add the connection flags, and run `action` as a short command (see `run`)."""
+    """Add the connection flags, and make the command call `run` with `action` and `short=True`."""
     add_connection(parser)
     parser.set_defaults(run=lambda options: run(options, action, short=True))
 
@@ -206,7 +206,7 @@ def confirm(options: argparse.Namespace, question: str, done: str) -> int | None
 
 
 def run_confirmed(options: argparse.Namespace, action: ClientAction, question: str | None, done: str) -> int:
-    """Run a short command once the user has confirmed `question`, if there is one."""
+    """Ask the user to confirm `question` unless it is None, and then run `action` with `short=True`."""
     refusal = None if question is None else confirm(options, question, done)
     return run(options, action, short=True) if refusal is None else refusal
 

@@ -36,7 +36,7 @@ if TYPE_CHECKING:
 
 _COUNT_HEADINGS = ("WORKERS", "WAITING", "IN PROGRESS", "DELAYED", "DEAD", "DONE", "OLDEST", "DELIVERIES/JOB")
 _PURGED = {"open": "open job", "dead": "dead job", "queue": "job"}
-# The result messages of `retry` and `drop`, by the job's previous state.
+# The result messages of `retry` and `drop`, keyed by the job's previous state.
 _RETRIED = {
     "dead": "is sent back",
     "delayed": "is due now",
@@ -266,7 +266,7 @@ async def _retry(options: argparse.Namespace, client: lc.Client, output: Command
         )
     if jobs.remaining:
         text = f"the queue has no room for {counted(jobs.remaining, 'more dead job')}"
-        raise CommandError(f"{text}: repeat the command when its workers have done some")
+        raise CommandError(f"{text}: repeat the command when the workers have finished some jobs")
 
 
 async def _drop(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:

@@ -46,7 +46,7 @@ LIFTBRIDGE_ENCRYPTION_KEY."""
 
 
 def parser() -> argparse.ArgumentParser:
-    # The first release accepted abbreviated flags here.
+    # Version 0.1 accepted abbreviated flags for this command, so they must keep working.
     top = CommandParser(
         prog="liftbridge log",
         description="Verify, dump and repair log files, or republish their messages.",

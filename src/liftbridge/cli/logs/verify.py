@@ -29,7 +29,7 @@ from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
 
 MAX_FINDINGS = 1000  # kept per partition; further findings are only counted
-LIVE_ATTEMPTS = 3  # a concurrent write can look like damage, so a live log that seems damaged is read again
+LIVE_ATTEMPTS = 3  # a running server's write can look like damage, so such a log is read again
 
 
 def verify_all(options: argparse.Namespace, partitions: list[Path]) -> int:

@@ -26,7 +26,7 @@ def add_header_filter(parser: argparse._ActionsContainer) -> None:
 
 
 def headers_of(options: argparse.Namespace) -> dict[str, bytes | None] | None:
-    """Return the required headers, or None if one name is given two values so that no message can match."""
+    """Return the `--header` filters, or None if they require two different values for the same header."""
     headers: dict[str, bytes | None] = {}
     for name, sign, text in (each.partition("=") for each in options.header):
         if not sign:

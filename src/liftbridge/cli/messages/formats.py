@@ -1,6 +1,7 @@
 """The output formats of `subscribe` and `get`, including kcat-style `--format` strings.
 
-Invariant: a format string is validated before anything is read. It prints keys, values and headers unchanged.
+Invariant: a format string is validated before anything is read. Keys, values and headers are inserted without
+escaping.
 """
 
 from __future__ import annotations
@@ -73,14 +74,16 @@ def message_format(text: str) -> Callable[[Message], bytes]:
         if len(found) == len(b"\\x00"):
             return bytes.fromhex(found[2:].decode()).replace(b"%", b"%%")
         known = b" ".join([*_FIELDS, *_ESCAPES, b"\\xNN"]).decode()
-        raise ValueError(f"the format has {found.decode(errors='replace')!r}; it may have {known}")
+        raise ValueError(
+            f"the format has {found.decode(errors='replace')!r}, which is unknown; it may have {known}"
+        )
 
     template = _SPECIAL.sub(translate, raw_bytes(text))
     return lambda message: template % tuple([field(message) for field in fields])
 
 
 def formatter_of(options: argparse.Namespace, *, several: bool) -> Callable[[Message], bytes]:
-    """Return the message formatter. With `several` partitions, each line starts with the partition."""
+    """Return the message formatter. If `several` is true, the default format shows the partition."""
     if options.format is not None:
         if options.json:
             raise CommandError("--format cannot be used with --json: choose one form", Exit.USAGE)

@@ -114,10 +114,9 @@ def _number(position: object) -> int:
 
 
 def check_offsets(start: object, stop: object, ends: Mapping[int, int], warn: Callable[[str], None]) -> None:
-    """Raise CommandError for an offset that must be a Unix time, and warn if the start offset does not
-    exist yet.
+    """Reject an offset that looks like a Unix time, and warn if the start offset does not exist yet.
 
-    `ends` has the newest offset of each partition.
+    `ends` has the newest offset of each partition. Raises CommandError.
     """
     end = max(ends.values(), default=-1)
     for flag, position in (("--from", start), ("--to", stop)):

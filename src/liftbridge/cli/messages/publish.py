@@ -6,7 +6,7 @@ message without an ack is then resent and stored only once. With `--nats` the co
 messages and bypasses the Liftbridge server.
 
 The first failure stops the command, once the acks of earlier messages have arrived. The error names the
-failed message and counts the messages that were stored, were refused, or have an unknown tally.
+failed message and counts the messages that were stored, were refused, or have an unknown outcome.
 """
 
 from __future__ import annotations
@@ -58,7 +58,7 @@ _PARTITIONERS: dict[str, Callable[[], Partitioner]] = {
     "key": lambda: lc.by_key,
     "round-robin": lambda: lc.RoundRobin(),
 }
-_MAX_PENDING_BATCHES = 16  # batches that may await their acks, in addition to the publisher's own limit
+_MAX_PENDING_BATCHES = 16  # sent batches whose acks have not been counted yet
 
 
 def parser() -> argparse.ArgumentParser:
@@ -198,7 +198,7 @@ def _check(options: argparse.Namespace) -> None:
     elif options.nats is not None and (options.stream or options.key is not None or options.header):
         wrong = "--nats sends plain NATS messages, and cannot be combined with --stream, --key or --header"
     elif options.nats is not None and options.delay:
-        wrong = "a delay is a header, which --nats does not send: leave --nats out"
+        wrong = "a job delay is stored in a header, and --nats sends no headers: leave --nats out"
     elif options.nats is not None and "@" in options.nats:
         wrong = "everybody on this machine can see a secret in --nats: put it into a file for --nats-creds"
     if wrong:
@@ -236,7 +236,7 @@ async def _to_stream(options: argparse.Namespace, client: lc.Client, output: Com
 async def _publish_pipelined(
     options: argparse.Namespace, client: lc.Client, output: CommandOutput, partitioner: Partitioner | None
 ) -> None:
-    """Publish the input with many messages in flight, and report the tally."""
+    """Publish the input with many messages in flight, and report how many were stored."""
     tally = PublishTally(output, options.name, single=options.value is not None, verbose=options.verbose)
     sent, settled = anyio.create_memory_object_stream["SentBatch"](_MAX_PENDING_BATCHES)
     noted = partitioner is not None
@@ -263,7 +263,10 @@ async def _publish_pipelined(
 
 
 def _with_default_partition(message: lc.Outgoing, partitioner: Partitioner | None) -> lc.Outgoing:
-    """Set partition 0 on a keyed message, to avoid a client warning that names Python arguments."""
+    """Send a message that has a key but no partition or partitioner explicitly to partition 0.
+
+    The client would otherwise log a warning that refers to Python arguments rather than to flags.
+    """
     by_default = message.key and message.partition is None and partitioner is None
     return message._replace(partition=0) if by_default else message
 
@@ -289,15 +292,13 @@ class PublishTally:
     verbose: bool = False
     stored: int = 0
     duplicates: int = 0
-    """Messages whose id the stream already had. They are included in `stored`."""
+    """Messages that the stream deduplicated by their Nats-Msg-Id. They are included in `stored`."""
     refused: int = 0
     unknown: int = 0
     unacked: int = 0
     """Messages sent with the ack policy NONE."""
     maybe_lost: int = 0
-    """The subset of `unacked` that was refused or sent on a call that failed. The client has logged
-    the cause.
-    """
+    """How many of the `unacked` messages may be lost, because they were refused or their RPC failed."""
     first_failure: tuple[int, lc.LiftbridgeError] | None = None
     input_error: CommandError | None = None
     _reading: anyio.CancelScope | None = None
@@ -305,7 +306,8 @@ class PublishTally:
     async def next_batch(self, batches: AsyncIterator[list[NumberedMessage]]) -> list[NumberedMessage]:
         """Return the next batch to publish, or an empty list at the end of the input or after a failure.
 
-        A failure cancels only the reading, so every batch that reaches the publisher also reaches `settle`.
+        A failed publish cancels only the reading of input, so `settle` still counts every batch that was
+        already sent.
         """
         batch: list[NumberedMessage] = []
         if self.first_failure is None:
@@ -340,7 +342,7 @@ class PublishTally:
             acks.append(ack)
 
     def failed(self, number: int, error: lc.LiftbridgeError) -> None:
-        """Count a message that was refused or whose tally is unknown."""
+        """Count a message that was refused or whose outcome is unknown."""
         self.first_failure = self.first_failure or (number, error)
         if isinstance(error, lc.UnknownOutcomeError):
             self.unknown += 1
@@ -379,7 +381,7 @@ class PublishTally:
         if self.maybe_lost:
             text = f"up to {self.maybe_lost} of {self.unacked} messages are lost"
             raise CommandError(
-                f"{text}; --ack leader retries after a broken call, and names each refused message"
+                f"{text}; with --ack leader, failed requests are retried and refused messages are reported"
             )
         if self.duplicates and not self.single:
             self.output.note(
@@ -463,8 +465,8 @@ async def _explain_missing_ack(client: lc.Client, subject: str) -> str:
                 f"{' and '.join(map(repr, stream.subjects))}; publish on that, or to the stream with --stream"
             )
     return (
-        f"no ack came for what was published on {subject!r}; perhaps no stream records the subject "
-        "(`liftbridge stream list`), or what records it is paused or read-only"
+        f"no ack came for the message published on {subject!r}; perhaps no stream records the subject "
+        "(`liftbridge stream list`), or the stream that records it is paused or read-only"
     )
 
 

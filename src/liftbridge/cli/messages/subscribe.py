@@ -40,7 +40,7 @@ if TYPE_CHECKING:
     from liftbridge.client import Message, StartPosition, StopPosition, StreamInfo
 
 _LIVENESS_POLL_INTERVAL = 0.5  # seconds
-# Options that select what to read. With --group, the group's assignment decides that.
+# Options that conflict with --group, because the consumer group decides what each member reads.
 _NOT_WITH_GROUP = ("partition", "all_partitions", "stop", "reverse", "resume", "read_replica", "follow")
 
 
@@ -185,7 +185,7 @@ async def _stream(client: lc.Client, name: str) -> StreamInfo:
 
         for info in (await client.metadata()).streams.values():
             if any(covers(subject.split("."), name.split(".")) for subject in info.subjects):
-                text = f"{name!r} is a subject, which stream {info.name!r} records: subscribe to that"
+                text = f"{name!r} is a subject, which stream {info.name!r} records: subscribe to that stream"
                 raise CommandError(text, Exit.NOT_FOUND) from None
         raise
 
@@ -197,7 +197,7 @@ def _partitions(options: argparse.Namespace, info: StreamInfo, output: CommandOu
     chosen = sorted(set(options.partition or [0]))
     missing = [number for number in chosen if number not in info.partitions]
     if missing:
-        text = f"stream {info.name!r} has no partition {missing[0]}; `liftbridge stream info` shows them"
+        text = f"stream {info.name!r} has no partition {missing[0]}; see `liftbridge stream info`"
         raise CommandError(text, Exit.NOT_FOUND)
     if options.partition is None and len(info.partitions) > 1:
         output.note(
@@ -339,7 +339,7 @@ class _PartitionReader:
         reverse: bool = False,
         finite: bool = False,
     ) -> Batches:
-        """Yield batches from one partition. `finite` means that the log already reaches `stop`."""
+        """Yield batches from one partition. `finite` means that `stop` is not after the end of the log."""
         from liftbridge.client.values import nanoseconds_of
 
         floor = nanoseconds_of(stop) if reverse and is_time(stop) else None  # type: ignore[arg-type]
@@ -413,7 +413,7 @@ async def _report_outages(subscriptions: Sequence[lc.Subscription]) -> None:
 
 
 class _MessagePrinter:
-    """The writer of matching messages from all partitions. It calls `on_limit` after `--count` messages."""
+    """Prints the matching messages of all partitions, and calls `on_limit` after `--count` messages."""
 
     def __init__(
         self,

@@ -163,7 +163,7 @@ def _check(options: argparse.Namespace, output: CommandOutput) -> None:
         text = f"{options.to} does not end in .parquet, .arrow or .csv: rename it, or give --format"
         raise CommandError(text, Exit.USAGE)
     if options.format == "csv" and "bytes" in (options.key_as, options.value_as):
-        raise CommandError("CSV cannot have bytes: choose text or base64", Exit.USAGE)
+        raise CommandError("CSV cannot have bytes in a column: choose text or base64", Exit.USAGE)
     if options.to == "-" and output.terminal and options.format != "csv":
         raise CommandError(
             f"{options.format} cannot be written to a terminal: name a file with --to", Exit.USAGE

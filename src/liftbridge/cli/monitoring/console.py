@@ -94,7 +94,7 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def connection_flags(options: argparse.Namespace) -> tuple[str, ...]:
-    """Return the connection flags for the command lines that the console displays, with only one server."""
+    """Return the connection flags for the commands that the console shows, with only the first server."""
     words = [word for server in (options.server or ())[:1] for word in ("--server", server)]
     for name in _CONNECTION_OPTIONS:
         if getattr(options, name) is not None:

@@ -30,7 +30,7 @@ if TYPE_CHECKING:
 
 
 def parser() -> argparse.ArgumentParser:
-    # The first release accepted abbreviated flags here.
+    # Version 0.1 accepted abbreviated flags for this command, so they must keep working.
     parser = CommandParser(
         prog="liftbridge dev",
         description="Start a local server or cluster together with a NATS server, for development.",

@@ -3,8 +3,8 @@
 A failed start prints one line on standard error and exits with status 1. A service manager that started the
 server is notified of its state (`broker/obs/notify.py`).
 
-If standard error goes to the systemd journal, that line is logged with critical priority. A failure that only
-the operator can correct then exits with status 2, so that the unit does not keep restarting the server.
+If standard error goes to the systemd journal, the error line is logged with critical priority. A failure that
+only the operator can correct then exits with status 2, so that the unit does not keep restarting the server.
 """
 
 from __future__ import annotations

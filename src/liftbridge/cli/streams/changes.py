@@ -61,7 +61,7 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: CommandOu
         changes[name] for name in changes if name.startswith("retention_")
     ):
         output.note(
-            "dead letters that this limit removes before their jobs can no longer be listed or retried"
+            "once this retention limit removes a dead letter, its job can no longer be listed or retried"
         )
     subjects = {"added_subjects": added, "removed_subjects": removed} if added or removed else {}
     if output.as_json:
@@ -91,7 +91,10 @@ async def _note_delayed_jobs(
 
 
 async def _check_recorded(client: lc.Client, name: str, subjects: list[str]) -> None:
-    """Raise CommandError if the stream lacks a subject. Servers accept that case so that retries are safe."""
+    """Raise CommandError if the stream does not record one of the subjects to be removed.
+
+    The server silently ignores such a subject, so that a retried request does not fail.
+    """
     recorded = (await client.stream(name)).subjects
     for subject in subjects:
         if subject not in recorded:

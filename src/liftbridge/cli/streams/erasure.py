@@ -71,8 +71,9 @@ async def _erase(options: argparse.Namespace, client: lc.Client, output: Command
     if not done.complete:
         left = "; ".join(f"{each.broker} ({each.reason})" for each in done.pending)
         raise CommandError(
-            f"nobody can read {_offsets_text(done.offsets)} any more, but these servers have "
-            f"still to erase their files: {left}. They do so by themselves; repeat the command to check",
+            f"nobody can read {_offsets_text(done.offsets)} any more, but these servers have not "
+            f"yet erased the data on disk: {left}. They will do so automatically; repeat the command to "
+            "check",
             Exit.UNHEALTHY,
         )
 
@@ -89,7 +90,7 @@ def _note_remaining_copies(output: CommandOutput, name: str, letters: Sequence[i
         )
     if name.endswith(DEAD_LETTER_SUFFIX):
         output.note(
-            f"a dead letter is a copy of a job: erase that in stream "
+            f"a dead letter is a copy of a job: erase the job in stream "
             f"{plain(name.removesuffix(DEAD_LETTER_SUFFIX))} too"
         )
     output.note(

@@ -22,7 +22,7 @@ _RETENTION_HELP = (
     "Smaller segments make the limits more precise."
 )
 
-# Numbers come first, then switches, then words.
+# The order in --help: numeric settings, then switches, then settings with a list of choices.
 _FLAG_SETTINGS = sorted(
     (setting for setting in SETTINGS.values() if setting.help),
     key=lambda setting: {"switch": 1, "word": 2}.get(setting.kind, 0),

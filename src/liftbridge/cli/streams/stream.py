@@ -234,7 +234,7 @@ async def _resume(options: argparse.Namespace, client: lc.Client, output: Comman
     wanted = options.partition or sorted(info.partitions)
     for number in wanted:
         if number not in info.partitions:
-            text = f"stream {options.name!r} has no partition {number}; `liftbridge stream info` shows them"
+            text = f"stream {options.name!r} has no partition {number}; see `liftbridge stream info`"
             raise CommandError(text, Exit.NOT_FOUND)
     paused = [number for number in wanted if info.partitions[number].paused]
     for number in paused:

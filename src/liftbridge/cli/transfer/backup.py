@@ -127,7 +127,7 @@ async def _to_storage(
 async def _to_device(
     options: argparse.Namespace, client: lc.Client, path: Path, names: Sequence[str]
 ) -> None:
-    """Write a backup directly to a named pipe or a device, which a renamed file would replace."""
+    """Write a backup directly to a named pipe or a device, without the usual temporary file and rename."""
 
     def opened() -> BinaryIO:
         return path.open("wb")
@@ -167,7 +167,7 @@ async def _selected_streams(options: argparse.Namespace, client: lc.Client) -> S
         raise CommandError("name the streams to back up, or give --all", Exit.USAGE)
     for name in options.streams:
         if name in RESERVED_NAMES:
-            text = f"stream {name!r} belongs to the servers; positions are in the backups of their streams"
+            text = f"stream {name!r} belongs to the servers; the backup of a stream includes its positions"
             raise CommandError(text, Exit.USAGE)
     known = (await client.metadata()).streams
     missing = [name for name in options.streams if name not in known]

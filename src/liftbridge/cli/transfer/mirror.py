@@ -97,7 +97,7 @@ def _add_promote(promote: argparse.ArgumentParser) -> None:
 
 def _one_subject(subjects: list[str]) -> str:
     if len(subjects) > 1:
-        text = "--subject names one subject; add the others with `liftbridge stream edit --add-subject`"
+        text = "a mirror takes only one --subject; add others with `liftbridge stream edit --add-subject`"
         raise CommandError(text, Exit.USAGE)
     return subjects[0]
 
@@ -147,7 +147,7 @@ async def _list(options: argparse.Namespace, client: lc.Client, output: CommandO
 
 
 def _progress(partitions: Sequence[PartitionSummary]) -> tuple[int | None, int | None]:
-    """Return the total lag and the time up to which all partitions are complete, each None if unknown."""
+    """Return a mirror's total lag and the time up to which it has copied everything, each None if unknown."""
     lags = [None if each.contents is None else each.contents.mirror_lag for each in partitions]
     times = [None if each.contents is None else each.contents.mirror_time for each in partitions]
     lag = None if None in lags else sum(filter(None, lags))

@@ -1,8 +1,8 @@
 """`liftbridge restore`: restores streams from a backup into a running cluster.
 
-`--dry-run` also serves to verify a backup, on a machine without a server or against the cluster that still
-has the streams. It therefore reports an unreachable server, a missing permission and an existing stream name
-only as notes. Any other reason for which the restore would fail also fails the dry run.
+`--dry-run` is also used to verify a backup, either without a server or against the cluster that the backup
+came from. An unreachable server, a missing permission and a stream that already exists therefore cause only
+warnings. Any other reason for which the restore would fail also fails the dry run.
 """
 
 from __future__ import annotations
@@ -108,7 +108,7 @@ def _run(options: argparse.Namespace) -> int:
 def _list(options: argparse.Namespace, output: CommandOutput) -> None:
     """Show the backups in object storage."""
     if not is_url(options.file):
-        raise CommandError("--list is for object storage; --dry-run shows what a file has", Exit.USAGE)
+        raise CommandError("--list is for object storage; --dry-run lists the contents of a file", Exit.USAGE)
     from liftbridge.backup.objects.reading import ObjectBackupReader
 
     reader, rows = ObjectBackupReader(options.file, output.note), []
@@ -132,7 +132,8 @@ def _list(options: argparse.Namespace, output: CommandOutput) -> None:
 def _blocks(options: argparse.Namespace) -> Iterator[NextBlock]:
     """Open the backup, and yield an async function that returns its next block."""
     with _stored_blocks(options) if is_url(options.file) else open_backup_file(options.file) as blocks:
-        # A read from a pipe may block for long, and an interrupted restore must still be able to clean up.
+        # A read from a pipe can block indefinitely, so abandon its thread on Ctrl-C and let the restore clean
+        # up.
         yield lambda: trio.to_thread.run_sync(next, blocks, abandon_on_cancel=True)
 
 
