@@ -8,7 +8,7 @@ been sent.
   `run` returns or is cancelled.
 - The child also exits if this process is killed with SIGKILL (see `guarded`). Otherwise the next server would
   find the NATS port in use.
-- A port that the system has chosen stays the same over restarts, because clients know it.
+- If the kernel chose the port, restarts reuse it, so that clients can reconnect.
 - Unless the user supplies a configuration file, NATS requires the login that this server is configured with.
 """
 
@@ -105,7 +105,8 @@ class _NatsProcess:
     guard: int  # writing end of the guard's pipe
 
     def release_guard(self) -> None:
-        """End the guard without killing nats-server. Call it only after the process has been reaped."""
+        """Stop the guard process, whose job is to kill nats-server if this process dies. Call this only after
+        nats-server has been reaped."""
         with contextlib.suppress(BrokenPipeError):  # the guard has ended already
             os.write(self.guard, b"gone\n")
         os.close(self.guard)
@@ -269,7 +270,8 @@ class EmbeddedNats:
         return command
 
     def _write_config(self) -> Path:
-        """Write settings for a server without a configuration file. They suit a log that receives bursts."""
+        """Write the default configuration file for nats-server, with limits that tolerate
+        bursts of messages."""
         path = self._runtime_dir / "nats-server.conf"
         lines = [
             f"host: {_quoted(self._host)}",
@@ -280,7 +282,7 @@ class EmbeddedNats:
         if self._login:
             login = ", ".join(f"{key}: {_quoted(value)}" for key, value in self._login.items())
             lines.append(f"authorization {{ {login} }}")
-        path.unlink(missing_ok=True)  # so that the new file has these permissions
+        path.unlink(missing_ok=True)  # the mode 0o600 applies only to a newly created file
         descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
             file.write("".join(f"{line}\n" for line in lines))
@@ -289,7 +291,8 @@ class EmbeddedNats:
     # Readiness
 
     async def _wait_ready(self, process: trio.Process) -> str | None:
-        """Return the URL when the server accepts clients; None if it ends before or takes too long."""
+        """Return the URL when the server accepts clients; None if it exits first or does not
+        start in time."""
         with trio.move_on_after(_READY_SECONDS):
             while process.poll() is None:
                 url = self._listed_url(process.pid)
@@ -383,7 +386,7 @@ async def _greets(url: str) -> bool:
         stream = await trio.open_tcp_stream(parts.hostname, parts.port)
         async with stream:
             if parts.scheme == "tls":
-                return True  # it may wait for the TLS handshake
+                return True  # the server may send its INFO only after the TLS handshake
             greeting = b""
             while b"\n" not in greeting:
                 received = await stream.receive_some(_LINE_MAX_BYTES)

@@ -13,7 +13,7 @@ Invariants:
   it is closed.
 * Read callbacks run one at a time and never block. An exception from a callback is raised by the `read_ready`
   call that registered it.
-* The poller keeps the thread only while Trio has nothing else to run.
+* The poller returns to Trio's run loop whenever another task is ready to run.
 """
 
 from __future__ import annotations

@@ -2,8 +2,8 @@
 
 The keys `host` and `port` set the address for clients, and `clustering.host` and `clustering.port` set one
 for servers only. A server also announces all addresses of its machine, and other servers use the first one
-that responds with the expected identity. Servers that share only NATS can therefore find each other, for
-example in containers on one network, even if clients reach them at different ports.
+that responds with the expected identity. Servers therefore need only a common NATS server to find each other,
+even if clients reach them at other ports, as with containers on one network.
 
 The listening address is always announced, with one exception: if it is a loopback address and
 `clustering.host` or `clustering.port` is set, other servers are expected to connect through a proxy.
@@ -76,10 +76,10 @@ def find_own_addresses(
     """Determine the addresses of this server. This may block on DNS.
 
     Args:
-        bound: where it listens. `0.0.0.0` means all IPv4 addresses, `::` and "" all addresses.
+        bound: the listening address. `0.0.0.0` means all IPv4 addresses, `::` and "" all addresses.
         client: the configured address for clients, None without one.
-        cluster_host, cluster_port: the configured address for servers. Without a host, the port belongs to
-            the host for clients. The port 0 is the one of `bound`.
+        cluster_host, cluster_port: the configured address for servers. Without `cluster_host`, the host of
+            `client` is used. Port 0 stands for the listening port.
         outgoing: the local addresses of the connections to NATS.
         certificate: the server's certificate file, or None without TLS.
         external: as in `AdvertisedAddresses`.

@@ -54,7 +54,7 @@ def bind_advice(error: OSError, setting: str) -> str:
             f"{setting}"
         )
     if _is_foreign(error):
-        return f"name an address that this machine has, or only the port for all of them, with {setting}"
+        return f"name an address that this machine has, or only a port to use all addresses, with {setting}"
     return f"choose another address with {setting}"
 
 

@@ -3,8 +3,8 @@
 There are three connections to NATS, so that a slow one delays no other: `streams` receives the messages of
 partitions, `acks` sends acks, and `publishes` sends what clients publish by gRPC.
 
-The port is open before this server has a cluster, because the other servers have to reach it. Clients get a
-temporary error until the API service has registered its gRPC methods.
+The port opens before this server has joined a cluster, because other servers must reach it for the join.
+Clients get a temporary error until the API service has registered its gRPC methods.
 
 Tests: tests/system/server/test_server_lifecycle.py, tests/system/server/test_server_exposed_nats.py.
 """
@@ -99,7 +99,7 @@ class ConnectionService(Service):
         self.publishes = connect(purpose="publishes")
         self._to_nats = (self.streams, self.acks, self.publishes)
         for connection in self._to_nats:
-            connection.outage = self.acks.outage  # so that they log an outage once
+            connection.outage = self.acks.outage  # shared, so that an outage is logged only once
             connection.inboxes = f"{config.clustering.namespace}.ack"
         self.gaps = DeliveryGapTracker()
         self.streams.on_gap = self.gaps.add
@@ -242,7 +242,7 @@ class ConnectionService(Service):
 def _credentials(nats: NatsConfig, servers: list[str]) -> NatsCredentials:
     tls = nats_ssl_context(replace(nats, servers=tuple(servers)))
     if tls is not None and nats.embedded and servers != list(nats.servers):
-        # The embedded server is reached by an address of the loopback, which certificates rarely hold.
+        # The embedded server is reached at a loopback address, which certificates rarely list.
         tls.check_hostname = False
     return NatsCredentials(
         user=nats.user or "",

@@ -4,7 +4,8 @@ Restores and mirrors use this instead of publishing, because consumers rely on t
 
 Invariants:
 - Messages that the log already has are skipped, so appending is idempotent.
-- Copied message ids are deduplicated for the rest of their dedup window, as in the original log.
+- The ids of copied messages are remembered for the rest of the dedup window, so a publisher's retry is still
+  recognized as a duplicate.
 
 Tests: tests/system/clustering/test_restoring.py.
 """

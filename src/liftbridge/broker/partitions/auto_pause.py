@@ -1,11 +1,12 @@
 """Pauses partitions that have received no messages for their stream's auto-pause time.
 
-The task of a leader sleeps until the earliest time at which its partition can be idle, and messages do not
-wake it. So a busy partition costs one check per period. Partitions of a stream that become idle together are
-paused by one operation. Times are of the monotonic clock, so a jump of the wall clock pauses nothing.
+The task of a partition leader sleeps until the auto-pause time could have elapsed, and messages do not
+wake it. A busy partition therefore costs only one check per auto-pause time. Partitions of a stream that
+become idle together are paused by one operation. Times come from the monotonic clock, so a jump of the wall
+clock pauses nothing.
 
-Invariant: a partition is paused only if its last start or message is long enough ago. This is checked again
-when the operation is created.
+Invariant: a partition is paused only if the auto-pause time has elapsed since both its start and its last
+message. This is checked again when the pause operation is created.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def seconds_until_idle(partition: Partition) -> float:
     if not limit or partition.state is not ReplicaState.LEADING or partition.closing:
         return inf
     if partition.stream.mirror is not None:
-        return inf  # no publisher would resume it
+        return inf  # a mirror has no publishers that would resume it
     if settings.auto_pause_disable_if_subscribers and partition.subscribers > 0:
         return max(limit, RETRY_DELAY)
     remaining = partition.data.active_at + limit - time.monotonic()
@@ -62,7 +63,7 @@ class IdlePartitionPauser:
         self._wakeup = trio.Event()
 
     async def request(self, partition: Partition) -> None:
-        """Request that a partition be paused if it stays idle, and wait until another request is allowed."""
+        """Ask to pause a partition if it stays idle, and wait for the attempt and then for RETRY_DELAY."""
         partitions, done = self._requests[partition.stream.stream_id]
         partitions.append(partition)
         self._wakeup.set()

@@ -4,20 +4,21 @@ One cleaner serves all partitions. They wait in a heap, ordered by when they are
 costs one entry and a short check per interval. The first check happens after a random fraction of the
 interval. Otherwise all partitions of a server that has just started would be due together.
 
-The leader decides about retention, so only its clock counts. Followers remove what lies before the start of
-the leader's log. Each replica is compacted separately.
+Only the partition leader applies the retention rules, so the clocks of followers do not matter. Followers
+remove the segments before the leader's start offset. Each replica is compacted separately.
 
-A partition is due at once when its settings have changed, or its first messages were purged. Under a limit by
-bytes or messages it is also due whenever a segment is full, because a disk can fill long before the interval
-ends. While such a log exceeds its limit, it is checked again with a backoff: its messages may not be
-committed yet, and a follower has to wait for its leader. Very small logs just wait for the interval.
+A partition is due at once when its settings have changed, or its first messages were purged. With a retention
+limit in bytes or messages, it is also due whenever a segment is full, because a disk can fill long before the
+interval ends. A log can still exceed that limit after cleaning, because only committed messages are removed
+and a follower waits for its leader. Such a log is checked again with a backoff. Very small logs are cleaned
+only at the regular interval.
 
 When a partition is due, its old segments are removed first, which is fast. If its stream is compacted, the
 partition then joins a queue for compaction, which may take minutes. Removal and compaction have separate
 threads, so long compactions do not delay the removal. All compactions share a limit of bytes per second.
 
-A compaction processes as many keys as its memory allows. If keys remain, the partition is due again at once,
-after the partitions that are already waiting.
+A compaction pass processes as many keys as fit into its memory limit. If keys remain, the partition is due
+again at once, after the partitions that are already waiting.
 
 Invariants:
 - At most one job at a time works on a partition, and none starts after `discard`.
@@ -50,8 +51,8 @@ from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 
 _CLEANED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 STEPS_PER_INTERVAL = 100
-"""Due times are rounded up to this fraction of the interval, so that many partitions are checked together.
-Waking up costs more than a check."""
+"""Due times are rounded up to a multiple of the interval divided by this number, so that one wakeup
+checks many partitions."""
 FIRST_RETRY_DELAY = 0.25
 LOG_INTERVAL = 60.0
 """Removals are logged at most this often: a busy log with a size limit loses many segments a second."""
@@ -69,7 +70,7 @@ class _CleanerEntry:
     unfinished: bool = False  # the last compaction could not process all keys
     due: _ScheduledJob | None = None  # its heap item; None during a job or while queued for compaction
     hastened: bool = False  # run the next job as soon as the current one ends
-    retry_delay: float = FIRST_RETRY_DELAY  # until the next check of a log that exceeds its limits
+    retry_delay: float = FIRST_RETRY_DELAY  # the backoff while the log exceeds its retention limit
     quiet_until: float = -inf  # removals are not logged before this time
 
 
@@ -116,7 +117,7 @@ class LogCleaner:
         if partition in self._entries:
             return
         entry = self._entries[partition] = _CleanerEntry(partition)
-        # A partial would take twice as much memory in each replica.
+        # A bound method needs half the memory of `functools.partial`, and every replica has one.
         partition.data.on_segment_full = MethodType(self._on_segment_full, partition)
         self._schedule(entry, random.random() * _interval(partition))  # noqa: S311 # jitter
 
@@ -150,7 +151,8 @@ class LogCleaner:
         self._forget_outdated()
 
     def _forget_outdated(self) -> None:
-        # Stale heap items may not be due for hours, and would keep their partitions in memory until then.
+        # Drop the heap items of rescheduled and cancelled jobs, which could otherwise keep closed partitions
+        # in memory for hours.
         if len(self._heap) > 2 * len(self._entries) + 64:
             self._heap = [due for due in self._heap if due.valid]
             heapq.heapify(self._heap)
@@ -219,7 +221,7 @@ class LogCleaner:
 
     async def _remove_due(self) -> None:
         while True:
-            # Thousands of partitions may be due together. Most have nothing to remove.
+            # Let other tasks run: thousands of partitions may be due at once, and most checks never block.
             await trio.lowlevel.checkpoint()
             entry = await self._next_due()
             partition = entry.partition
@@ -312,7 +314,7 @@ class LogCleaner:
         self._queue_changed = trio.Event()
 
     async def _compact(self, partition: Partition, *, go_on: bool) -> bool:
-        """Compact once. Returns whether keys remain."""
+        """Run one compaction pass, and return whether keys remain for another pass."""
         if partition.state not in _CLEANED:
             return False
         compact = partial(

@@ -8,7 +8,7 @@ in memory.
 
 Invariants:
 - Each wait ends with exactly one wakeup.
-- The task sleeps while its callback runs, so they never send at the same time.
+- The task sleeps while its callback runs, so the two never send at the same time.
 - A commit runs a limited number of callbacks, because they block the event loop. The remaining tasks are
   woken instead.
 """
@@ -28,8 +28,8 @@ not raise, nor wake or cancel tasks that wait for the partition."""
 
 
 class CommitWaiters:
-    """The tasks that wait for commits on one partition. `waiting` is never rebound, because C
-    code holds it."""
+    """The tasks that wait for commits on one partition. `waiting` is never rebound, because C code keeps a
+    reference to that dict."""
 
     __slots__ = ("waiting",)
 

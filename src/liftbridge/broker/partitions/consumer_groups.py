@@ -1,20 +1,21 @@
 """Consumer groups on this server: joins, leaves, assignments, and the expiry of silent members.
 
 The metadata has the members and assignments of each group (`core/metadata/groups.py`). One server is the
-coordinator of a group. Members ask it for their assignments, and each request counts as a heartbeat. It
-removes a member after `groups.consumer.timeout` without one. The controller counts reports that a coordinator
-does not respond, and chooses another one.
+coordinator of a group. Members ask it for their assignments, and each request counts as a heartbeat. The
+coordinator removes a member that has sent no heartbeat for `groups.consumer.timeout`. Members report an
+unresponsive coordinator to the controller, which then chooses another one.
 
-Heartbeat times are only in memory, by the clock of this server. After a restart, all members have the full
-timeout again, so a server outage does not expire any member. One task watches all members. They all have the
-same timeout, so they are ordered by their last heartbeat, and the task sleeps until the first expires.
+Heartbeat times are kept only in memory, and come from this server's clock. After a restart, all members
+have the full timeout again, so a server outage does not expire any member. One task watches all
+members. They all have the same timeout, so they are ordered by their last heartbeat, and the task
+sleeps until the first expires.
 
 Invariants:
 - All members of groups that this server coordinates are watched, and no others.
 - A member is removed only if it is still expired when the operation is created, and never after
   it has rejoined.
-- This server sends joins and leaves to the controller one at a time, so other operations can come between
-  them.
+- This server sends joins and leaves to the controller one at a time, so that a burst of them does not hold up
+  other metadata operations.
 """
 
 from __future__ import annotations
@@ -81,7 +82,7 @@ class MemberHeartbeats:
         self._last_requests.pop(key, None)
 
     def renew_all(self, now: float) -> None:
-        """Give all members the full timeout again."""
+        """Restart the heartbeat timeout of every member."""
         self._last_requests = OrderedDict.fromkeys(self._last_requests, now)
 
     def is_silent(self, key: MemberKey, now: float) -> bool:
@@ -207,8 +208,8 @@ class ConsumerGroupManager:
             raise rpc_error(StatusCode.UNAVAILABLE, text) from error
 
     async def report(self, group_id: str, consumer_id: str, coordinator: str, epoch: int) -> None:
-        """Record a member's report that its coordinator is unresponsive. A majority triggers a
-        new coordinator.
+        """Record a member's report that its coordinator is unresponsive. Once most members have reported it,
+        the coordinator is replaced.
 
         Raises MetadataError: INVALID_ARGUMENT, FAILED_PRECONDITION, RESOURCE_EXHAUSTED, INTERNAL.
         """
@@ -364,7 +365,7 @@ class ConsumerGroupManager:
 
     async def _commit(self, make: Callable[[], Operation]) -> Group:
         """Commit a group operation, after those that this server has queued earlier."""
-        # Refuse an invalid operation without waiting.
+        # Reject an invalid operation now, before it waits in the queue.
         try:
             self._controller.state.check(make())
         except MetadataError:

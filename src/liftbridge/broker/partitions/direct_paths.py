@@ -1,26 +1,25 @@
 """Decides which messages a leader stores directly, without the trip through NATS.
 
 A message of a gRPC client goes to NATS, which delivers it to the leader of its partition. If that leader is
-the server that took the message, the round trip wakes two processes for nothing. So the leader stores the
-message at once, as if NATS had delivered it, and NATS gets a copy afterwards (`copies.py`).
+on the server that received the gRPC call, the round trip wakes two processes for nothing. So the leader
+stores the message at once, as if NATS had delivered it, and NATS gets a copy afterwards (`nats_copies.py`).
 
 The outcome must be the same as through NATS, so the direct path is used only if all of these conditions hold:
 
 | condition | who checks it |
 |---|---|
 | no other partition records the subject, and the stream has no load-balance group | `is_only_recorder` |
-| all servers know the marks of copies | `enable` |
+| all servers recognize the mark that identifies a copy | `enable` |
 | the leader receives from NATS, has its lease, and is not about to hand over | `LeaderRole.admits` |
-| all earlier messages of this server have arrived | `DirectPath` |
+| all messages that this server sent through NATS earlier have reached the leader | `DirectPath` |
 | NATS has just shown that it delivers a message of this subject and size | `DirectPath` |
-| NATS has confirmed all but some MiB of the copies | `CopyQueue` |
+| at most a few MiB of copies are still unconfirmed by NATS | `CopyQueue` |
 
 `DirectPath` and `CopyQueue` are in `native/wire/direct.pxi`.
 
 NATS also delivers the copy back to the leader. The copy carries a mark that identifies the partition, and
-every current or future leader of that partition drops it. If a later leader's log lacks the message, it was
-lost with the old leader, as a message delivered by NATS would have been. The publisher may have resent it, so
-the copy must not be stored.
+every current or future leader of that partition drops it. This holds even if the message was lost in a leader
+change: the publisher may have resent it, so storing the copy could create a duplicate.
 
 The NATS option `echo: false` could avoid that delivery if the copies were sent on the subscribing connection.
 However, only the returning copies prove that NATS still permits and routes the subject, and copies on a
@@ -90,8 +89,8 @@ class DirectPathRegistry:
         return [(route.plain, each) for route, each in found if route is not None and route.plain is not None]
 
     def add(self, stream: Stream, partition_id: int, sink: PartitionSink) -> None:
-        """Create the direct path for a new leader. It stays unused in a load-balance group, where NATS picks
-        the stream."""
+        """Create the direct path for a new leader. The path is not used if the stream is in a load-balance
+        group, because NATS must then choose which stream gets each message."""
         sink.path = DirectPath(self._copies, secrets.randbits(64) | 1)
         route = self._routes.get(stream.name.encode())
         if route is not None and not stream.group:

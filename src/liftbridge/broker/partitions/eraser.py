@@ -1,13 +1,13 @@
 """Removes erased messages from the files of the replicas on this server.
 
 The metadata names the erased offsets (`core/metadata/erasures.py`), and each log hides them at once. The
-eraser then makes sure that no file has them. It does not trust any state from before a restart, but checks
-all listed offsets again whenever a log is opened, truncated or repaired. It therefore does not matter when a
-crash happened, or from which replica a log got its messages.
+eraser then removes these messages from the segment files. It does not trust any state from before a restart,
+but checks all listed offsets again whenever a log is opened, truncated or repaired. It therefore does not
+matter when a crash happened, or from which replica a log got its messages.
 
-A log that has completed fewer erasures than the metadata has forgotten is an old copy, such as a directory
-from a snapshot of the disk. It is deleted, and the leader's log is copied. If no other replica is in sync,
-the log is used anyway, and an error is logged.
+The metadata drops old erasures that all replicas have completed. A log that has not completed such an
+erasure must be an old copy, for example from a disk snapshot. It is deleted, and the leader's log is copied.
+If no other replica is in sync, the log is used anyway, and an error is logged.
 
 Invariants:
 - An erasure is confirmed when it and all earlier ones are complete here, and their offsets are committed
@@ -56,7 +56,7 @@ class _ErasureProgress:
         gone: the erased offsets that are known to be absent from all files.
         confirmed: the number of completed erasures recorded in the log's directory. None until it is read.
         hindrance: why the last attempt failed, or "" if it succeeded.
-        attempted: the erasures of the last attempt.
+        attempted: the erasures that the metadata listed at the last attempt.
         not_before: the earliest time to retry a failed attempt, on Trio's clock.
     """
 
@@ -120,11 +120,12 @@ class LogEraser:
             return False, progress.hindrance
         left = set(offsets).intersection(erasures.offsets) - progress.gone
         if left and min(left) >= progress.log.next_offset:
-            return False, "it has not copied the leader's log up to there"
+            return False, "it has not copied the leader's log up to the erased offsets yet"
         return not left, progress.hindrance if left and progress.attempted == erasures else ""
 
     async def wait_changed(self) -> None:
-        """Wait until `state` may have another result."""
+        """Wait until an erasure attempt ends or the poll interval passes, so that `state`
+        may have changed."""
         with trio.move_on_after(POLL_INTERVAL):
             await self._attempt_ended.wait()
 
@@ -164,7 +165,7 @@ class LogEraser:
                 if self._progress(partition) is progress:
                     hindrance = await self._erase(partition, progress)
         except (LogClosedError, CleaningStoppedError):
-            hindrance = "the server stops, or closes the partition"
+            hindrance = "the server is stopping or closing the partition"
         except (OSError, LogError) as error:
             hindrance = str(error)
             if progress.log.failed is not None:

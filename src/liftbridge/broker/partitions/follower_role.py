@@ -1,6 +1,6 @@
 """The role of a follower of a partition. It copies the log of the leader (`broker/replication`).
 
-Invariant: the fetches from one leader end before those from the next begin.
+Invariant: the replica stops fetching from the old leader before it starts fetching from the new one.
 
 Tests: tests/system/clustering/test_deposed_leader.py.
 """
@@ -48,7 +48,7 @@ class FollowerRole(ReplicaRole):
             self.follow()
 
     def end(self) -> None:
-        """Stop fetching. The leader must not count this replica as a follower."""
+        """Stop fetching, so that the leader no longer counts this replica as a follower."""
         super().end()
         if self.fetcher is not None:
             self.fetcher.end()
@@ -59,8 +59,8 @@ class FollowerRole(ReplicaRole):
             self.fetcher.progressed()
 
     def written(self) -> None:
-        """Request a sync of newly appended batches, and report them now if the sync policy does
-        not wait for it."""
+        """Request a sync of newly appended batches, and report them to the leader now unless the sync
+        policy is `always`."""
         replica = self._replica
         assert self.fetcher is not None, f"{replica} was sent batches and does not follow"
         if replica.settings.sync_policy != "always":

@@ -5,15 +5,17 @@ together replay the same old ones. Without the cache, each would read and encode
 bytes that are sent to clients, up to a limit for the whole process. The least recently used entries are
 removed first. If one subscriber reads from the disk, others that need the same messages wait for the result.
 
-The key of a read is its first offset and the `log_version` of the partition. Compaction and truncation change
-existing messages and replace that version, so no entry has to be searched for and removed.
+The key of a read is its first offset and the `log_version` of the partition. Compaction and truncation
+change existing messages, so they assign a new version. Stale entries then no longer match, and need not
+be removed explicitly.
 
-A partition with a single subscriber does not use the cache, because its reads would only replace shared ones.
+A partition with a single subscriber does not use the cache, because its entries would only evict those that
+several subscribers share.
 
 Invariants:
-- A returned read ends at or below the limit of the subscriber.
-- A returned read is large, or at least half of what the subscriber could read itself. So a subscriber that
-  replays does not get the small reads of those at the end.
+- A returned read never extends past the offset `limit` that the subscriber passes.
+- A cached read is used only if it is large or covers at least half of the requested offsets. A subscriber
+  that is catching up is therefore not slowed down by the tiny reads of subscribers at the end of the log.
 - `size` is the sum of all entries, and at most `max_bytes`.
 """
 

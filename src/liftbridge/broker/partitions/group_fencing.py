@@ -5,17 +5,18 @@ leader of the partition compares the group epochs of the subscriptions:
 
 - A subscription with an older epoch than the current one is refused.
 - Any other subscription replaces the current one, which ends with status OK.
-- The member must also own the partition in the group's assignment. So a late member is refused even after a
-  restart, when the earlier subscriptions are unknown.
+- The member must also own the partition in the group's assignment. A member with an outdated assignment is
+  therefore refused even after a server restart, when the earlier subscriptions are unknown.
 - An epoch that the group has not reached is refused. Otherwise anybody who may subscribe could end the
-  subscriptions of a group and keep its members out. This server asks the controller first, because members
-  may know a new epoch earlier (`ConsumerGroups.learn_epoch`).
+  subscriptions of a group and keep its members out. Before refusing, this server refreshes
+  its metadata from the controller, because a member may learn a new epoch before this
+  server does (`ConsumerGroupManager.learn_epoch`).
 
-A group that nobody has joined has no assignment. Its subscriptions only have to agree on the order of their
-epochs, and the first member takes over from all of them.
+A group that nobody has joined has no assignment. Subscriptions that name such a group are compared only by
+their epochs. Once a member joins, its subscriptions replace them whatever their epochs.
 
-An entry lives as long as its subscription, so the table has one entry per open subscription of a group. The
-data path is unchanged, except that a member waits for messages in its own cancel scope.
+The fencing table has one entry for each open subscription of a group. Delivery works as usual, except that a
+member waits for messages in its own cancel scope.
 
 Tests: tests/system/server/test_server_groups.py.
 """
@@ -89,7 +90,8 @@ class ConsumerGroupFencing:
     async def hold(
         self, partition: Partition, consumer: api_pb2.Consumer, batches: AsyncGenerator[MessageFrames, None]
     ) -> AsyncGenerator[MessageFrames, None]:
-        """Deliver `batches` until another subscription takes over. An earlier subscription ends now.
+        """End the group's current subscription to the partition, and deliver `batches` until this one is
+        replaced in turn.
 
         Raises the errors of `check` and of `batches`.
         """

@@ -1,9 +1,9 @@
 """The NATS connection that receives the messages of all partitions, and its back-pressure.
 
 All partitions that this server leads use one connection. Its reader parses the messages and appends them.
-Acks leave on another connection, and acks of messages that are not on disk yet wait in memory. If either of
-the two exceeds its limit, this connection stops reading. Then TCP slows NATS down, and NATS slows the
-publishers down or drops this connection as a slow consumer. The connection logs and counts that.
+Acks wait in memory until their messages are on disk, and then in the send buffer of another connection. If
+too many acks wait in either place, this connection stops reading. Then TCP slows NATS down, and NATS slows
+the publishers down or drops this connection as a slow consumer. The connection logs and counts that.
 
 A flood of messages without acks is read in larger pieces: after a read with many messages, the next read is
 delayed by a millisecond. Fewer reads leave more CPU time to NATS.

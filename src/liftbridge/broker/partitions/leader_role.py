@@ -35,11 +35,12 @@ from liftbridge.core.metadata.model import Partition as PartitionModel
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, ProtocolError
 
-# Suffixes that clients match: they resend after the first, and report an unknown outcome after the second.
+# Clients match these suffixes of error messages. PUBLISH_AGAIN makes them resend the message, and
+# MAY_BE_STORED makes them report an unknown outcome.
 PUBLISH_AGAIN = "; publish again"
 MAY_BE_STORED = "; the message may have been stored or not"
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
-# The sources of problems that end with the leadership.
+# Health problems from these sources are cleared when the leadership ends.
 _LEADER_PROBLEMS = (
     ProblemSource.SUBSCRIPTION,
     ProblemSource.MORE_SUBJECTS,
@@ -122,19 +123,20 @@ class LeaderRole(ReplicaRole):
         """
         refusals = self.refusals
         if refusals is not None and refusals.group != group:
-            await refusals.finish()  # in different groups, both would get every message
+            await refusals.finish()  # two queue groups would each get every message
         if self.ended:
             return
         self._subscriptions = self._replica.reception(self._sink, group)
         await self._subscriptions.begin(self._on_subscription_changed)
         if refusals is not None:
-            await refusals.finish()  # in the same group, each message reaches only one subscription
+            await refusals.finish()  # within one queue group, each message is delivered only once
 
     def _on_subscription_changed(self, refused: Mapping[str, str]) -> None:
-        """Update the partition's problems from the subjects that NATS currently refuses, mapped
-        to its reasons.
+        """Update the partition's health problems. `refused` maps each subject that NATS refuses
+        to the reason.
 
-        The connection keeps retrying. gRPC publishers depend only on the partition's first subject.
+        The connection keeps retrying refused subscriptions. gRPC publishers depend only on the
+        partition's first subject.
         """
         if self.ended:
             return
@@ -151,7 +153,7 @@ class LeaderRole(ReplicaRole):
         )
 
     async def wait_subscribed(self) -> None:
-        """Wait until NATS knows the current subjects."""
+        """Wait until NATS has processed the subscriptions to the partition's current subjects."""
         if self._subscriptions is not None:
             await self._subscriptions.wait_changed()
 
@@ -201,7 +203,7 @@ class LeaderRole(ReplicaRole):
         return True
 
     def resume(self) -> None:
-        """Store messages again if no other broker has become the leader."""
+        """Undo `hold` and store the held messages, unless another server has become the leader."""
         if not self.ended and self._sink.holding:
             self.store_held()
 
@@ -267,7 +269,7 @@ class LeaderRole(ReplicaRole):
         self._committer.append()
 
     def closed(self, *, paused: bool) -> None:
-        """Commit everything, because the log was synced and closed."""
+        """Commit the remaining messages, after the log has been synced and closed."""
         self._committer.commit(self._log.next_offset)
         if paused:  # some messages are not committed if too few replicas are in sync
             self._refuse_waiting("the partition was paused before enough replicas had the message")
@@ -302,7 +304,7 @@ class LeaderRole(ReplicaRole):
             problem = Problem(
                 ProblemCause.IDS_FORGOTTEN,
                 f"the ids of messages need more than streams.dedup.max.bytes, so {forgotten} were forgotten "
-                "before their time: a message that is sent again may be stored twice",
+                "early: a message that is sent again may be stored twice",
                 "raise the limit, or shorten the dedup window of the stream",
                 stores=True,
             )
@@ -312,7 +314,7 @@ class LeaderRole(ReplicaRole):
     # -- callbacks of the committer
 
     def admits(self) -> bool:
-        """Return whether publishes may take the direct path, because NATS would deliver them only
+        """Return whether publishes may bypass NATS, which requires that NATS would deliver them only
         to this leader.
 
         A leader whose lease has expired may have been replaced, and NATS would then also deliver
@@ -379,8 +381,8 @@ class LeaderRole(ReplicaRole):
     def bound_waiting_acks(self, enough_in_sync: bool) -> None:
         """Bound the number of pending acks.
 
-        If they are waiting for the disk, the ingest connection stops reading. If they are waiting because the
-        ISR is too small, which can last a long time, the messages get negative acks.
+        If the acks are waiting for an fsync, the ingest connection stops reading. If they are waiting because
+        the ISR is too small, which can last a long time, the messages get negative acks.
         """
         replica, sink = self._replica, self._sink
         if not enough_in_sync:
@@ -421,7 +423,7 @@ class LeaderRole(ReplicaRole):
 
         Arguments:
             builder: messages without gaps between them. Empty afterwards.
-            offset: the offset of the first one, or of the next message if there is none.
+            offset: the offset of the first message, or the log's new next offset if `builder` is empty.
 
         Raises OSError and LogError.
         """
@@ -438,7 +440,7 @@ class LeaderRole(ReplicaRole):
         self._commit_appended()
 
     def _commit_appended(self) -> None:
-        """Commit the appended records, and assign the following offsets to new messages."""
+        """Commit the appended records, and make the sink continue numbering messages after them."""
         self._sink.skip_to(self._log.next_offset)
         self.commit_stored()
 

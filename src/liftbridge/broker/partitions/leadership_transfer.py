@@ -10,14 +10,14 @@ are committed:
    that successor (`held_messages.py`).
 
 Publishers only notice a delay. Programs that publish to NATS directly are not blocked. For a few milliseconds
-both leaders are subscribed, and messages of this time may be stored in another order. If both received all
-messages, the order would be known, but two identical messages would be indistinguishable from one that was
-delivered twice.
+both leaders are subscribed, in one queue group, and messages that arrive then may be stored out of order.
+Delivering every message to both leaders would preserve the order, but the new leader could not then
+distinguish two identical messages from one that both leaders received.
 
 Invariants:
 - Every message is acked once, by one of the two leaders.
 - After an error or a timeout, the current leader stores messages again.
-- A broker transfers a partition only after it has taken over all messages of its own predecessor.
+- A server transfers a leadership only after it has stored the messages that the previous leader held for it.
 - A broker transfers one batch at a time. Two transfers of the same partition would interfere: the end of the
   first would resume appends, and the second would leave uncommitted messages behind.
 
@@ -56,7 +56,8 @@ HOLD = "handover.hold"
 RESUME = "handover.go-on"
 # The maximum number of partitions in a batch. Publishers to one of them wait for the whole batch.
 BATCH_SIZE = 64
-# How long to wait for other servers to block their publishers. A timeout can only reorder messages.
+# How long to wait for other servers to block their publishers. If this expires, messages may be reordered but
+# are not lost.
 BLOCK_TIMEOUT = 0.2
 # How long to wait for stored messages to commit. A replica that is slower drops out of the ISR anyway.
 COMMIT_TIMEOUT = 1.0
@@ -99,14 +100,15 @@ class LeadershipTransfer:
         self._ask = ask
         self._linked = linked
         self._turn = trio.Lock()
-        # The ids of finished transfers, because a request to block may be processed after the request to
-        # resume.
+        # The ids of finished transfers. A request to block publishers may be processed after the request to
+        # unblock them, and must then be ignored.
         self._finished: deque[int] = deque(maxlen=MOVES_REMEMBERED)
 
     # -- on the leader of the partitions
 
     async def transfer_all(self) -> None:
-        """Transfer every leadership that has a successor, and block publishers to the other partitions."""
+        """Transfer every leadership that another server can take, and block publishers to the remaining
+        partitions that this server leads."""
         tried: set[PartitionKey] = set()
         end = trio.current_time() + SHUTDOWN_TRANSFER_TIMEOUT
         while True:
@@ -139,7 +141,7 @@ class LeadershipTransfer:
         Raises OperationError."""
         operation = operations.decode(payload)
         if not isinstance(operation, ChangeLeaders):
-            raise OperationError(f"{type(operation).__name__} changes no leaders")
+            raise OperationError(f"expected a ChangeLeaders operation, not {type(operation).__name__}")
         for first in range(0, len(operation.changes), BATCH_SIZE):
             await self._move(operation.changes[first : first + BATCH_SIZE], COMMIT_TIMEOUT, force=False)
         return b""

@@ -2,14 +2,16 @@
 
 `Partition` (`partition.py`) ends a role at the moment at which the metadata changes or the log fails, so
 fencing never waits for this task. Ending a role cancels its nursery. The task then waits for everything that
-ran in that nursery, and begins the role that fits by then. Messages do not wake it.
+ran in that nursery, and begins the role that the metadata assigns at that point. Incoming messages do not
+wake the task.
 
 Invariants:
 - Only this task opens and closes the log, and only it begins to lead or to follow.
 - A role begins after all tasks of the previous one have ended.
 - A failed log is closed and unused before its directory is opened again.
 - When the task ends for any reason, the log is closed and no thread is using its directory.
-- Messages that were held for a leader are stored by it, or passed on to the next one.
+- Messages that were buffered during a leadership transfer are stored by the new leader, or passed on
+  to its successor.
 
 Tests: tests/broker/test_partition_health.py, tests/system/clustering/test_deposed_leader.py.
 """
@@ -49,8 +51,8 @@ logger = logging.getLogger("liftbridge.partition")
 
 
 class ReplicaLifecycle:
-    """The logic of the per-replica tasks on a server; `run` is one such task. For `power_lost`,
-    see `Log.open`."""
+    """The code that opens, runs and closes replicas. Each replica has one task that executes `run`. For
+    `power_lost`, see `Log.open`."""
 
     def __init__(
         self,
@@ -106,7 +108,7 @@ class ReplicaLifecycle:
                 await self._close(partition)
 
     async def _open(self, partition: Partition) -> bool:
-        """Open the log. Returns False if the partition is offline instead."""
+        """Open the log. If that fails, take the partition offline and return False."""
         try:
             await partition.data.open_log(
                 self._keyring, power_lost=self._power_lost and not partition.checked
@@ -154,7 +156,7 @@ class ReplicaLifecycle:
                 group = await self._held_messages.join(predecessor, key) if predecessor else ""
                 await role.receive(group or partition.queue_group)
                 if group and not role.ended:
-                    with trio.CancelScope(shield=True):  # the predecessor sends them only once
+                    with trio.CancelScope(shield=True):  # the held messages are sent only once
                         held += await self._held_messages.take(predecessor, key)
         finally:
             if role.ended:
@@ -190,18 +192,20 @@ class ReplicaLifecycle:
     # -- failures ----------------------------------------------------------------------------------------
 
     async def _back_off(self, partition: Partition, offline: OfflineRole) -> None:
-        """Reject messages until the next retry is due or the log becomes replaceable."""
+        """Reject messages until the next retry is due or the log can be replaced by a copy
+        of the leader's."""
         was_replaceable, epoch = self._is_replaceable(partition, offline), self._replicator.broker_epoch
         with self._retries.delay(partition, offline.problem.cause):
             while not partition.closing:
                 if self._is_replaceable(partition, offline) and not was_replaceable:
                     return
                 if epoch != self._replicator.broker_epoch:
-                    # The controller rejects proposals from before this server's registration, so withdraw
-                    # again.
+                    # This server has registered with a new epoch, and the controller rejects proposals with
+                    # the old one. So repeat the request to leave the ISR.
                     epoch = self._replicator.broker_epoch
                     partition.withdraw(lost=offline.is_lost)
-                # In a load-balance group, another member can store the messages.
+                # A stream in a load-balance group does not subscribe, so that NATS gives the messages to
+                # another stream of the group.
                 must_refuse = partition.elected and partition.records and not partition.stream.group
                 if must_refuse and not offline.refuses:
                     with trio.CancelScope(shield=True):
@@ -235,7 +239,7 @@ class ReplicaLifecycle:
             partition.withdraw(lost=True)
             if partition.elected and partition.successors:
                 reason = (
-                    f"its log ends at offset {end} since its disk has failed, and messages up to "
+                    f"its log ends at offset {end} after a disk failure, but messages up to "
                     f"offset {committed} were committed; another replica has to lead"
                 )
                 partition.take_offline(Problem(ProblemCause.LOG_DAMAGED, reason, reads=False))
@@ -268,7 +272,7 @@ class ReplicaLifecycle:
             try:
                 self._keyring = await trio.to_thread.run_sync(Keyring.load, os.environ, self._old_keys_file)
             except MasterKeyError as error:
-                logger.error("the master keys stay as they are: %s", error)  # noqa: TRY400
+                logger.error("the master keys were not reloaded: %s", error)  # noqa: TRY400
 
     # -- closing -----------------------------------------------------------------------------------------
 

@@ -1,8 +1,8 @@
 """Finds delayed jobs that retention or expiry would remove before they are due.
 
 The server that receives a publish refuses such a job, so the client gets the error even if it asks for no
-ack. Messages of NATS publishers are stored in any case, and retention can be shortened later. Both are
-reported as problems of the server. Restores and mirrors append without these checks.
+ack. Two cases cannot be refused: jobs that are published directly to NATS, and a retention that is shortened
+later. Both are reported as health problems of the server. Restores and mirrors append without these checks.
 
 Tests: tests/system/server/test_server_queue_health.py.
 """
@@ -27,7 +27,7 @@ DELAY_BEYOND_RETENTION = "delay_beyond_retention"
 
 
 class RetentionCache(dict[bytes, int]):
-    """A cache of each stream's retention age in ns (0 for unlimited), by name. The C publish
+    """A cache of each stream's retention age in ns (0 for unlimited), keyed by stream name. The C publish
     pipeline reads it."""
 
     def __init__(self, config: Config, controller: Controller) -> None:
@@ -63,7 +63,7 @@ def delay_beyond_retention(partition: Partition, delay: int) -> ServerProblem | 
 
 
 def problems_of_delays(partitions: Iterable[Partition]) -> Iterator[ServerProblem]:
-    """Yield the problems of the delayed messages that this server has stored recently."""
+    """Yield a health problem for each partition whose delayed jobs will be removed before they are due."""
     now = time.time_ns()
     for partition in partitions:
         delays = partition.counts.delays

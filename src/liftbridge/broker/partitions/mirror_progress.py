@@ -16,7 +16,7 @@ class MirrorProgress:
         source_end: the end of the source's committed offsets in its last response, or -1 before the first.
         complete_ns: the mirror has everything that the source had at this time. Initially the timestamp of
             the last message, or 0 for an empty log.
-        copying: whether the source is reachable and has the same history.
+        copying: whether the source is reachable and its log has not diverged from the mirror's.
         state_ns: for partition 0, when this leader last copied the consumer state, or 0 if it has not yet.
     """
 

@@ -1,8 +1,8 @@
 """Coordinates streams with the setting `nats-acks` whose subjects overlap.
 
-A publisher accepts the first ack that it receives. If it names an expected stream, and that stream acks on
-the subject, the other streams store the message without an ack. If it names none, all of them ack, so the
-command that creates such an overlap returns a warning.
+A publisher accepts the first ack that it receives. If a message names a stream in `Nats-Expected-Stream`, and
+that stream sends acks for the subject, the other streams store the message without an ack. Without that
+header, every stream sends an ack. The command that creates such an overlap therefore returns a warning.
 
 Members of one load-balance group do not overlap, because NATS gives each message to only one of them.
 

@@ -23,7 +23,8 @@ from liftbridge.net.sockets import ReadCycle
 
 # The delay before a PING, so that one PING confirms many copies. Every PING delays concurrent messages.
 CONFIRM_DELAY = 0.1
-# With this many unconfirmed bytes, the shorter delay is used so that the queue does not fill up.
+# Once this many bytes of copies are unconfirmed, BUSY_CONFIRM_DELAY applies, so that the queue does
+# not fill up.
 BUSY_BYTES = MAX_UNCONFIRMED_BYTES // 32
 BUSY_CONFIRM_DELAY = 0.02
 

@@ -1,8 +1,9 @@
 """The NATS subscriptions of a partition: one for each of its subjects, all in one queue group.
 
-NATS gives a message to one member of a queue group, also if the members have different subjects. So a message
-that matches two subjects arrives once, and the server compares no subjects. All subscriptions use one
-connection and one sink, so the messages of a publisher keep their order over all subjects.
+NATS gives a message to one member of a queue group, even if the members subscribe to different subjects. So a
+message that matches two subjects arrives once, and this server need not check subjects for overlaps.
+All subscriptions use one connection and one sink, so the messages of a publisher keep their order
+over all subjects.
 
 When one set of subscriptions replaces another, each message reaches at least one of them. If both are in the
 same queue group, each message reaches exactly one.
@@ -67,7 +68,7 @@ class NatsSubscriptions:
         self._leaving: tuple[int, ...] = ()  # ids for removed subjects, until their messages have arrived
         self._refused: dict[str, str] = {}
         self._on_change: OnChange | None = None  # None until `begin`
-        self._changed: trio.Event | None = None  # set when NATS knows the last change
+        self._changed: trio.Event | None = None  # set when NATS has processed the last change
         self._ended = False
         self.active = False
         self.group = group
@@ -124,7 +125,7 @@ class NatsSubscriptions:
         self.active = not self._ended
 
     async def wait_changed(self) -> None:
-        """Wait until NATS knows the last change of the subjects."""
+        """Wait until NATS has processed the last `set_subjects` call."""
         if self._changed is not None:
             await self._changed.wait()
 

@@ -1,4 +1,4 @@
-"""The role of a replica whose log is unusable: it refuses messages with the reason.
+"""The role of a replica whose log is unusable: it rejects messages with negative acks that give the reason.
 
 The replica's task keeps trying to reopen the log (`lifecycle.py`). In the meantime, publishers get negative
 acks so that they do not have to wait for a timeout.
@@ -45,14 +45,14 @@ class OfflineRole(ReplicaRole):
 
     @property
     def refuses(self) -> bool:
-        """Whether NATS delivers messages to reject. Subscriptions inherited from a leader may
-        never have started."""
+        """Whether this role is subscribed on NATS, so that it can send negative acks. Subscriptions inherited
+        from a leader may never have started."""
         return self.refusals is not None and self.refusals.active
 
     async def refuse(self, group: str) -> None:
         """Subscribe in a NATS queue group in order to reject incoming messages."""
         self.refusals = self._replica.reception(self._sink, group)
-        # The partition has a more severe problem than a refused subscription.
+        # Ignore it if NATS refuses the subscription, because the unusable log is the more severe problem.
         await self.refusals.begin(lambda _: None)
 
     def on_messages(self) -> None:

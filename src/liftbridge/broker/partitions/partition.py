@@ -11,9 +11,9 @@ A paused partition releases its log, its NATS subscription and its task. The obj
 resume creates a new one for the same directory. A partition that is being paused still takes messages until
 `stop`, because messages that were published earlier may still arrive.
 
-If a paused partition has other replicas, a new object with `replicates_only` opens the log again. It leads or
-follows as usual, so a replica that has lost messages cannot lead. It receives no messages, and appears paused
-to the rest of the server.
+If a paused partition has other replicas, a new object with `replicates_only` opens the log again. It keeps
+replicating, so that a replica that has lost messages is detected and cannot become the leader. It receives no
+messages, and appears paused to the rest of the server.
 
 A failure affects one partition, and `problem` has the reason. If the log is unusable, the partition is
 offline: another in-sync replica leads, and subscribers get an error.
@@ -85,7 +85,7 @@ class Partition:
         waiters: the tasks that wait until messages are committed, or the state changes.
         ready: set when the role has started, or when it is clear that it will not start.
         prefix: the encoded stream name and partition id, which are part of each message to subscribers.
-        predecessor: the previous leader, if it may hold messages for this one.
+        predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
         checked: whether the log has been opened once, and so has been verified after any power loss.
         closing, closed: whether `stop` was called, and whether the task has closed the log since.
     """
@@ -177,7 +177,7 @@ class Partition:
 
     @property
     def settings(self) -> PartitionSettings:
-        """The settings of the stream and the server that apply."""
+        """The effective settings, which combine those of the stream and the server."""
         return self.data.settings
 
     @property
@@ -205,8 +205,8 @@ class Partition:
     def position(self) -> LogEndPosition | None:
         """The end of the log, which the controller compares in a leader election.
 
-        None while the log is being opened or is unreadable. In contrast to None, LOST allows an election to
-        go ahead without this replica.
+        It is None while the log is being opened or is unreadable, and the election then waits for this
+        replica. It is LOST if the log may have lost messages, and the election then goes ahead without it.
         """
         if self.offline is not None:
             return LOST if self.offline.is_lost else None
@@ -227,8 +227,8 @@ class Partition:
 
     @property
     def fill_progress(self) -> tuple[int, int] | None:
-        """The numbers of committed messages that this follower has and lacks. None if in the ISR
-        or not fetching."""
+        """The numbers of committed messages that this follower has and lacks. None if the follower is in the
+        ISR or is not fetching."""
         fetcher = self._fetcher
         if self._broker in self.model.isr or fetcher is None:
             return None
@@ -266,8 +266,8 @@ class Partition:
 
     @property
     def established(self) -> bool:
-        """Whether the high watermark is at least as high as any that an earlier leader has shown. A new
-        leader must first confirm this with its followers."""
+        """Whether the high watermark is at least as high as any that an earlier leader has exposed to
+        clients. A new leader must first confirm this with its followers."""
         followers = None if self.leading is None else self.leading.followers
         return followers is None or followers.machine.established
 
@@ -434,7 +434,8 @@ class Partition:
     def sleep(self) -> Awaitable[None]:
         """Wait for a change of the state, the settings or a problem, or, while offline, of the metadata.
 
-        The result must be awaited immediately. An event and a coroutine would add 1 KiB to each idle replica.
+        The result must be awaited immediately. This uses Trio's low-level API, because a `trio.Event` and a
+        coroutine would add 1 KiB to each idle replica.
         """
         self._sleeping = trio.lowlevel.current_task()
         return trio.lowlevel.wait_task_rescheduled(self._abort_sleep)  # noqa: ASYNC105
@@ -509,14 +510,15 @@ class Partition:
         self.waiters.wake()
 
     def mark_deleted(self) -> None:
-        """Stop, because the stream was deleted."""
+        """Stop the replica, because its stream was deleted."""
         self.stop()
         if self.leading is not None:
             self.leading.stop("the stream was deleted")
         self.transition(ReplicaEvent.DELETED, ReplicaRole(self.data.role.take_refusals()))
 
     def mark_moved(self, stream: Stream, model: PartitionModel) -> None:
-        """Stop, because the replica was moved to another broker. A leader holds new messages for that one."""
+        """Stop the replica, because it was moved to another server. If it leads, it buffers new messages for
+        the next leader."""
         self.stop()
         self._set_metadata(stream, model)
         self.elected = False
@@ -527,7 +529,7 @@ class Partition:
     def leads_alone(self, model: PartitionModel) -> bool:
         """Return whether this sole replica keeps leading although the metadata names no leader.
 
-        It has all messages, so this is safe, and it lets a server that is shutting down store
+        A sole replica has all messages, so this is safe. It lets a server that is shutting down store
         incoming messages.
         """
         own = self._broker
@@ -542,13 +544,14 @@ class Partition:
         return followers is None or followers.machine.epoch == model.leader_epoch
 
     def _step_up(self) -> None:
-        """Stop following at once: the previous leader must not count this replica as a follower."""
+        """Stop following after being elected, so that the old leader no longer counts this replica
+        as a follower."""
         self.elected = True
         if self._state is ReplicaState.FOLLOWING or isinstance(self.data.role, FollowerRole):
             self.transition(ReplicaEvent.ELECTED, ReplicaRole())
         elif self.offline is not None and self.broken is not None:
-            self._clear_ready()  # until publishers get negative acks
-            if len(self.model.isr) > 1:  # otherwise the next retry withdraws
+            self._clear_ready()  # not ready until it has subscribed to send negative acks
+            if len(self.model.isr) > 1:  # otherwise it leaves the ISR at the next retry
                 self.withdraw(lost=self.offline.is_lost)
 
     def step_down(self) -> None:

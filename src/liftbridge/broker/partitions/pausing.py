@@ -2,8 +2,8 @@
 
 These states are part of the metadata, so they hold on every server and after restarts. `ReplicaManager`
 closes and opens the partitions when the operation is applied. This module creates the operations from the
-current metadata. So if many publishers find a partition paused, only the first resumes it. It also waits
-until the partitions can be used.
+current metadata. If many publishers find a partition paused, only the first one resumes it. Each caller
+then waits until the partition can be used.
 
 Invariants:
 - Each operation names its partitions, so that applying it does not depend on the settings of the stream.
@@ -35,8 +35,8 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 RELEASE_TIMEOUT = 5.0
 # How long publishers wait until a new leader receives messages.
 LEADER_READY_TIMEOUT = 5.0
-# How long to wait for the leader of a resumed partition. The controller may compare logs first, for up to 6
-# s.
+# How long to wait for the leader of a resumed partition. The controller may first spend up to 6 s comparing
+# the replicas' logs to choose one.
 ELECTION_TIMEOUT = 8.0
 
 

@@ -1,13 +1,15 @@
 """The private subjects of streams with the setting `nats-plain`.
 
-NATS subscribers get an ordinary message from such a stream (`native/wire/plain.pxi`). That message has no
-key and no ack inbox, and does not name its partition. So its envelope travels separately, on
-`<namespace>.partition.<UUID of the stream>.<partition>.<subject>`, and the leader stores it with `<subject>`.
+NATS subscribers get an ordinary message from such a stream (`native/wire/plain.pxi`). That message has no key
+and no ack inbox, and does not name its partition. The full message, in its envelope, is therefore sent to the
+partition leader separately, on the private subject
+`<namespace>.partition.<UUID of the stream>.<partition>.<subject>`. The leader stores it under `<subject>`.
 
-Invariant: no server publishes to a private subject before its leader has subscribed, although servers learn
-of an edit at different times. Leaders subscribe as soon as the stream has any value for the setting. An edit
-therefore stores "off" before the first "on", fails unless every leader confirms its subscriptions, and never
-removes the value (`broker/api/stream_admin.py`).
+Invariant: no server publishes to a private subject before the partition leader has subscribed to
+it, although servers learn of a stream edit at different times. To ensure this, leaders subscribe as
+soon as `nats-plain` has any value, even "off". The edit that first enables the setting stores
+"off", waits for every leader to confirm its subscription, and only then stores "on". The value is
+never removed (`broker/api/stream_admin.py`).
 
 Tests: tests/system/server/test_server_nats_neighbour.py.
 """

@@ -1,8 +1,9 @@
 """The problems of one partition, and which of them matters most.
 
 Several components can keep a partition from storing messages or from being read. Each `ProblemSource` has at
-most one problem at a time. NATS and a full disk affect all partitions, so these problems are looked up and
-not stored here. The problem of an unusable log belongs to the role `OfflineRole` (`offline.py`).
+most one problem at a time. A lost NATS connection and a full disk affect all partitions, so
+these problems are looked up and not stored here. The problem of an unusable log belongs to the
+role `OfflineRole` (`offline_role.py`).
 
 Invariant: a problem keeps the time at which it began, even if its description changes.
 """
@@ -70,7 +71,8 @@ class PartitionProblems:
         )
 
     def worst(self, *, leads: bool) -> Problem | None:
-        """Return the most severe problem. Only a leader needs NATS and free space."""
+        """Return the most severe problem. A lost NATS connection and low disk space count only
+        for a leader."""
         own = self._found
         if not leads:
             return own.get(ProblemSource.METADATA) or self._flaw

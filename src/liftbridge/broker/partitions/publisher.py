@@ -7,7 +7,7 @@ of its own. If this server is the leader, it may store the message first (`direc
 
 Invariants:
 - The inbox of a call is active before the first message is sent.
-- When a call has ended, its slot is free. Late acks for it are dropped and counted.
+- When a call has ended, its inbox is released. Late acks for that call are dropped and counted.
 
 Tests: tests/system/server/test_server_publish.py.
 """
@@ -119,7 +119,8 @@ class NatsPublisher:
             return call.feed(frames, failure)
 
     async def published(self) -> None:
-        """Wait until NATS has all messages that were published before. Raises NatsUnavailableError."""
+        """Wait until NATS has all messages that this server has published so far.
+        Raises NatsUnavailableError."""
         for left in list(self._sending):
             await left.wait()
         await self.connection.flush()

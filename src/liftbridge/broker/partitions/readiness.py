@@ -1,4 +1,4 @@
-"""Waits until partitions receive messages, on any server.
+"""Waits until the leaders of partitions, on any server, are ready to receive messages.
 
 A stream is created or resumed as soon as the operation is committed, but messages published
 before the leader has subscribed to NATS are lost. The client therefore gets its response only
@@ -59,7 +59,7 @@ class PartitionReadiness:
         return bool(state.partition(name, partition_id).leader)
 
     async def wait(self, stream: Stream, partition_ids: Iterable[int] | None = None) -> list[str]:
-        """Wait until the given partitions (by default, all) receive messages or have failed.
+        """Wait until the given partitions (by default, all) are ready to receive messages or have failed.
 
         This also waits briefly until the other servers know the stream, so that the client can use any of
         them. Returns the leaders' warnings for the user; see `ReplicaManager.zero_subject_warnings`.
@@ -99,7 +99,7 @@ class PartitionReadiness:
         try:
             response = await self._ask(broker, READY, request.SerializeToString())
         except NoResponseError:
-            # Publishers notice a missing leader, and there is nothing else to wait for.
+            # Stop waiting for this server. If it is down, publishers will get their own errors.
             logger.info("%s does not confirm that it knows stream %s", broker, stream.name)
             return []
         return [line.decode(errors="replace") for line in response.splitlines()]

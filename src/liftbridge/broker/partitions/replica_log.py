@@ -54,7 +54,8 @@ class ReplicaDependencies(NamedTuple):
         router: receives the acks for this server's own gRPC calls.
         paths: lets those calls store messages without a round trip through NATS.
         spawn: starts a task that may outlive the partition.
-        writable_subjects: subjects on which a read-only partition stays silent, so that another stream acks.
+        writable_subjects: the subjects of writable streams. Read-only partitions send no negative acks
+            on these subjects.
         answering: determines whether the stream that a publisher expects will ack instead of this one.
         clock: returns ns since the epoch.
     """
@@ -95,10 +96,11 @@ class ReplicaLog(ReplicaProgress):
         sync_times, commit_times: when offsets were synced here, and committed here as the leader.
         erasures_before: how many erasures were complete on all replicas when this log was last empty.
         on_segment_full: called when an append begins a new segment. The cleaner sets it.
-        outdated: whether the log may have erased messages that the metadata does not name (`eraser.py`).
+        outdated: whether the log may still contain erased messages that the metadata no
+            longer lists (`eraser.py`).
     """
 
-    # Slots save memory with thousands of partitions: Python shares dict keys only up to 30 attributes.
+    # Slots save memory, because Python stops sharing dict keys between instances above 30 attributes.
     __slots__ = (
         "_last_bounds",
         "_log",
@@ -178,8 +180,8 @@ class ReplicaLog(ReplicaProgress):
 
     @property
     def bounds(self) -> tuple[int, int] | None:
-        """The first and the next offset that may be read. After a pause, those at the time of the pause. None
-        if the log was not open since the server started."""
+        """The first readable offset and the end offset. A paused partition keeps the values that it had at
+        the pause. None if the log has not been opened since the server started."""
         if self._log is not None:
             return self.start_offset, self._log.next_offset
         if self._last_bounds is None:
@@ -245,7 +247,8 @@ class ReplicaLog(ReplicaProgress):
             self.on_segment_full()
 
     def hide_erased(self) -> None:
-        """Deliver none of the messages that the metadata names as erased. `eraser.py` removes their bytes."""
+        """Hide the messages that the metadata lists as erased from readers. `eraser.py`
+        removes their bytes."""
         log, erasures = self._log, self.model.erasures
         if log is not None and erasures.offsets:
             log.hide(tuple(sorted(erasures.offsets)))
@@ -275,12 +278,12 @@ class ReplicaLog(ReplicaProgress):
             await trio.to_thread.run_sync(self._log.close)
 
     def continue_after(self, before: ReplicaLog) -> None:
-        """Carry over the offsets and message times from the previous object for the same log."""
+        """Carry over the offsets and message times from the `ReplicaLog` that this one replaces."""
         self.received = before.received
         self._last_bounds = before.bounds
 
     def keep_committed(self, before: ReplicaLog) -> None:
-        """Carry over the high watermark from the closed previous object for the same log.
+        """Carry over the high watermark from the closed `ReplicaLog` that this one replaces.
 
         Without it, a leader could mistake a replica that has lost committed messages for a complete one.
         """
@@ -395,7 +398,7 @@ class ReplicaLog(ReplicaProgress):
     # -- syncing -----------------------------------------------------------------------------------------
 
     def _on_sync_failed(self, error: Exception) -> None:
-        """Handle a failed sync. It is final for this open log."""
+        """Take the partition offline after a failed fsync. The log is unusable until it is reopened."""
         reason = f"fsync failed, nothing written since can be trusted: {error}"
         self.take_offline(log_problem(reason, error, ProblemCause.WRITE_FAILED))
 

@@ -25,9 +25,9 @@ MAX_DELAY = 5.0
 # The maximum delay for failures that only an operator can fix.
 MAX_OPERATOR_DELAY = 30.0
 NEEDS_OPERATOR = (ProblemCause.KEY_MISSING, ProblemCause.LOG_DAMAGED)
-# The maximum grows by this much for each failed replica, which limits the retries per second.
+# The maximum delay grows by this many seconds for each failed replica, which limits the retries per second.
 DELAY_PER_REPLICA = 0.01
-# After this long without a retry, the delays of a replica start over.
+# After this long without a retry, a replica's backoff is reset.
 RESET_AFTER = 60.0
 MAX_CONCURRENT_RETRIES = 8
 
@@ -49,7 +49,7 @@ class ReplicaRetryScheduler:
         """Cancel the block when the next retry of a replica is due."""
         failed = len(self._waiting) + self._limit.statistics().tasks_waiting
         longest = (MAX_OPERATOR_DELAY if cause in NEEDS_OPERATOR else MAX_DELAY) + DELAY_PER_REPLICA * failed
-        # The delay also grows after a success, so that repeated failures do not cause more and more retries.
+        # A successful retry does not reset the backoff, because a replica may fail again right afterwards.
         delay, retried_at = self._last_retry.get(partition, (0.0, -inf))
         delay = min(2 * delay, longest) if trio.current_time() < retried_at + RESET_AFTER else FIRST_DELAY
         with trio.move_on_after(delay) as scope:

@@ -2,9 +2,9 @@
 
 | role | what it owns |
 |---|---|
-| `LeaderRole` (`leading.py`) | the NATS subscription, the batch and the acks that wait, and the followers |
-| `FollowerRole` (`following.py`) | the fetches from the leader |
-| `OfflineRole` (`offline.py`) | the problem of the log, and the subscription that refuses messages |
+| `LeaderRole` (`leader_role.py`) | the NATS subscription, the current batch, pending acks and the followers |
+| `FollowerRole` (`follower_role.py`) | the fetches from the leader |
+| `OfflineRole` (`offline_role.py`) | the problem of the log, and the subscription that refuses messages |
 | `ReplicaRole` itself | at most a subscription that rejects messages, until the next role begins |
 
 A replica stores messages only while its role is `LeaderRole`, which `Partition.leading` returns. The leader
@@ -13,7 +13,8 @@ of a paused partition with several replicas has no NATS subscription, and so rec
 Invariants:
 - A partition has one role at a time, and only `Partition.transition` replaces it. The previous role's
   resources are released, and its tasks are cancelled.
-- A role that has ended stores nothing. The next one uses the log after these tasks have ended.
+- A role that has ended stores nothing. The next role uses the log only after the previous role's
+  tasks have finished.
 """
 
 from __future__ import annotations
@@ -68,7 +69,7 @@ class ReplicaRole:
             self.refusals = None
 
     async def wait_subscribed(self) -> None:
-        """Wait until NATS knows the current subjects, if the role stores messages."""
+        """Wait until NATS has processed the role's subscriptions. Only a leader has to wait."""
 
     @property
     def acks_wait(self) -> bool:

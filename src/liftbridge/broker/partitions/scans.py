@@ -4,8 +4,8 @@ An unfiltered subscription is paced by its client, but a filtered one may read f
 anything. Its reads are therefore short, and all filtered subscriptions together make only one read per event
 loop iteration. A filter with many comparisons reads in a worker thread instead.
 
-The position also advances over messages that the filter skips. A client that sets `reportSkipped` gets it in
-a report: an empty message, and a message with `skipped`, `offset` and `timestamp`.
+The position also advances over messages that the filter skips. A client that sets `reportSkipped` is sent
+this position in a report: an empty message, and a message with `skipped`, `offset` and `timestamp`.
 
 Invariants:
 - A report follows all messages up to its offset.
@@ -34,7 +34,8 @@ from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
 
 REPORT_SECONDS = 1.0
 REPORT_OFFSETS = 65_536
-# With more comparisons for each message, one large batch could hold the event loop for many milliseconds.
+# A filter with more comparisons per message than this runs in a thread, because one large batch could block
+# the event loop for many milliseconds.
 _MAX_LOOP_COMPARISONS = 16
 # Reads of at most this many offsets bypass the shared lock, so subscribers at the end of a log do not wait
 # for each other.
@@ -82,7 +83,7 @@ class FilteredScan:
         only: the filter for reads of the log.
         search: reads the log with that filter.
         slow: whether its reads must not run in the event loop.
-        newest_only: whether it ends at the first message that passes.
+        newest_only: whether it ends at the first message that matches the filter.
     """
 
     CONFIRMATION = ((FILTER_CONFIRMED_HEADER, "1"),)

@@ -1,13 +1,12 @@
 """Checks the stored messages of this server in the background.
 
-Each sealed segment is read and checked once per `streams.scrub.interval`, and all of them together at no more
-than `streams.scrub.rate` bytes per second. Damage is reported to the repairer. For partitions that this
-server leads, the messages are then compared with those of the other replicas
-(`replication/range_comparison.py`).
+Each sealed segment is read and checked once per `streams.scrub.interval`, at a total rate of at most
+`streams.scrub.rate` bytes per second. Damage is reported to the repairer. For partitions that this server
+leads, the messages are then compared with those of the other replicas (`replication/range_comparison.py`).
 
 Invariants:
 - One segment is checked at a time, in a worker thread.
-- A check that a restart has interrupted is repeated, and no other.
+- After a restart, an interrupted check is repeated, but completed checks are not.
 """
 
 from __future__ import annotations
@@ -36,7 +35,8 @@ logger = logging.getLogger("liftbridge.partition")
 
 @dataclass
 class ScrubProgress:
-    """The bytes of the sealed segments of a partition, and of those that were checked within the interval."""
+    """The total size of a partition's sealed segments, and how much of it was verified within
+    the scrub interval."""
 
     stored: int = 0
     checked: int = 0
@@ -46,7 +46,7 @@ class LogScrubber:
     """A task (`run`) that periodically verifies the stored segments of all partitions on a server.
 
     Arguments:
-        comparison: compares them with other replicas.
+        comparison: compares segments with those of other replicas.
         throttle: limits the bytes per second.
         interval: the time between two checks of a segment, in seconds. 0 for no checks.
         clock: returns seconds since the epoch.

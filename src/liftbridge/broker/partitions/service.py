@@ -265,7 +265,7 @@ class CatchUpProgress:
         self._partitions = partitions
 
     async def run(self) -> None:
-        """Update the figures until cancelled."""
+        """Update the catch-up counts periodically, until cancelled."""
         while True:
             await self._update()
             await trio.sleep(CATCH_UP_POLL_INTERVAL)

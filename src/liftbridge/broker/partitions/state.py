@@ -6,13 +6,13 @@
 * `PAUSED`, `DELETED`, `MOVED`, `CLOSED`: final states of the object. If the partition returns, as after a
   pause, a new object uses the same directory.
 
-What the replica does in a state is its role (`role.py`). A leader that was paused keeps its role until the
-log is closed, because messages that were published earlier may still arrive.
+The behaviour of the replica in each state is implemented by a role object (`role.py`). A leader that was
+paused keeps its role until the log is closed, because messages that were published earlier may still arrive.
 
 `TRANSITIONS` has every possible transition. Any other event is a bug in the server, and `after`
 raises `ImpossibleTransitionError`.
 
-Metrics and clients show the values of the states, so they must not change.
+The string values of the states appear in metrics and client output, so they must not change.
 """
 
 from __future__ import annotations
@@ -82,7 +82,7 @@ TRANSITIONS: Mapping[ReplicaState, Mapping[ReplicaEvent, ReplicaState]] = {
         ReplicaEvent.FAILED: ReplicaState.OFFLINE,
         **_ENDS,
     },
-    # The final states survive the CLOSED event, so that the reason for closing stays visible.
+    # The CLOSED event does not replace a final state, so that the reason for closing stays visible.
     ReplicaState.PAUSED: {
         ReplicaEvent.BEGINS: ReplicaState.PAUSED,
         ReplicaEvent.LEADS: ReplicaState.PAUSED,

@@ -2,25 +2,25 @@
 
 The controller calls this module for every committed operation. Each open replica has a task (`lifecycle.py`),
 and routes tell publishers which partitions take messages. At the start, all partitions in the metadata are
-opened. Later, files without a partition are deleted if no data can be lost, and reported otherwise
-(`replica_files.py`).
+opened. Later, log files that belong to no partition of this server are deleted if no data can be lost, and
+reported otherwise (`replica_files.py`).
 
 No replica leads until this server process has registered in the metadata, because a leadership from before
 the restart does not prove that the disk still has the data.
 
-A pause ends a `Partition` object, and a resume creates a new one. So both can be requested faster
-than logs open and close: the new object opens when the old one is closed. While a partition is
-paused, its log is still kept open if it has several replicas, has erasures, or is being read by a
-backup or a mirror (`_adjust_paused`).
+A pause ends a `Partition` object, and a resume creates a new one. Pauses and resumes can therefore be applied
+faster than logs open and close: the new object waits until the old one has closed the log. While a partition
+is paused, its log is still kept open if it has several replicas, has erasures, or is being read by a backup
+or a mirror (`_adjust_paused`).
 
-A stream with thousands of partitions is created in slices (`time_slices.py`). `wait_created` waits for
-the last one.
+A stream with thousands of partitions is created a few partitions at a time (`time_slices.py`). `wait_created`
+waits until all of them exist.
 
 Invariants:
 - The tasks that use or delete the directory of a replica run one after another (`_LocalStream.reserve`).
-- A directory has the UUID of the stream, so a new stream never gets the files of an old one with the same
-  name.
-- A replica that leads learns of each change in the call that applies it, so it is fenced without delay.
+- A replica's directory is named after the stream's UUID, so a new stream never gets the files of an old one
+  with the same name.
+- Metadata changes reach a leader replica synchronously, so a deposed leader is fenced without delay.
 - All partitions are closed before `run` ends.
 
 Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_cluster.py.
@@ -72,7 +72,8 @@ from liftbridge.log.open_files import open_files
 from liftbridge.native._wire import ReceiveCounters, StreamRoute
 from liftbridge.net.nats.connection import NatsUnavailableError
 
-# The share of open files that logs may use. The rest is for connections and for reads of old segments.
+# The fraction of the file descriptor limit that logs may use. The rest is for connections and for reads
+# of old segments.
 SHARE_OF_FILES = 0.5
 MAX_OPEN_LOGS = 32768
 # How often to check whether logs must be synced so that their files can be closed.
@@ -81,8 +82,8 @@ OPEN_FILES_POLL_INTERVAL = 1.0
 DRAIN_TIMEOUT = 10.0
 # How long publishers are blocked if the new leader of a partition does not respond.
 BLOCK_TIMEOUT = 5.0
-# How long publishers wait for a partition that has just lost its leader. Then they get an error at once.
-# Clients wait longer for an ack.
+# How long publishers wait for a partition that has just lost its leader. After that, publishes fail
+# immediately. This is shorter than the clients' ack timeout.
 LEADERLESS_TIMEOUT = 2.5
 
 HAS_MOVED = "%s/%d has moved to other servers"
@@ -131,7 +132,7 @@ class _LocalStream:
         return _wait_shielded(reservation)
 
     def release(self, partition_id: int) -> None:
-        """Pass a directory on to the next task."""
+        """Release a replica's directory, and wake the next task that is waiting for it."""
         if waiting := self.in_use.pop(partition_id):
             self.in_use[partition_id] = waiting[1:]
             waiting[0].set()
@@ -288,8 +289,8 @@ class ReplicaManager:
                 self._nursery = None
 
     async def _limit_open_files(self) -> None:
-        """Limit the number of open files. Some sync policies never request the sync that a log needs before
-        it can close its file."""
+        """Periodically sync logs while too many files are open. A log can close its file only after a sync,
+        which some sync policies never request."""
         while True:
             await trio.sleep(OPEN_FILES_POLL_INTERVAL)
             if len(open_files) > open_files.capacity:
@@ -427,7 +428,7 @@ class ReplicaManager:
         ):
             local.subjects = subjects
             self._paths.stream_changed(stream)
-            # Calls with the old route look it up again. The partitions are marked below.
+            # Calls that hold the old route will look up the new one. The per-partition flags are set below.
             route = StreamRoute(
                 local.name,
                 stream.subject.encode(),
@@ -451,7 +452,8 @@ class ReplicaManager:
         self._apply_metadata(local, stream, partitions, partition_settings(self._config, stream))
 
     async def _create_in_slices(self, local: _LocalStream, stream_id: uuid.UUID) -> None:
-        """Create many partitions, each from the current metadata. Publishers wait until theirs is ready."""
+        """Create many partitions, each from the current metadata. Publishers wait until their
+        partition is ready."""
         try:
             while not local.deleted and (stream := self._state.stream_by_id(stream_id)) is not None:
                 partitions = stream.partitions[local.created : local.created + PARTITIONS_PER_SLICE]
@@ -575,8 +577,8 @@ class ReplicaManager:
     # -- paused partitions -------------------------------------------------------------------------------
 
     async def _pause(self, partitions: list[Partition]) -> None:
-        """Stop paused partitions after earlier messages have arrived. Their routes are marked already, so
-        that later publishers wait."""
+        """Stop paused partitions once the messages published before the pause have arrived. Later publishers
+        are already blocked."""
         await self.wait_received()
         async for partition in in_slices(partitions):
             partition.stop()
@@ -618,7 +620,7 @@ class ReplicaManager:
         """Keep the log of a paused partition open during the block, without resuming the partition.
 
         A new object may have replaced `partition` by the time the block starts. If that object is the leader,
-        its high watermark is established.
+        the block starts only after it has confirmed its high watermark with its followers.
         """
         key = partition.stream.stream_id, partition.model.id
         local = self._local[key[0]]
@@ -699,7 +701,7 @@ class ReplicaManager:
                 self._refresh_route(key)
 
     async def wait_unblocked(self, key: PartitionKey) -> None:
-        """Wait until publishers to a partition may continue, or until the time limit."""
+        """Wait until publishers to a partition may continue, or until BLOCK_TIMEOUT has passed."""
         while (held := self._blocked.get(key)) is not None:
             with trio.move_on_at(held.until):
                 await held.over.wait()
@@ -726,8 +728,8 @@ class ReplicaManager:
     async def _remove_stream(self, stream_id: uuid.UUID, deleted: bool) -> None:
         """Remove a stream that is no longer in the metadata.
 
-        Its files are deleted only if it is known to be `deleted`, because a snapshot may lack it
-        for other reasons.
+        Its files are deleted only if it is known to be `deleted`, because a stream can also be missing from a
+        metadata snapshot for other reasons.
         """
         local, directory = self._local[stream_id], self._files.directory(stream_id)
         with trio.CancelScope(shield=True):
@@ -757,7 +759,7 @@ class ReplicaManager:
         stream_id, partition_id = key
         with trio.CancelScope(shield=True):
             await reservation
-            if partition_id not in local.partitions:  # otherwise the replica has returned
+            if partition_id not in local.partitions:  # otherwise it was moved back here
                 directory = self._files.directory(stream_id, partition_id)
                 stream = self._state.stream_by_id(stream_id)
                 if stream_id in self._state.deleted_ids or (

@@ -8,11 +8,11 @@ Retention or a purge may remove messages before a subscriber gets them. The subs
 oldest message. A client that sends the metadata `liftbridge-gaps` is notified by an empty message, followed
 by a message that contains only the offset where the subscription continues.
 
-A subscription with a filter has a `FilteredScan` (`scans.py`). Its reads return only the messages that pass,
-and are not shared.
+A subscription with a filter has a `FilteredScan` (`scans.py`). Its reads return only the messages that match,
+and bypass the frame cache.
 
-All errors in a request are found before the handshake is sent. So a subscription that has sent the handshake
-is valid.
+The first response of a subscription is an empty message, called the handshake. The request is validated
+completely before the handshake is sent.
 
 If another server is the leader before the handshake, the call is forwarded or rejected with
 FAILED_PRECONDITION. After the handshake, clients would interpret that code as "paused", so they get
@@ -47,8 +47,8 @@ GAPS = "liftbridge-gaps"
 # An empty message, as a gRPC frame. It tells the client that the subscription is active.
 HANDSHAKE = MessageFrames(EMPTY_MESSAGE)
 READ_BYTES = 262144
-# The maximum size that a commit sends to one subscriber directly. The task sends larger amounts, so that
-# commits stay short.
+# The maximum number of bytes that a commit callback sends to one subscriber. Larger amounts are left to the
+# subscription's task, so that commits stay short.
 MAX_SERVED_BYTES = 65536
 
 _logger = logging.getLogger("liftbridge.subscriptions")
@@ -56,7 +56,7 @@ _logger = logging.getLogger("liftbridge.subscriptions")
 
 @dataclass(slots=True)
 class DeliveryPosition:
-    """The delivery position of a subscription, which both its task and its tail sender advance."""
+    """The delivery position of a subscription, which both its task and its `_TailSender` advance."""
 
     noted: int | None = None
     tail: _TailSender | None = None
@@ -161,9 +161,8 @@ async def _start(partition: Partition, request: api_pb2.SubscribeRequest) -> int
         start = await _search(partition, partition.data.log.reader.offset_at_or_after, request.startTimestamp)
     else:
         raise rpc_error(StatusCode.INVALID_ARGUMENT, f"unknown start position {position}")
-    # Offsets before the first message start with the first. Offsets beyond the end start with the next new
-    # message. A follower does not know the end: a client that continues there waits until the follower has
-    # the offset.
+    # Clamp the start offset to the bounds of the log. A follower may lag behind the leader, so there an
+    # explicit offset beyond the end is kept, and the subscription waits for it.
     if not (position == api_pb2.OFFSET and request.readISRReplica):
         start = min(start, partition.data.log.next_offset)
     return max(0, partition.data.start_offset, start)
@@ -331,8 +330,8 @@ def _gap(following: int, scan: FilteredScan | None) -> MessageFrames:
 
 
 def _first_read(frames: bytes, following: int, scan: FilteredScan | None) -> int:
-    """Return the first offset that a read encountered, even if it was filtered out, or
-    `following` if none."""
+    """Return the first offset that a read encountered, even if the filter skipped it. If the read found no
+    message, return `following`."""
     if scan is not None and scan.only.first >= 0:
         return scan.only.first
     if not frames:
@@ -373,7 +372,7 @@ class _TailSender:
         if not _may_be_read(partition, replica=self._replica) or partition.sealed:
             return False
         if offset < _begin(partition):
-            return False  # the task reports what is missing
+            return False  # messages were removed, and the task reports the gap
         if offset >= limit:
             return True
         most = min(self._outlet.room, MAX_SERVED_BYTES)
@@ -429,7 +428,7 @@ async def _backward(partition: Partition, wanted: SubscriptionRange) -> AsyncIte
             if not scan.only.deleted:
                 partition.data.sent.add(1, len(data), time.monotonic())
                 yield MessageFrames(data)
-            scan.report()  # discard the pending report, whose position is before the message
+            scan.report()  # discard the pending position report, which is older than this message
             return
         if scan is not None:
             scan.note(last, max(offset, floor - 1), len(data), partition.data.sent)
@@ -444,7 +443,8 @@ async def _backward(partition: Partition, wanted: SubscriptionRange) -> AsyncIte
 async def read_batch(
     partition: Partition, offset: int, bound: int, scan: FilteredScan | None, *, reverse: bool
 ) -> Read:
-    """Read one batch, in a worker thread if it is not in memory. Wait for the repair of damage."""
+    """Read one batch, in a worker thread if it is not in memory. If it is corrupt, wait for its
+    repair and retry."""
     while True:
         try:
             log = partition.data.log
@@ -494,7 +494,7 @@ def _may_be_read(partition: Partition, *, replica: bool) -> bool:
 
 
 def ended(partition: Partition) -> RpcFailedError:
-    """Return the status for clients of a partition that does not lead here."""
+    """Return the status that explains to a client why this server cannot serve the partition."""
     name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
     if partition.state is ReplicaState.DELETED:
         return rpc_error(

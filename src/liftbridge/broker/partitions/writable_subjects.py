@@ -27,7 +27,7 @@ class WritableSubjects:
         self._index = -1
 
     def __contains__(self, subject: str) -> bool:
-        """Whether one of these streams records all messages on a subject, which may have wildcards."""
+        """Whether a writable stream records all messages on a subject, which may have wildcards."""
         if self._index != self._state.applied_index:
             self._index = self._state.applied_index
             self._recorded = RecordedSubjects(

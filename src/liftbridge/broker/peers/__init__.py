@@ -6,7 +6,7 @@ carry replication (`data.py`, `core/replication/codec.py`). Every link starts wi
 that authenticates both sides (`handshake.py`).
 
 `peers.py` opens and accepts links, and `registry.py` lists the open ones. `call_pipe.py` gives both ends of
-a call the same interface, and `link_connection.py` makes the connections of this server. `link_limits.py` has
+a call the same interface, and `link_connection.py` opens outgoing connections. `link_limits.py` has
 all limits and timeouts.
 """
 

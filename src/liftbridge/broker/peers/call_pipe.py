@@ -1,7 +1,7 @@
 """The two ends of a gRPC call between servers, with the same interface.
 
-Both ends send and receive complete gRPC messages with length prefixes. Any end of the call raises LinkError
-with the known reason.
+Both ends send and receive complete gRPC messages with length prefixes. When the call terminates for any
+reason, sending and receiving raise LinkError.
 """
 
 from __future__ import annotations

@@ -33,7 +33,7 @@ _ID = struct.Struct("<BQ")
 _REQUEST_HEAD = struct.Struct("<BQB")
 _FAILED_HEAD = struct.Struct("<BQB")
 _NOT_HANDLED, _UNKNOWN_OUTCOME = 1, 2
-_TOO_LONG = f"a question or an answer has more than {link_limits.MAX_REQUEST_BYTES} bytes"
+_TOO_LONG = f"a request or response has more than {link_limits.MAX_REQUEST_BYTES} bytes"
 
 
 class _PendingRequest:
@@ -98,7 +98,7 @@ class ControlLink(PeerLink):
         if len(message) > link_limits.MAX_REQUEST_BYTES:
             raise UnreachableError(_TOO_LONG)
         if not self._out.put(MessagePriority.REQUESTS, message):
-            raise UnreachableError(f"too much waits to be sent to server {self.other.server_id}")
+            raise UnreachableError(f"the send queue for server {self.other.server_id} is full")
         waiting = self._asked[number] = _PendingRequest()
         try:
             await waiting.answered.wait()
@@ -141,7 +141,7 @@ class ControlLink(PeerLink):
             return
         if priority is not MessagePriority.REQUESTS or len(message) < _ID.size:
             raise LinkError(
-                f"a message of {len(message)} bytes and of kind {kind} with priority {priority.name}"
+                f"received an invalid message of {len(message)} bytes, kind {kind}, priority {priority.name}"
             )
         _, number = _ID.unpack_from(message)
         if kind == _REQUEST:
@@ -155,7 +155,7 @@ class ControlLink(PeerLink):
             if scope is not None:
                 scope.cancel()
         else:
-            raise LinkError(f"a message of kind {kind}")
+            raise LinkError(f"received a message of kind {kind}, which is unknown")
 
     def _take_raft(self, data: bytes) -> None:
         try:
@@ -164,8 +164,8 @@ class ControlLink(PeerLink):
             raise LinkError(str(error)) from error
         if message.source != self.other.node_id or message.target != self._own.node_id:
             raise LinkError(
-                f"a message of node {message.source} to {message.target}, between {self.other.node_id} and "
-                f"{self._own.node_id}"
+                f"received a Raft message of node {message.source} to {message.target} on the link between "
+                f"{self.other.node_id} and {self._own.node_id}"
             )
         self._deliver(message)
 
@@ -173,22 +173,22 @@ class ControlLink(PeerLink):
 
     def _take_request(self, number: int, message: bytes) -> None:
         if len(message) < _REQUEST_HEAD.size:
-            raise LinkError("a question is cut off")
+            raise LinkError("a received request is cut off")
         begin = _REQUEST_HEAD.size
         end = begin + message[begin - 1]
         try:
             kind = message[begin:end].decode()
         except UnicodeDecodeError as error:
-            raise LinkError("a question of no known kind") from error
+            raise LinkError("received a request of no known kind: its name is not UTF-8") from error
         if not kind or end - begin > link_limits.MAX_KIND_BYTES or end > len(message):
-            raise LinkError("a question without a kind")
+            raise LinkError("received a request without a kind, or with an invalid one")
         if number in self._answering:
-            raise LinkError(f"question {number} is asked twice")
+            raise LinkError(f"duplicate request id: request {number} was asked twice")
         if self._answers is None:
             return  # the link is closed, and the other server is about to notice
         if len(self._answering) >= link_limits.MAX_UNANSWERED:
-            # A well-behaved server can only exceed the limit while its cancelled requests are still winding
-            # down.
+            # The sender observes MAX_UNANSWERED too, but does not count the requests that it has cancelled.
+            # Their handlers may still be running here, so reject this request without closing the link.
             self._put(_ID.pack(_FAILED, number) + bytes((_NOT_HANDLED,)) + b"too many questions at a time")
             return
         scope = self._answering[number] = trio.CancelScope()
@@ -235,7 +235,7 @@ class ControlLink(PeerLink):
 
     def _take_failure(self, number: int, message: bytes) -> None:
         if len(message) < _FAILED_HEAD.size:
-            raise LinkError("a failure is cut off")
+            raise LinkError("a received error response is cut off")
         text = message[_FAILED_HEAD.size :].decode("utf-8", "replace")[:1024]
         text = f"server {self.other.server_id}: {text}"
         code = message[_FAILED_HEAD.size - 1]
@@ -246,7 +246,7 @@ class ControlLink(PeerLink):
     def _put(self, message: bytes) -> None:
         """Queue a message that the other server relies on, and close the link if the queue is full."""
         if not self._out.put(MessagePriority.REQUESTS, message):
-            self.lose("too much waits to be sent")
+            self.lose("the send queue is full")
 
     def _ended(self) -> None:
         asked, self._asked = self._asked, {}

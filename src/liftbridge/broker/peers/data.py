@@ -1,4 +1,4 @@
-"""Data links, which carry replication between a server with followers and the server with their leaders.
+"""Data links, which carry replication from a server with partition leaders to a server with their followers.
 
 Fetch positions travel from follower to leader, and batches from leader to follower.
 
@@ -9,7 +9,7 @@ partition. Heartbeats are therefore not delayed by a slow disk.
 
 `data_link.py` has the code that both ends share. Small messages are handled without waking a task.
 
-The leader sends its clock with every heartbeat, and the follower returns the value at once. Leaders therefore
+The leader sends a timestamp with every heartbeat, and the follower echoes it at once. Leaders therefore
 know that their followers are connected, even without new messages and without a controller.
 
 Invariant: if a leader exceeds its credit, the follower closes the link.
@@ -73,7 +73,7 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         read_cycle: ReadCycle,
     ) -> None:
         super().__init__(messages, other, read_cycle)
-        self._clock: float | None = None  # the leader's clock value, to be returned
+        self._clock: float | None = None  # the leader's timestamp, to be echoed
         self.leader = other.server_id
         self.on_batch: Callable[[PartitionKey, Data, bytes], None] | None = None
         self._own = own.server_id
@@ -84,7 +84,7 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._fetches: dict[PartitionKey, FetchPosition] = {}
         self._forgotten: list[PartitionKey] = []
         self._inbox: list[tuple[PartitionKey, ToFollower, bytes]] = []
-        self._described: tuple[PartitionKey, ToFollower] | None = None  # the description of the next payload
+        self._described: tuple[PartitionKey, ToFollower] | None = None  # the header of the next payload
         self._payload = 0  # the size of the next payload; 0 if none is expected
         self._due = trio.Event()
         self._writing = False  # the writer task is in the middle of a send
@@ -92,7 +92,7 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._send_before_end = self.guarded(self._send_in_turn)
         # The index in `_inbox` of the latest message of a partition.
         self._newest: dict[PartitionKey, int] = {}
-        # Messages of a forgotten partition before this index are dropped.
+        # For each partition passed to `forget`: its messages before this index in `_inbox` are dropped.
         self._drop_before: dict[PartitionKey, int] = {}
 
     def send(self, key: PartitionKey, fetch: FetchPosition) -> None:
@@ -115,7 +115,7 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
                 self._drop_forgotten()  # in bulk, so that forgetting thousands of partitions is not quadratic
 
     def _drop_forgotten(self) -> None:
-        """Drop the messages of forgotten partitions."""
+        """Drop the queued messages of the partitions that were passed to `forget`."""
         void, self._drop_before = self._drop_before, {}
         items, self._inbox = self._inbox, []
         for index, item in enumerate(items):
@@ -198,7 +198,7 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
                 self._writing = False
 
     def _records(self, *, idle: bool) -> list[bytes]:
-        """Return the records to send. `idle` means that nothing has happened for a while."""
+        """Return the records to send. `idle` means that nothing was sent for a heartbeat interval."""
         codec = self._codec
         forgotten, self._forgotten = self._forgotten, []
         records = [codec.forget(key) for key in forgotten]
@@ -230,7 +230,7 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         except CodecError as error:
             raise LinkError(str(error)) from error
         if update.payload > link_limits.MAX_PAYLOAD_BYTES:
-            raise LinkError(f"a leader sends {update.payload} bytes at once")
+            raise LinkError(f"a leader sends {update.payload} bytes at once, more than MAX_PAYLOAD_BYTES")
         if update.clock is not None:
             self._clock = update.clock
             self._send_soon()
@@ -249,7 +249,7 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         self, described: tuple[PartitionKey, ToFollower] | None, size: int, payload: bytes
     ) -> None:
         if len(payload) != size:
-            raise LinkError(f"{len(payload)} bytes of batches where {size} were described")
+            raise LinkError(f"received {len(payload)} bytes of batches where {size} were announced")
         if described is None:
             self.dealt_with(size)  # the partition was forgotten
         else:
@@ -263,7 +263,7 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
                 self._inbox[index] = (key, said, b"")  # the new message supersedes the earlier one
                 return
         if len(self._inbox) >= link_limits.MAX_QUEUED_MESSAGES:
-            raise LinkError(f"{len(self._inbox)} messages of a leader wait already")
+            raise LinkError(f"too many messages from a leader are queued: {len(self._inbox)}")
         self._newest[key] = len(self._inbox)
         self._inbox.append((key, said, payload))
 
@@ -272,14 +272,14 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
     """The leader's end of a replication link.
 
     `receive` returns the latest fetch position of each partition that has sent one. The list is empty if the
-    follower has only renewed credit or forgotten partitions.
+    follower has only renewed credit or stopped following partitions.
 
     Attributes:
         broker: the id of the server that hosts the followers.
         incarnation: identifies the current process of that server.
         turns: the remaining credit, and the round-robin order in which partitions may send.
         followed_at: the latest time, on this server's Trio clock, at which the other server is known to have
-            been following all its declared partitions. NEVER until then.
+            been following all partitions that it has announced on this link. Initially NEVER.
         on_position: called instead of `on_received` when a read contains just one fetch position.
     """
 
@@ -337,13 +337,13 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
         return list(fetches.items())
 
     def take_forgotten(self) -> list[PartitionKey]:
-        """Return the partitions that the follower has forgotten since the last call. They no longer send."""
+        """Return the partitions that the follower has stopped fetching since the last call."""
         forgotten, self._forgotten = self._forgotten, []
         return forgotten
 
     def send(self, key: PartitionKey, answer: FetchResponse) -> None:
-        """Answer a fetch position. The answer replaces an earlier one that still waits. It is dropped if the
-        follower has forgotten the partition."""
+        """Queue the response to a fetch position, replacing any unsent response for the partition. It is
+        dropped if the follower has stopped fetching the partition."""
         if self._codec.knows(key):
             self._answers.pop(key, None)
             self._answers[key] = answer
@@ -355,7 +355,7 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
             size <= link_limits.INLINE_BYTES
             and len(self._answers) <= PARTITIONS_PER_SLICE
             and not self._sending.locked()
-            and self._pipe.room >= 2 * link_limits.INLINE_BYTES  # the descriptions are shorter than batches
+            and self._pipe.room >= 2 * link_limits.INLINE_BYTES  # leaves room for the headers
         )
 
     def reserve(self, size: int) -> bool:
@@ -371,7 +371,8 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
         )
 
     def send_batch(self, key: PartitionKey, data: Data | None, payload: bytes) -> None:
-        """Send a batch for which `reserve` has returned True. Without `data` the credit is restored."""
+        """Send a batch for which `reserve` has returned True. If `data` is None, only release
+        the reserved credit."""
         size = len(payload)
         described = b"" if data is None else self._codec.data(key, data)
         if not described:
@@ -380,14 +381,14 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
         self._in_flight += size
         pack = PREFIX.pack
         sent = self._pipe.send_at_once(b"".join((pack(0, len(described)), described, pack(0, size), payload)))
-        assert sent, "there was room"
+        assert sent, "`reserve` has checked that the batch fits"
 
     def send_data_at_once(self, key: PartitionKey, data: Data, payload: bytes) -> None:
         """Send like `send_data`, but without waiting. `takes` must have returned True."""
         head, size = self._encoded(key, data, len(payload))
         if head:
             sent = self._pipe.send_at_once(b"".join((head, message_prefix(size), payload)) if size else head)
-            assert sent, "there was room"
+            assert sent, "`takes` has checked that the batches fit"
 
     async def send_data(self, key: PartitionKey, data: Data, payload: bytes | memoryview) -> None:
         """Send a message with its batches, after any queued responses, and wait until the
@@ -395,8 +396,8 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
 
         This is not always a checkpoint. The caller must check the credit and call `turns.sent`.
 
-        If the follower has forgotten the partition, nothing is sent and the credit is restored. Cancellation
-        during the send closes the link. Raises LinkError.
+        If the follower has stopped fetching the partition, nothing is sent and the credit is restored.
+        Cancellation during the send closes the link. Raises LinkError.
         """
         size = len(payload)
         assert size == sum(batch.size for batch in data.batches), "the batches do not match their description"
@@ -417,7 +418,8 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
             self._sending.release()
 
     def _encoded(self, key: PartitionKey, data: Data, size: int) -> tuple[bytes, int]:
-        """Return the waiting answers and the description of batches, and how many bytes of batches follow."""
+        """Encode the queued responses and the header for `data`. Also return the size of the payload
+        that must follow."""
         records = self._encoded_answers()
         described = self._codec.data(key, data)
         if described:

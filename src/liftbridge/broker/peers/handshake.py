@@ -5,11 +5,12 @@ other server sends its own identity (challenge). Then the connecting server prov
 secret, and after that the other server does. The connecting server has to prove itself first. An attacker who
 can reach the port therefore never gets a proof that could be used to guess the secret offline. A proof is an
 HMAC of the first two messages, which include both nonces, both identities, the cluster and the kind of the
-link. It also depends on the side, and the secret itself is never sent.
+link. The two servers' proofs differ, so one cannot be reflected as the other. The secret itself
+is never sent.
 
 With client certificates (mutual TLS) and without a secret, the certificate has to contain the host of the
-server that it claims to be, because API clients have certificates of the same authority. With neither, a
-server with TLS refuses all links, and a server without TLS accepts all.
+server that it claims to be, because API clients have certificates of the same authority. With neither a
+secret nor client certificates, a server with TLS refuses all links, and a server without TLS accepts all.
 
 Invariants:
 - Nothing from the other side is used before its proof is verified, except to abort the handshake and, in the
@@ -50,7 +51,8 @@ class LinkHandshake:
     """Either side of the handshake that authenticates a link between two servers.
 
     Arguments:
-        own: the identity of this server. None without a cluster, and then `purpose` is CLUSTER.
+        own: the identity of this server. None if it has not joined a cluster, in which case `purpose`
+            must be CLUSTER.
         secret: the cluster secret, or empty.
         level: the protocol level of this server (`model.LEVEL`).
         revisions: the known revisions of the servers' data directories, or None to exchange none.
@@ -140,7 +142,7 @@ class LinkHandshake:
             check_identity(self._own, other)
         if other.server_id != wanted:
             raise HandshakeError(
-                LinkRefusalReason.SERVER, f"server {other.server_id} answers where {wanted} is thought to be"
+                LinkRefusalReason.SERVER, f"server {other.server_id} answers at the address of {wanted}"
             )
 
     async def answer(self) -> ServerIdentity | None:
@@ -178,7 +180,8 @@ class LinkHandshake:
         return other
 
     def _compare(self, other: ServerIdentity | None, revision: int, known: int) -> None:
-        """Record the other server's revision, and compare this server's with the one that the other last saw.
+        """Record the revision of the other server's data directory, and compare this server's own revision
+        with the one that the other server last saw.
 
         Raises HandshakeError if that shows this server's data directory to be an older copy.
         """

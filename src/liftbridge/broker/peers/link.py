@@ -41,7 +41,7 @@ class PeerLink:
         self._scope = trio.CancelScope()
 
     def lose(self, reason: str) -> None:
-        """Close the link. The first reason is kept."""
+        """Close the link. If it is already closed, the earlier reason is kept."""
         if self.lost is None:
             self.lost = reason
         self._scope.cancel()

@@ -26,7 +26,7 @@ class _SocketTransport:
 
     @property
     def unsent(self) -> int:
-        # Register for the notification now, because the caller may go on to wait for space.
+        # Register `_on_sent` now, because a caller that finds the buffer full waits for that callback.
         self._output.when_sent(self._on_sent)
         return self._output.queued
 

@@ -27,8 +27,8 @@ CONNECT_SECONDS = 2.0
 HEARTBEAT_INTERVAL = 0.4
 """A heartbeat is sent after this long without any other outgoing message."""
 CLOCK_INTERVAL = 0.3
-"""The minimum interval between a leader's clock values. It is short enough for each heartbeat to
-carry one."""
+"""The minimum interval between the timestamps that a leader sends for its followers to echo. It is short
+enough for each heartbeat to carry one."""
 FIRST_RECONNECT_DELAY = 0.05
 """The first delay before reconnecting. It doubles with each failed attempt, up to MAX_RECONNECT_DELAY."""
 MAX_RECONNECT_DELAY = 1.0
@@ -37,18 +37,20 @@ ADDRESS_POLL_INTERVAL = 0.1
 PEER_POLL_INTERVAL = 0.5
 """How often this server looks for servers without a link. New servers connect by themselves."""
 DEMAND_SECONDS = 30.0
-"""How long to keep connecting to the target of a message that is not in `AddressBook.anybody()`."""
+"""How long to keep trying to connect to a server that is not in `AddressBook.anybody()`, after a message was
+last addressed to it."""
 REACHABILITY_INTERVAL = 15.0
 """How often to test the advertised address of a server to which there is no outgoing link."""
 REACHABILITY_RETRY_DELAY = 1.0
 """How often to retest an address that was unreachable."""
 LINK_WAIT_TIMEOUT = 1.0
-"""How long a request waits for a link."""
+"""How long a request to another server waits for a link to that server to open."""
 
 MAX_PIECE = 64 * KIB
 """Control messages are split into pieces of this size, so that more urgent ones can be sent in between."""
 MAX_RECORDS = 8 * KIB
-"""The maximum size of a message with records of many partitions, which is processed without yielding."""
+"""The maximum size of a message that packs the replication records of many partitions. Such a message is
+processed without yielding to other tasks."""
 MAX_INLINE_READ = 32 * KIB
 """The maximum total size of messages that are handled inline, within the read cycle."""
 MAX_POSITIONS_PER_SEND = 256
@@ -68,7 +70,7 @@ WINDOW = 8 * MIB
 MAX_WINDOW = 256 * MIB
 """The initial credit of a follower in bytes."""
 QUANTUM = 256 * KIB
-"""Bytes that a partition may send before the next partition."""
+"""The bytes that one partition may send on a data link before it is the next partition's turn."""
 MAX_BYTES_WITHOUT_YIELD = 64 * KIB
 SEND_OVERHEAD_BYTES = 1 * KIB
 """A leader that sends small batches yields to other tasks after MAX_BYTES_WITHOUT_YIELD bytes, counting this
@@ -78,4 +80,4 @@ MAX_PAYLOAD_BYTES = 160 * MIB
 MAX_QUEUED_MESSAGES = 1 << 20
 """The maximum number of messages from a leader that a follower queues."""
 INLINE_BYTES = 16 * KIB
-"""Batches up to this size are copied, so that they are sent with their description in one write."""
+"""Batches up to this size are copied, so that they are sent with their header in one write."""

@@ -33,7 +33,7 @@ class AddressBook(Protocol):
         """Return the server id and the addresses (host, port) of the broker with a Raft node, or None."""
 
     def by_server(self, server_id: str) -> Sequence[tuple[str, int]]:
-        """Return the addresses of a server, or none."""
+        """Return the addresses of a server, or an empty sequence if they are unknown."""
 
     def advertised(self, server_id: str) -> Sequence[tuple[str, int]]:
         """Return a server's advertised addresses, at least one of which should be reachable."""
@@ -45,7 +45,7 @@ class AddressBook(Protocol):
 LEVEL = 1
 """The protocol level of this version. Two servers use the lower one of their levels.
 
-1: data links transmit clock values.
+Level 1 added the timestamps that leaders send on data links and followers echo.
 """
 
 

@@ -4,9 +4,9 @@ Every server opens a control link to each known server that has not already open
 messages use whichever link is open. A server with followers opens one data link to each server
 that leads their partitions.
 
-`run` has a task for each server that it connects to, and `follow` is one task. Links that others open run in
-the tasks of their gRPC calls. A lost link is reopened with exponential backoff, or immediately if the address
-has changed.
+`run` starts one task per outgoing control link, and each call of `follow` runs one outgoing data link. Links
+that other servers open run in the tasks of their gRPC calls. A lost link is reopened with exponential
+backoff, or immediately if the address has changed.
 """
 
 from __future__ import annotations
@@ -67,8 +67,8 @@ class PeerLinkManager:
     """The manager of all control and data links between this server and the others.
 
     Arguments:
-        own: returns the identity of this server, or None while it has no cluster. Without one, the server can
-            only exchange cluster ids.
+        own: returns the identity of this server, or None while it has no cluster. Without an identity, the
+            server can only exchange cluster ids.
         secret: the cluster secret, or empty.
         ssl_context: for connections to other servers, None for plaintext. Without a secret it has to verify
             certificates and hosts.
@@ -79,7 +79,7 @@ class PeerLinkManager:
             request may have had an effect.
         window: the credit in bytes that this server grants as a follower.
         level: the protocol level. Tests use a lower one for mixed versions.
-        turn: pass this to share read cycles with other connections.
+        read_cycle: pass this to share read cycles with other connections.
         revisions: the known revisions of the servers' data directories, or None to exchange none.
         timeouts: determines when a silent link is closed. None for the defaults.
 
@@ -306,7 +306,7 @@ class PeerLinkManager:
     async def _ask_identity(
         self, server_id: str, addresses: Sequence[tuple[str, int]]
     ) -> tuple[ServerIdentity | None, str]:
-        """Return the result of `identity_at` with the reason of a failure."""
+        """Return a server's identity like `identity_at`, and the reason if it could not be reached."""
         found: list[ServerIdentity] = []
         answers = 0
 
@@ -322,7 +322,8 @@ class PeerLinkManager:
     # Data links
 
     async def follow(self, leader: str, session: Callable[[LinkToLeader], Awaitable[None]]) -> None:
-        """Keep a data link to the broker of leaders until cancelled.
+        """Keep a data link open to the server `leader`, to replicate the partitions that it
+        leads, until cancelled.
 
         `session` runs for each link and is cancelled when the link is lost. When it returns, the link is
         closed and opened again. Its errors are passed on, except LinkError.
@@ -389,7 +390,7 @@ class PeerLinkManager:
         self, own: ServerIdentity, server_id: str, pipe: DialedCall, purpose: LinkPurpose
     ) -> tuple[HandshakeMessages, ServerIdentity]:
         messages, other = await self._handshake_with(own, server_id, pipe, purpose)
-        assert other is not None, "the handshake has checked it"
+        assert other is not None, "the handshake rejects a server without an identity"
         check_identity(own, other)
         self._links.check(other)
         return messages, other
@@ -450,7 +451,7 @@ class PeerLinkManager:
         if all_of_them > link_limits.MAX_HANDSHAKES or same > link_limits.MAX_HANDSHAKES_PER_ADDRESS:
             raise HandshakeError(
                 LinkRefusalReason.TOO_MANY,
-                f"{all_of_them - 1} handshakes are in progress, {same - 1} of {address}",
+                f"{all_of_them - 1} handshakes are in progress, {same - 1} of them from {address}",
             )
 
     async def _accept_link(self, purpose: LinkPurpose, call: RawCall) -> PeerLink | None:
@@ -473,7 +474,9 @@ class PeerLinkManager:
             link: PeerLink
             if purpose is LinkPurpose.DATA:
                 if not link_limits.MIN_WINDOW <= handshake.window <= link_limits.MAX_WINDOW:
-                    raise HandshakeError(LinkRefusalReason.MALFORMED, f"a window of {handshake.window} bytes")
+                    raise HandshakeError(
+                        LinkRefusalReason.MALFORMED, f"a window of {handshake.window} bytes is out of range"
+                    )
                 link = LinkToFollower(
                     messages, other, handshake.window, link_limits.QUANTUM, self.read_cycle, handshake.level
                 )
@@ -512,8 +515,8 @@ class PeerLinkManager:
         """Count a failed handshake, and log it unless the same failure has occurred recently."""
         self.refusals[error.reason] += 1
         now = trio.current_time()
-        # Key on the message, because several servers may share an address. The message of TOO_MANY is
-        # unsuitable, since it contains changing numbers.
+        # Identify a failure by its error text too, because several servers may share an address. For
+        # TOO_MANY, use the reason instead, since that text contains changing numbers.
         key = who, error.reason.value if error.reason is LinkRefusalReason.TOO_MANY else str(error)
         self._logged = {key: at for key, at in self._logged.items() if at + _FAILURE_LOG_INTERVAL > now}
         if key not in self._logged:
@@ -527,7 +530,8 @@ class PeerLinkManager:
 def _member(other: ServerIdentity | None) -> ServerIdentity:
     """Return the identity of a responding server, or raise LinkError if it has no cluster yet.
 
-    Such a server could be any server, including this one, so the caller should try the next address.
+    A server without a cluster sends no identity and may not be the intended one, so the caller should try
+    the next address.
     """
     if other is None:
         raise LinkError("the server there belongs to no cluster yet")

@@ -42,7 +42,7 @@ _MAX_MESSAGE_BYTES = {
 }
 
 
-# The first byte of a piece, by whether it is the last one, and by priority.
+# The header byte of a message piece, indexed as [is the last piece][priority].
 _FIRST_BYTES = [[bytes([priority | last]) for priority in MessagePriority] for last in (0, _LAST)]
 
 
@@ -75,7 +75,7 @@ class PrioritySendQueues:
             await self._room.park()
 
     def take(self) -> bytes:
-        """Return the next pieces, the most urgent first, up to about the size of one piece."""
+        """Remove and return about MAX_PIECE bytes of queued messages, the most urgent first."""
         parts: list[bytes] = []
         room = link_limits.MAX_PIECE
         for priority, queue in enumerate(self._queues):
@@ -109,7 +109,7 @@ class MessageReassembler:
         """Add a piece. Returns the message that it completes, or None. Raises LinkError."""
         number = piece[0] & ~_LAST
         if number >= len(MessagePriority) or len(piece) > link_limits.MAX_PIECE + 1:
-            raise LinkError(f"a piece of {len(piece)} bytes of priority {number}")
+            raise LinkError(f"received a piece of {len(piece)} bytes of priority {number}, which is invalid")
         priority = MessagePriority(number)
         part = self._parts[priority]
         if part is None:

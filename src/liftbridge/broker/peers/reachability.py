@@ -1,9 +1,9 @@
 """Checks whether other servers are reachable at their advertised addresses.
 
-Both ends can use a control link, whichever server has opened it, and servers also try addresses that clients
-do not know. A server with a wrong address therefore looks healthy until clients are directed to it. To detect
-this early, each server periodically connects to the advertised addresses of servers to which it has no
-outgoing link.
+A wrong advertised address does not disturb the cluster: the misconfigured server can open its control links
+itself, and other servers also try its other addresses. The mistake would therefore go unnoticed until clients
+are directed to that server. To detect this early, each server periodically connects to the advertised
+addresses of servers to which it has no outgoing link.
 
 Tests: tests/cli/clusters/test_cli_health.py.
 """

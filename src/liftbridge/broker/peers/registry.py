@@ -77,8 +77,8 @@ class LinkRegistry:
     def make_room(self, link: PeerLink) -> None:
         """Check a new `link` that another server has opened, before it is added.
 
-        If the other server is at its limit, it must have lost a link that this server still considers open,
-        so the oldest one is closed. Raises HandshakeError.
+        If the other server already has the maximum number of links of this kind, one of them must be dead
+        without this server having noticed, so the oldest is closed. Raises HandshakeError.
         """
         self.check(link.other)
         opened = self._answered.get(link.other.server_id, ())

@@ -7,7 +7,8 @@ therefore too large for a quota; it only delays the next call. Unused time accum
 native/wire/quota.pxi, which the publish pipeline shares.
 
 Invariants:
-- Over any period, a bucket grants at most its rate times (the period + `BURST_SECONDS`), plus one more take.
+- Over any period, a bucket grants at most its rate times (the period + `BURST_SECONDS`), plus the amount
+  of one call.
 - Calls of one sender pass in the order of their arrival. Different senders take turns.
 - A call that is cancelled while it waits has taken nothing.
 """
@@ -20,7 +21,8 @@ import trio
 
 from liftbridge.native._wire import BURST_SECONDS, QuotaBuckets
 
-# Batches are charged in slices worth this much time, so that calls alternate and messages flow evenly.
+# Large batches are charged in slices of this many seconds' worth of quota, so that calls alternate and
+# messages flow evenly.
 SLICE_SECONDS = 0.02
 # How long a client or a stream counts as slowed down after its last wait.
 RECENT_SECONDS = 10.0
@@ -36,8 +38,8 @@ class _SenderQueue:
 
 @dataclass(slots=True)
 class _BucketWaiters:
-    """The calls that are waiting for one token bucket. The first call of each sender competes for
-    `read_cycle`."""
+    """The calls that are waiting for one token bucket. Senders take turns through the
+    FIFO lock `read_cycle`."""
 
     delayed_at: float
     lines: dict[str, _SenderQueue] = field(default_factory=dict)
@@ -68,22 +70,22 @@ class Quota(QuotaBuckets):
         self._queues: dict[str, _BucketWaiters] = {}
 
     def available(self, owner: str) -> float:
-        """Return how much an owner has left now. Below 0, calls have to wait."""
+        """Return the tokens that a client or stream has left. Calls must wait while this is negative."""
         return self.available_at(owner, trio.current_time())
 
     def charge(self, owner: str, amount: int) -> None:
-        """Charge an amount to an owner without waiting."""
+        """Take tokens from the bucket of a client or stream without waiting, even if that overdraws it."""
         self.charge_at(owner, amount, trio.current_time())
 
     def take_at_once(self, owner: str, amount: int) -> bool:
-        """Take an amount if that is possible without waiting, and return whether it was."""
+        """Take `amount` tokens and return True, or return False if the caller would have to wait."""
         free = self.available(owner) >= 0
         if free:
             self.charge(owner, amount)
         return free
 
     async def take(self, owner: str, amount: int, sender: str) -> None:
-        """Wait until the owner's quota allows it, taking turns with other senders, and take an amount."""
+        """Take `amount` tokens from the bucket of `owner`, waiting in turn with other senders if needed."""
         if self.take_at_once(owner, amount):
             return
         bucket, began = self.buckets[owner], trio.current_time()
@@ -94,7 +96,8 @@ class Quota(QuotaBuckets):
         self.delays += 1
         try:
             async with line.lock, queue.read_cycle:
-                # The previous call may still take the rest of its slice.
+                # Check again after each sleep, because the previous call may have charged more
+                # in the meantime.
                 while trio.current_time() < bucket.spent_until:  # noqa: ASYNC110
                     await trio.sleep_until(bucket.spent_until)
                 self.charge(owner, amount)

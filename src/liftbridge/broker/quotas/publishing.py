@@ -72,7 +72,7 @@ class PublishQuotas:
         return QuotaMeter(self.active, self._client_of(context), trio.current_time)
 
     async def wait(self, context: CallContext, size: int, streams: Collection[str], count: int = 1) -> None:
-        """Wait until an admitted unary call may publish `count` messages to some streams.
+        """Wait until the quotas allow a unary call to publish `count` messages to `streams`.
 
         Raises the error of `take`.
         """
@@ -81,7 +81,8 @@ class PublishQuotas:
                 await self.take(context, (quota, owner, count if quota.counts_messages else size), size)
 
     async def take(self, context: CallContext, charge: Charge, size: int) -> None:
-        """Take from one quota for a unary call, whose request holds `size` bytes while it waits.
+        """Wait for one quota and charge it, for a unary call whose request occupies `size` bytes
+        of memory meanwhile.
 
         Raises RpcFailedError RESOURCE_EXHAUSTED if its deadline comes first, or too many bytes
         are already waiting.
@@ -137,7 +138,8 @@ class PublishThrottle:
         self._notice_at = -math.inf if asked else math.inf
 
     async def take(self, charge: Charge, correlation_id: str) -> None:
-        """Take from a quota for the message with this id."""
+        """Wait for a quota and charge it for one message. Delay notices to the
+        client carry `correlation_id`."""
         quota, owner, amount = charge
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._notify, charge, correlation_id)

@@ -1,8 +1,8 @@
 """Throttles the messages that a call receives to the read quota of its client.
 
 Messages leave in two ways: the task of the call sends batches, and a commit sends new messages at once
-through the outlet of the call. The outlet accepts only as much as remains of the quota. Beyond that, the task
-takes over, as it does for a slow client. Messages that a filter skips are not charged.
+through the outlet of the call. The outlet accepts only as many bytes as remain of the quota. The call's task
+sends the rest later, as it does for a slow client. Messages that a filter skips are not charged.
 
 Tests: tests/system/server/test_server_quotas.py.
 """

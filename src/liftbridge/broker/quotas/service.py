@@ -3,8 +3,8 @@
 Without quotas, `publishing` is None and `reader` returns None.
 
 Programs that publish directly to NATS cannot be throttled. Partition leaders count their messages, and this
-service reports streams for which those alone exceed the quota. They are not charged to the quota, because
-they could then starve gRPC clients.
+service reports streams whose quota is exceeded by such messages alone. These messages are not charged to the
+quota, because they could then starve gRPC clients.
 
 Tests: tests/system/server/test_server_quotas.py.
 """
@@ -34,7 +34,7 @@ from liftbridge.proto import cluster_pb2
 from liftbridge.util.prometheus import MetricFamilies
 
 POLL_INTERVAL = 2.0
-# The maximum number of clients or streams that are named for one quota.
+# The maximum number of throttled clients or streams that a report lists for each quota.
 MAX_NAMED = 20
 
 logger = logging.getLogger("liftbridge.quotas")

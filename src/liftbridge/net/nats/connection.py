@@ -111,7 +111,7 @@ class NatsConnection:
         name, purpose: identify the connection in NATS monitoring. `purpose` also names its logger.
         pace: called after every read. If it returns an awaitable, the next read waits for that.
         ping_interval: the seconds between keepalive PINGs.
-        turn: pass this to share read cycles with other connections.
+        read_cycle: pass this to share read cycles with other connections.
 
     Attributes:
         writer: the send buffer. Callers may write to it directly after checking that it has room.
@@ -119,7 +119,8 @@ class NatsConnection:
             is deferred until after the next connection attempt, which reveals the new limit.
         on_refused: called with the subject of each publish that NATS refuses.
         on_gap: called when messages from users may have been missed because the connection was lost.
-        inboxes: the prefix for probes to itself. Its parent subject is reserved for servers.
+        inboxes: the subject prefix for the probe messages of a migration. Subjects under its parent count as
+            internal to the cluster.
         outage: logs failed connection attempts. Connections to the same servers share one.
         reconnects, moves: the numbers of lost connections and of migrations.
         refused_sends, refused_publishes: the numbers of writes that `enqueue` dropped and that NATS refused.
@@ -619,8 +620,8 @@ class NatsConnection:
             reason = f"the NATS server at {silent.opened.address} was silent"
             self._report_gap(silent.received_at, until, reason)
             return
-        # The server is catching up on messages from other NATS servers, and cannot signal when it has
-        # finished.
+        # The NATS server has recovered, and is receiving the backlog from the other NATS servers. It cannot
+        # signal when that is done, so wait for a fixed time.
         await trio.sleep(ROUTING_TIMEOUT)
         await self._finish([silent], [each.sid for each in self._subscriptions.wanted])
         silent.close()
@@ -705,7 +706,7 @@ class NatsConnection:
         self._lost = None
         if link.info.get("server_id") == lost.info.get("server_id"):
             reason = (
-                "NATS had closed the connection, as it does when a server stands still or reads too slowly, "
+                "NATS had closed the connection, as it does when this server is stalled or reads too slowly, "
                 "or the network has failed"
             )
         else:
@@ -723,7 +724,8 @@ class NatsConnection:
 
 
 class _ProbeReceiver:
-    """A sink owner that sets `event` when the probe message of a migration arrives."""
+    """The receiver of the probe message that tests routing during a move to another NATS server. It sets
+    `event` when the probe arrives."""
 
     def __init__(self) -> None:
         self.event = trio.Event()

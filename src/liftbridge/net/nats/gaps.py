@@ -44,7 +44,7 @@ class DeliveryGapTracker:
     def add(self, gap: DeliveryGap) -> None:
         self.count += 1
         self.last = gap
-        logger.warning("%s; publishers that wait for acks know which of theirs", gap)
+        logger.warning("%s; publishers that wait for acks can tell which of their messages were lost", gap)
 
     @property
     def shown(self) -> DeliveryGap | None:

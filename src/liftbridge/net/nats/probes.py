@@ -40,7 +40,7 @@ async def read_max_payload(
         return None  # the address is load-balanced, and another server has responded
     limit = info.get("max_payload")
     for line in received.split(b"\r\n")[:-1]:
-        if line.startswith(b"INFO "):  # the limit of the user comes after the login
+        if line.startswith(b"INFO "):  # a second INFO, after the login, has the limit of this user
             limit = json.loads(line[5:]).get("max_payload", limit)
     return int(limit) if limit is not None else None
 

@@ -9,9 +9,11 @@ The behaviour of nats-server 2.15, and its consequences:
 * A refused `SUB` gets one `-ERR` before the server reads the next command. The text may lack the subject
   ("maximum subscriptions exceeded", "Invalid Subject"). So a `PING` follows every `SUB`, and an error before
   its `PONG` belongs to that `SUB`.
-* A reload of the permissions ends subscriptions first, and then names each by its id.
+* When permissions are reloaded, NATS ends the forbidden subscriptions, and then sends an `-ERR` with the
+  id of each.
 * A second `SUB` with a known id changes nothing, so no message arrives twice. But at `max_subscriptions` the
-  server refuses it although it has the first. So only missing subscriptions are requested again.
+  server reports an error for the second `SUB`, although the subscription is active. So only missing
+  subscriptions are requested again.
 * A reload that removes the user, or moves it to another account, closes the connection. So does the end of
   lame duck mode. The next connection requests all subscriptions.
 
@@ -110,7 +112,7 @@ class SubscriptionTable:
         return {each.subject: each.refusal or "" for each in self._missing.values()}
 
     def longest_missing(self, count: int) -> list[NatsSubscription]:
-        """Return the missing subscriptions whose last refusal is the oldest."""
+        """Return up to `count` refused subscriptions, the least recently refused first."""
         return list(islice(self._missing.values(), count))
 
     def add(

@@ -132,8 +132,8 @@ class TrioTransport(Transport):
         self, uri: str | ParseResult, ssl_context: ssl.SSLContext, buffer_size: int, connect_timeout: float
     ) -> None:
         if self.buffered:
-            # An attacker on the network may have sent this. Or it is the server's reason for closing the
-            # connection, so it is shown.
+            # Plaintext that arrived before TLS began could come from an attacker, so fail. The error quotes
+            # it, because it may also be the server's reason for closing the connection.
             raise ConnectionError(
                 f"the server sent more than its greeting before TLS began: {bytes(self.buffered[:200])!r}"
             )
@@ -217,7 +217,8 @@ class NatsHandshakeClient(Client):
             info["tls_required"] = True  # nats-py starts TLS only if this is set
 
     async def _select_next_server(self) -> None:
-        """Try the only server once. nats-py would try twice and then report no cause."""
+        """Make a single connection attempt. nats-py's version would try twice and then hide the cause
+        of the failure."""
         server = self._server_pool[0]
         self._transport = TrioTransport(self._read_cycle)
         await self._transport.connect(server.uri, 0, self.options["connect_timeout"])
@@ -406,7 +407,8 @@ def discovered_servers(info: Mapping[str, Any], through: NatsAddress) -> list[Na
         except ValueError:
             continue
         if hostname:
-            # Certificates rarely contain the addresses that servers report of each other.
+            # Certificates rarely list the IP addresses that NATS servers advertise, so verify them against
+            # the host name of `through`.
             tls_name = (through.tls_name or parts.hostname or "") if _is_ip(hostname) else ""
             found.append(NatsAddress(url, tls_name))
     return found

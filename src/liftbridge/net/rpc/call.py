@@ -65,7 +65,7 @@ class GuardNotReady(Exception):  # noqa: N818 # not an error
     """
 
     def __init__(self, wait: Callable[[], Awaitable[None]]) -> None:
-        super().__init__("a guard has to wait for something")
+        super().__init__("the guard cannot yet decide whether to admit the call")
         self.wait = wait
 
 
@@ -88,7 +88,7 @@ class RpcMethod:
         begin = getattr(handler, _BEGIN, None)
         self.inline: InlineHandler | None = None if begin is None else partial(begin, handler.__self__)
         if self._raw and not self._streamed_request:
-            raise TypeError(f"{name} takes one request message: raw_requests is for streams of them")
+            raise TypeError(f"{name} takes one request message: raw_requests needs a client-streaming method")
         if begin is not None and self.streaming:
             raise TypeError(f"{name} is a streaming method, but `inline` only supports unary methods")
 
@@ -221,7 +221,7 @@ class RawRpcMethod(RpcMethod):
 
 
 async def _send(stream: Stream, response: MessageFrames | Message) -> None:
-    """Send one response or a batch. Waits until the client has room."""
+    """Send one response or a batch. Waits until flow control allows it."""
     await stream.send(_framed(response))
 
 

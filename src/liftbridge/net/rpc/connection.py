@@ -5,7 +5,8 @@ some without (`inline_calls`). One task owns the connection, and a watchdog clos
 
 Invariants:
 - The write buffer contains at most `RpcLimits.write_buffer` of DATA. Other frames (headers, trailers, answers
-  to control frames) are limited too, because the reader stops while the buffer is twice as full.
+  to control frames) are limited too, because the reader stops while the buffer holds more than
+  twice that amount.
 - Frames of one stream are sent in order. Urgent frames (PING answers, window updates) overtake the others.
 - Header blocks are decoded in order, even for rejected calls, because the compression state depends on them.
 - A misbehaving peer can affect only its own connection.
@@ -169,7 +170,7 @@ class Connection:
             stream.abort(Status(StatusCode.UNAVAILABLE, _SHUTTING_DOWN))
 
     def _forget_calls(self) -> None:
-        """End calls without a task, which cancellation does not reach."""
+        """Abort the inline calls, which have no task that could be cancelled."""
         for stream in list(self._streams.values()):
             if stream.abort_inline is not None:
                 stream.abort(None)
@@ -262,7 +263,8 @@ class Connection:
         await self._waiting_for_room.park()
 
     def pass_room_on(self) -> None:
-        """Wake the first waiting task if there is room. Tasks that leave room unused must call this."""
+        """Wake the first waiting task if there is room. A sending task must call this if it does not fill the
+        available buffer space."""
         if self._waiting_for_room and self.flow.send_room() > 0:
             self._waiting_for_room.unpark()
 
@@ -459,8 +461,8 @@ class Connection:
         if self._over_limit is None:
             stream.refuse(Status(StatusCode.UNAVAILABLE, _ONLY_SERVERS))
             return
-        # An error status is shown by every client. After UNAVAILABLE, a GOAWAY or a closed connection,
-        # clients retry until their deadline and then report something else.
+        # Use RESOURCE_EXHAUSTED, because every client shows it to the user. After UNAVAILABLE, a GOAWAY or a
+        # closed connection, clients would retry until their deadline and then report a different error.
         reason = self._over_limit()
         stream.refuse(Status(StatusCode.RESOURCE_EXHAUSTED, reason))
         self.shut_down(reason)
@@ -510,7 +512,7 @@ class Connection:
         self._floods.count_control_frame()
         if flags & http2.ACK:
             if payload:
-                raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, "an ACK of SETTINGS with settings")
+                raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, "a SETTINGS ACK must have no payload")
             return
         self._timeouts.has_settings = True
         for name, value in http2.parse_settings(payload):

@@ -34,8 +34,8 @@ class CallContext:
 
     @property
     def has_deadline(self) -> bool:
-        """Whether the caller has set a deadline. `Publish` and `PublishToSubject` wait for an ack
-        only then."""
+        """Whether the caller has set a deadline. `Publish` and `PublishToSubject` wait for an ack only if
+        there is a deadline."""
         return self.deadline != math.inf
 
 
@@ -66,7 +66,7 @@ class Request(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
     receiving task is idle.
 
     `begin_response` sends the response headers with this metadata, before the first of a stream of responses.
-    `trailing` is metadata for the status OK of a single response: lower-case names, values of printable
+    `trailing` is the trailing metadata of a successful unary response: lower-case names, values of printable
     ASCII.
 
     `abort` cancels the handler, and ends the call with a status.

@@ -27,7 +27,8 @@ class _StatusWithReason(Status):  # type: ignore[misc]  # purerpc is untyped
 
 
 def reason_of(status: Status) -> str:
-    """Return the reason of a status other than OK: the one it was given, or else the one in its text."""
+    """Return the machine-readable reason of an error status. If none was set, derive it from
+    the error message."""
     given = status.reason if isinstance(status, _StatusWithReason) else ""
     return given or reason_in_text(status.status_code.name, status.status_message)
 
@@ -48,7 +49,7 @@ def rpc_error(code: StatusCode, message: str, reason: str = "") -> RpcFailedErro
     reason that another server has sent.
     """
     if code is StatusCode.OK:
-        raise ValueError("a call that ends with OK returns, it does not raise")
+        raise ValueError("rpc_error needs an error code; to end a call with OK, return from the handler")
     error = _ERRORS[code](message)
     RpcFailedError.__init__(error, _StatusWithReason(code, message, reason))  # subclasses take only a text
     return error
@@ -71,7 +72,8 @@ def status_of(error: BaseException) -> "Status | None":
 
 
 def failure_in(error: BaseException) -> "Exception | None":
-    """Return the failure in an exception from a handler, or None for a cancellation or a process exit.
+    """Return a handler's exception without any cancellations in it, or None if it is only a cancellation or
+    a process exit.
 
     An exception group can contain both a failure and a cancellation if a task fails as the connection closes.
     """

@@ -2,10 +2,10 @@
 
 A gRPC client repeats the same header block for every call once its compression table has the values. Such a
 block does not change the table. So the result is cached by the bytes of the block, until the table changes.
-Other clients, such as those in Go, add a deadline to the table with each call. If such a block is as simple
-as usual, it is decoded here field by field, and cached without the deadline. All others go through the
-`hpack` library, which owns the table. Responses consist of literals and need no table, so their bytes are the
-same for every call.
+Other clients, such as those in Go, add a deadline to the table with each call. If such a block uses only the
+common HPACK encodings (`simple_fields`), it is decoded here field by field, and cached without the deadline.
+All others go through the `hpack` library, which owns the table. Responses consist of literals and need no
+table, so their bytes are the same for every call.
 
 A violation of HTTP/2 raises `StreamFailure`, or `ConnectionFailure` if the compression state is lost. A
 request that violates only gRPC gets an error response, which `RequestHead.refusal` describes.
@@ -108,7 +108,7 @@ class _VersionedHeaderTable(HeaderTable):  # type: ignore[misc]  # hpack is unty
 
 
 class RequestDecoder:
-    """Decodes the header blocks of one connection, in the order in which they arrive."""
+    """The decoder for the header blocks of one connection. Blocks must be decoded in arrival order."""
 
     def __init__(self, max_header_list_size: int) -> None:
         self._max_size = max_header_list_size
@@ -136,7 +136,8 @@ class RequestDecoder:
         return head
 
     def _head(self, fields: "list[tuple[bytes, bytes]]") -> RequestHead:
-        """Call `parse_request` through a cache that ignores the timeout, often the only difference."""
+        """Call `parse_request` through a cache whose key omits the timeout, because requests often differ
+        only in that header."""
         timeout = None
         key = fields
         for position, (name, value) in enumerate(fields):
@@ -165,7 +166,7 @@ class RequestDecoder:
         """Decode the trailers of a request, which have no meaning in gRPC. Raises the errors of `request`."""
         for name, _ in self._decode(block):
             if name.startswith(b":"):
-                raise MalformedHeaders(f"trailers hold {name!r}")
+                raise MalformedHeaders(f"trailers must not contain the pseudo-header {name!r}")
 
     def skip(self, block: bytes) -> None:
         """Decode unused headers to keep the compression state. Raises ConnectionFailure as `request` does."""
@@ -211,7 +212,7 @@ def simple_fields(block: bytes) -> "list[tuple[int, int, bytes, bytes]] | None":
     """Split a header block into kind, index, name and value of each field; None if it is not simple.
 
     In a simple block, indexes and lengths have at most two octets, the table size does not change, and no
-    rule is violated. Nothing is looked up.
+    rule is violated. Indexes are not resolved against the compression table.
     """
     fields = []
     position, end = 0, len(block)
@@ -247,19 +248,19 @@ def simple_fields(block: bytes) -> "list[tuple[int, int, bytes, bytes]] | None":
 
 
 def _string(block: bytes, position: int) -> tuple[bytes, int]:
-    """Return the string at `position`, and its end."""
+    """Decode the HPACK string at `position`, and return it with the position after it."""
     first = block[position]
     position += 1
     length = first & 0x7F
     if length == 0x7F:
         length += block[position]
         if block[position] & 0x80:
-            raise ValueError("a long string")
+            raise ValueError("the length of an HPACK string takes more than two octets")
         position += 1
     end = position + length
     value = block[position:end]
     if len(value) != length:
-        raise ValueError("a string is cut off")
+        raise ValueError("an HPACK string is cut off")
     return bytes(decode_huffman(value)) if first & 0x80 else value, end
 
 
@@ -371,8 +372,8 @@ def percent_encode(message: str) -> str:
     return "".join(parts)
 
 
-# The static table has ":status 200" at 8, ":status" first at 8, and "content-type" at 31. 0x00 starts a
-# literal with a literal name, 0x0f 0x10 one with name 31. Neither changes the table.
+# In HPACK's static table, index 8 is ":status 200" and index 31 is "content-type". 0x88 refers to entry 8,
+# and 0x0f 0x10 starts a literal value for the name at index 31. Neither changes the dynamic table.
 _STATUS_200 = b"\x88"
 _CONTENT_TYPE = b"\x0f\x10" + header_text("application/grpc")
 RESPONSE_HEADERS = _STATUS_200 + _CONTENT_TYPE

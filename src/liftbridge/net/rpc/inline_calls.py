@@ -4,7 +4,7 @@ A task costs two iterations of Trio's run loop and a cancel scope, which is most
 method can therefore have an inline function (see `inline`) in addition to its handler. If the whole request
 arrives in one read, that function is called first, and later completes the call from a callback. It may
 decline before it has had any effect, in which case the handler serves the call in a task. It declines only if
-it would have to wait for something other than its result.
+the call would have to wait before its work can start.
 
 A task is cancelled when its deadline passes, the client resets the stream, or the connection or server
 closes. An inline call is notified through `on_end` instead.

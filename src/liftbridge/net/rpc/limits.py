@@ -16,7 +16,7 @@ __all__ = ["BufferAccount", "FloodDetector", "RpcLimits", "RateLimiter"]
 
 KIB = 1024
 MIB = 1024 * KIB
-_HARD_LIMIT_FACTOR = 20  # this multiple of `max_control_frames` is a hard limit, even while the server sends
+_HARD_LIMIT_FACTOR = 20  # times `max_control_frames`: the limit that responses do not reset
 _SMALL_UPDATE = 64  # smaller window updates make the server send tiny frames
 
 
@@ -49,20 +49,20 @@ class RpcLimits:
     """Bytes of incomplete request messages that one connection may hold beyond its window."""
     max_held: int = 1024 * MIB
     """Bytes of buffered requests across all connections. Above this, a call is aborted if it sends more data
-    on a connection that already exceeds its share; see `BufferAccount`."""
+    on a connection that already holds more than its fair share of these bytes; see `BufferAccount`."""
     write_buffer: int = 1 * MIB
-    """Bytes of responses that wait for the socket. A handler with more to send waits."""
+    """The size of a connection's send buffer for responses. Handlers wait while it is full."""
     max_unsent: int = 256 * MIB
-    """Bytes of responses that wait for the sockets of all connections. Beyond this, each connection has only
-    its share."""
+    """Bytes of unsent responses across all connections. Above this, each connection may buffer only its fair
+    share of these bytes."""
     handshake_timeout: float = 10.0
     """Timeout of the TLS handshake."""
     preface_timeout: float = 10.0
     """Time from the start of the connection to the client's preface and first SETTINGS."""
     request_timeout: float = 60.0
-    """Time for a started frame or header block, and for the request of a unary call, to be complete."""
+    """The time that a client has to finish sending a frame, a header block or a unary request."""
     idle_timeout: float = 3_600.0
-    """A connection without a call for this time gets a GOAWAY; infinite for never."""
+    """A connection that has had no call for this long gets a GOAWAY. Infinity disables this timeout."""
     keepalive_interval: float = 60.0
     """The client gets a PING after this time without data from it."""
     keepalive_timeout: float = 20.0
@@ -115,10 +115,10 @@ class RateLimiter:
 class FloodDetector:
     """A detector for floods of HTTP/2 frames that are cheap to send but expensive to handle.
 
-    The `count_` methods raise ConnectionFailure when a limit is exceeded. Sending a response resets the count
-    of control frames, because gRPC clients measure bandwidth with PINGs while they receive, but twenty times
-    the limit is never allowed. Window updates for data that the client has received do not count, unless they
-    open the window in tiny steps, which makes the server send tiny frames.
+    The `count_` methods raise ConnectionFailure when a limit is exceeded. gRPC clients measure bandwidth with
+    PINGs while they receive data, so sending a response resets the count of control frames. A second limit,
+    twenty times as high, is not reset by responses. Window updates for data that the client has received do
+    not count, unless they open the window in tiny steps, which makes the server send tiny frames.
     """
 
     __slots__ = ("_all_control_frames", "_control_frames", "_flow", "_resets", "_small_updates")
@@ -142,7 +142,7 @@ class FloodDetector:
             self._flow.answered = False
             self._control_frames.reset()
         if self._control_frames.exceeded() or self._all_control_frames.exceeded():
-            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many frames that carry no call")
+            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames without call data")
 
     def count_window_update(self, increment: int) -> None:
         """Count a WINDOW_UPDATE of `increment` bytes."""

@@ -37,18 +37,18 @@ _RESERVED = 1_024
 _RESERVED_PER_ADDRESS = 512
 _RESERVED_SECONDS = 5.0
 _REFUSAL_LOG_INTERVAL = 60.0  # a refusal is logged again only after it has not occurred for this many seconds
-_TLS_FAILURE_LOG_INTERVAL = 3600.0  # the same for TLS failures, which clients retry continually
+_TLS_FAILURE_LOG_INTERVAL = 3600.0  # likewise for logging TLS failures, which clients retry continually
 _MAX_LOGGED_PROBLEMS = 1_000  # the maximum number of problems that a log filter remembers
 
 
 class RpcServer:
-    """Serves purerpc services on bound listeners.
+    """A gRPC server that runs purerpc services on listening sockets.
 
     Args:
         services: purerpc servicers, and `RawService`s.
         ssl_context: for TLS; the server offers "h2" to ALPN on it. None for plaintext.
         guard: checks every call before its handler runs, and may refuse it.
-        turn: pass this to share read cycles with other connections.
+        read_cycle: pass this to share read cycles with other connections.
         starting: whether more services will be added with `add`. Until then, calls to unknown methods fail
             with UNAVAILABLE, so that clients retry.
 
@@ -115,7 +115,7 @@ class RpcServer:
 
         The server must have been created with a TLS context, because a port cannot switch from plaintext.
         """
-        assert self.ssl_context is not None, "the server speaks plaintext"
+        assert self.ssl_context is not None, "the server was created without TLS"
         ssl_context.set_alpn_protocols(["h2"])
         self.ssl_context = ssl_context
 
@@ -169,7 +169,7 @@ class RpcServer:
             peer = _peer_name(stream.socket)
             address = client_address(peer)
         except OSError as error:
-            logger.debug("a connection broke before it was taken: %r", error)
+            logger.debug("a connection broke while it was being accepted: %r", error)
         refusal = self._refusal(address)
         if refusal and not self._has_reserve(address):
             self._note_refusal(address, refusal)
@@ -222,7 +222,7 @@ class RpcServer:
         the client."""
         self.refused += 1
         if self._refusals.is_new(reason):
-            logger.warning("refusing connections, now of %s: %s", address, reason)
+            logger.warning("refusing connections, most recently from %s: %s", address, reason)
         return f"{reason}; close some, or share one among calls"
 
     async def _serve_stream(
@@ -283,8 +283,8 @@ class _LogFilter:
 
 
 class _ConnectionSlot:
-    """A slot that counts one connection against the client limits or, without `count`, against
-    the reserve."""
+    """One connection's place in the connection limits. Without `count`, it occupies one of the extra places
+    that are reserved for other servers."""
 
     def __init__(
         self, address: str, counter: Counter[str], count: Callable[[int], None] | None = None

@@ -206,7 +206,7 @@ class Stream(CallStream):
             )
 
     async def _wait(self, needed: int) -> bool:
-        """Wait until `needed` bytes have arrived. Returns False if the stream has ended before."""
+        """Wait until `needed` bytes have arrived. Return False if the client has ended the stream."""
         if self.ended:
             if self.waiting:
                 raise rpc_error(StatusCode.INTERNAL, "the request ends in the middle of a message")
@@ -240,7 +240,7 @@ class Stream(CallStream):
             position += count
             flow.expect_updates(count, count == size)
             self.connection.pass_room_on()
-        # Without this, a handler with unlimited data would block other tasks.
+        # Yield, because a handler that always has more to send would otherwise starve other tasks.
         await trio.lowlevel.checkpoint()
 
     async def respond(self, data: bytes, trailing: Metadata = ()) -> None:

@@ -7,7 +7,7 @@ import ssl
 
 from liftbridge.net.sockets import SocketConnection
 
-# OpenSSL has no alert for clients that do not speak TLS. This one is fatal, protocol_version.
+# A fatal protocol_version alert for clients that do not speak TLS, to which OpenSSL sends no alert.
 _ALERT = b"\x15\x03\x01\x00\x02\x02\x46"
 _HUNG_UP = "it hangs up during the handshake, as clients do that do not trust the certificate of this server"
 
