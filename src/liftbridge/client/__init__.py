@@ -40,7 +40,7 @@ if TYPE_CHECKING:
 else:
 
     def __getattr__(name: str) -> Any:
-        """Import the API on first use. A server needs only `_connections`, so it starts faster."""
+        """Import the API on first use. This speeds up servers, which need only `_connections`."""
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         names = import_module("liftbridge.client._names")

@@ -157,8 +157,9 @@ class Client(TableMethods, QueueMethods):
             True if the stream was created, False if it already existed.
 
         Raises:
-            StreamExistsError: The stream exists; with `exist_ok`, only if it lacks one of the subjects. The
-                message says if an interrupted earlier attempt of this call may have created it.
+            StreamExistsError: The stream exists. With `exist_ok`, this is raised only if the stream lacks one
+                of the subjects. The error message mentions if an interrupted earlier attempt of this call may
+                have created it.
             ValueError: A duration is a bare number that is implausibly short as milliseconds.
             InvalidArgumentError: The server rejects the name, a subject or a setting.
             UnsupportedError: Several subjects were given, and the server supports only one per stream.
@@ -535,7 +536,8 @@ class Client(TableMethods, QueueMethods):
         gaps or duplicates.
 
         Args:
-            partition: The partition to read. Defaults to 0, with a warning if the stream has more.
+            partition: The partition to read. Defaults to 0, with a warning if the stream has
+                several partitions.
             all_partitions: Read all partitions, including those that are added later. Messages are ordered
                 within each partition, but not across partitions.
             start: Where to start in each partition.
@@ -643,9 +645,9 @@ class Client(TableMethods, QueueMethods):
             consumer_id: The id of this member, unique in the group. Defaults to a random id.
             streams: The streams that this member consumes.
             start: Where to start in partitions that the group has not read yet. Defaults to "new", with a
-                warning if that skips messages.
+                warning if existing messages are skipped.
             checkpoint_interval: Seconds between automatic checkpoints. With 0, positions are not stored
-                periodically, but still on leaving.
+                periodically, but they are still stored when the member leaves.
             handover: Seconds that the new owner of a partition waits for the old one to store its position.
             subjects: A filter, as in `subscribe`. Messages that filters exclude count as handled for the
                 whole group, so all members should use the same filters.
@@ -698,8 +700,8 @@ class Client(TableMethods, QueueMethods):
         """Store an offset of a partition under a cursor id. Deleting the stream deletes its cursors.
 
         Args:
-            created: The `creation_timestamp` of the stream that was read. It keeps a late call from storing
-                the offset for a newer stream of the same name.
+            created: The `creation_timestamp` of the stream that was read. If that stream was since deleted
+                and recreated, the call fails instead of storing the offset for the new stream.
 
         Raises:
             StreamDeletedError: The stream with the timestamp `created` no longer exists.
@@ -719,7 +721,7 @@ class Client(TableMethods, QueueMethods):
         instance: str = "",
         timeout: float | None = None,
     ) -> None:
-        """Store a cursor. `instance` identifies the running group member that stores its position."""
+        """Store a cursor. A consumer group member passes its `Membership.instance` as `instance`."""
         request = api_pb2.SetCursorRequest(
             stream=stream, partition=partition, cursorId=cursor_id, offset=offset, instance=instance
         )

@@ -4,8 +4,8 @@ Every exception is a `LiftbridgeError`, and those with a gRPC status are `RpcErr
 of its own is raised as a plain `RpcError`. `UnknownOutcomeError` is reserved for published messages that may
 or may not be stored.
 
-Each error message ends with a suggested next step. The class attribute `advice` supplies it when it does not
-depend on the cause.
+Each error message ends with a suggested next step. If that step is the same for all errors of a class, it is
+in the class attribute `advice`.
 """
 
 from __future__ import annotations

@@ -1,7 +1,8 @@
 """A taskiq broker backed by a work queue: `broker = LiftbridgeBroker("127.0.0.1:9292")`.
 
 taskiq acknowledges a task after running it, even if it raised an exception, and leaves retries to its
-middlewares. The queue redelivers the tasks of workers that die, and delays tasks that have the label `delay`.
+middlewares. The work queue redelivers the tasks of workers that die, and delays tasks that have
+the label `delay`.
 
 taskiq has no negative ack, and runs each message in an asyncio task that it does not expose. That asyncio
 task starts by calling the broker's formatter, so the broker wraps its formatter to find and watch the task.
@@ -109,7 +110,7 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
             async for job in jobs:
                 execution = _TaskExecution(job, self._timeout, self._executions)
                 message = AckableMessage(data=b"", ack=execution.acknowledge)
-                message.data = _JobPayload(execution)  # validation might convert it to plain bytes
+                message.data = _JobPayload(execution)  # the constructor might convert the subclass to bytes
                 yield message
         finally:
             jobs.stop()
@@ -178,7 +179,7 @@ class _TaskExecution:
         delivery = self.job._delivery
         if delivery.result is None:
             outcomes.log_failure(delivery, error)
-            # Failing a job that was published again would run its task twice.
+            # If a retry middleware has republished the task, ack the job, or the task would run twice.
             self.job._intake.finish(delivery, None if self.requeued else error)
 
 

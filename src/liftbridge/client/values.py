@@ -17,8 +17,8 @@ from typing import Any, Literal, NamedTuple
 from liftbridge.proto import api_pb2
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
-# The year 2001 as a Unix time in other units. Up to four times these values (2096) suggests the wrong unit,
-# since as nanoseconds they lie in the first weeks of 1970.
+# The Unix time of the year 2001 in units other than nanoseconds. A `Timestamp` between one and four times
+# such a value (2001 to 2096) was probably given in that unit, since as nanoseconds it would be in early 1970.
 _OTHER_UNITS = {"seconds": 10**9, "milliseconds": 10**12, "microseconds": 10**15}
 
 logger = logging.getLogger("liftbridge.client")

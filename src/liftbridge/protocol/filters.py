@@ -78,11 +78,11 @@ class Filter:
     ) -> Filter:
         """Build a filter from the arguments of `Client.subscribe`. Raises TypeError and ValueError."""
         if headers is not None and not isinstance(headers, Mapping):
-            raise TypeError(f'headers maps names to values, as {{"region": b"eu"}}, not {headers!r}')
+            raise TypeError(f'headers must be a mapping such as {{"region": b"eu"}}, not {headers!r}')
         for name, value in (headers or {}).items():
             if not isinstance(name, str) or not isinstance(value, (bytes, type(None))):
                 raise TypeError(
-                    f"headers has {name!r}: {value!r}; a name is str, and a value bytes, or None for any"
+                    f"headers has {name!r}: {value!r}; header names must be str, and values bytes or None"
                 )
         return cls(
             _choices("subjects", subjects, str),
@@ -104,7 +104,7 @@ class Filter:
         return bool(self.subjects or self.keys or self.headers)
 
     def fill(self, request: Any) -> None:
-        """Add the filter to a `SubscribeRequest`. The caller sets `reportSkipped` if it wants that."""
+        """Add the filter to a `SubscribeRequest`. This does not set `reportSkipped`."""
         request.subjects.extend(self.subjects)
         request.keys.extend(self.keys)
         for name, value in self.headers:
@@ -127,7 +127,10 @@ class Filter:
         return [subject.encode() for subject in subjects], list(self.keys), headers
 
     def passes(self, message: FilterableMessage) -> bool:
-        """Return whether a message matches. Servers without filter support never record `<subject>.0`."""
+        """Return whether a message matches the filter.
+
+        This is used only with older servers, which add no suffix to the subjects of partition 0.
+        """
         if self.keys and message.key not in self.keys:
             return False
         if self.subjects and not self.has_subject(message.subject):
@@ -138,8 +141,7 @@ class Filter:
         return all(name in found and value in (None, found[name]) for name, value in self.headers)
 
     def has_subject(self, subject: str) -> bool:
-        """Return whether one of the filter's subjects matches `subject`, without
-        removing a partition suffix."""
+        """Return whether one of the filter's subjects matches `subject`, including any partition suffix."""
         tokens = subject.split(".")
         return subject in self.subjects or any(matches(pattern, tokens) for pattern in self._patterns)
 
@@ -153,11 +155,11 @@ def _choices(name: str, given: Iterable[_T] | None, kind: type[_T]) -> frozenset
     if given is None:
         return frozenset()
     if isinstance(given, (str, bytes)):
-        raise TypeError(f"{name} is a list: write [{given!r}], not {given!r}")
+        raise TypeError(f"{name} must be a list: write [{given!r}], not {given!r}")
     choices = list(given)
     for choice in choices:
         if not isinstance(choice, kind):
-            raise TypeError(f"{name} has {choice!r}; each of them is {kind.__name__}")
+            raise TypeError(f"{name} contains {choice!r}; check that each of them is {kind.__name__}")
     if not choices:
         # A computed list that happens to be empty must not select all messages.
         raise ValueError(f"{name} is empty, so no message could pass; None allows all {name}")
@@ -176,7 +178,7 @@ def _check_subject(subject: str) -> None:
     elif forbidden := _FORBIDDEN_CHARACTER.search(subject):
         reason = f"contains {forbidden.group()!r}; NATS subjects have no blanks or control characters"
     elif "" in tokens:
-        reason = "has an empty token; dots stand between two tokens only"
+        reason = "has an empty token; remove leading, trailing or repeated dots"
     elif ">" in tokens[:-1]:
         reason = "has the wildcard '>' before its last token; '*' stands for one token"
     else:

@@ -69,7 +69,7 @@ class ErrorCode(enum.IntEnum):
     HTTP_1_1_REQUIRED = 13
 
 
-class ConnectionFailure(Exception):  # noqa: N818  # RFC 9113 calls it a connection error; that name is taken
+class ConnectionFailure(Exception):  # noqa: N818  # ConnectionError, as in RFC 9113, is a builtin
     """An HTTP/2 protocol violation by the peer that ends the whole connection."""
 
     def __init__(self, code: ErrorCode, message: str) -> None:
@@ -155,7 +155,10 @@ def goaway(last_stream_id: int, code: int, message: str = "") -> bytes:
 def parse_settings(payload: Buffer) -> "list[tuple[int, int]]":
     """Return the settings of a SETTINGS frame. Raises ConnectionFailure if its length or a value is wrong."""
     if len(payload) % 6:
-        raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a SETTINGS frame of {len(payload)} bytes")
+        raise ConnectionFailure(
+            ErrorCode.FRAME_SIZE_ERROR,
+            f"a SETTINGS frame of {len(payload)} bytes, which is not a multiple of 6",
+        )
     values: list[tuple[int, int]] = list(_SETTING.iter_unpack(payload))
     for name, value in values:
         if name == SETTINGS_ENABLE_PUSH and value > 1:
@@ -170,7 +173,7 @@ def parse_settings(payload: Buffer) -> "list[tuple[int, int]]":
 def parse_uint32(payload: Buffer, name: str) -> int:
     """Return the number that is the whole payload of a frame. Raises ConnectionFailure for another length."""
     if len(payload) != 4:
-        raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a {name} frame of {len(payload)} bytes")
+        raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a {name} frame of {len(payload)} bytes, not 4")
     value: int = _UINT32.unpack(payload)[0]
     return value
 
@@ -208,7 +211,7 @@ def check_priority(stream_id: int, payload: Buffer) -> None:
         raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "a PRIORITY frame for stream 0")
     if len(payload) != 5:
         raise StreamFailure(
-            stream_id, ErrorCode.FRAME_SIZE_ERROR, f"a PRIORITY frame of {len(payload)} bytes"
+            stream_id, ErrorCode.FRAME_SIZE_ERROR, f"a PRIORITY frame of {len(payload)} bytes, not 5"
         )
     if _UINT32.unpack_from(payload)[0] & MAX_STREAM_ID == stream_id:
         raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, "a stream depends on itself")

@@ -6,9 +6,9 @@ and every negative ack has one in its field `reasonCode`. An error without a mor
 name of its code.
 
 The original Go server and releases up to 0.3.0 send only a code and a text, and so do errors that one server
-relays from another. `reason_in_text` derives the reason for those. The client chooses exception classes and
-retries from the code and the reason alone. The command line does read error texts as well, to choose its
-advice and to extract the offsets from DATA_LOSS errors.
+relays from another. For such errors, `reason_in_text` derives the reason from the text. The client chooses
+exception classes and retries from the code and the reason alone. The command line does read error texts as
+well, to choose its advice and to extract the offsets from DATA_LOSS errors.
 
 Invariants:
 - A reason is never renamed or given another meaning.

@@ -4,7 +4,8 @@ The server configuration, the metadata, the API, the client, the command line an
 declarations. CONTRIBUTING.md explains how to add a setting.
 
 Invariant: the order of the fields decides which error a request with several invalid settings gets. It is
-also the order of the flags and output of `liftbridge stream`, which list numbers, then switches, then words.
+also the order of the flags and output of `liftbridge stream`, which list numeric settings first, then
+booleans, then choices.
 """
 
 from __future__ import annotations
@@ -72,35 +73,35 @@ class StreamSettings:
 
     retention_max_bytes: int | None = _setting(
         "size",
-        "Keep at most so much data",
+        "Maximum size",
         "maximum size of a partition, such as 10GB; 0 means no limit",
-        "of each partition, such as 10GB; 0 for all",
+        "per partition, such as 10GB; 0 for no limit",
         unlimited=True,
     )
     retention_max_messages: int | None = _setting(
         "number",
-        "Keep at most so many messages",
+        "Maximum number of messages",
         "messages to keep per partition, enforced in whole segments; 0 means no limit",
-        "of each partition; 0 for all",
+        "per partition; 0 for no limit",
         unlimited=True,
     )
     retention_max_age_ms: int | None = _setting(
         "duration",
         "Keep messages for",
         "how long to keep messages, such as 7d; 0s means no limit",
-        "such as 7d or 12h; 0s for ever",
+        "such as 7d or 12h; 0s for no limit",
         unlimited=True,
-        zero="for ever",
+        zero="forever",
         shortest=MINUTE,
     )
     cleaner_interval_ms: int | None = _setting(
-        "duration", "Look for old messages every", "how often retention is checked", shortest=SECOND
+        "duration", "Retention check interval", "how often retention is checked", shortest=SECOND
     )
     segment_max_bytes: int | None = _setting(
-        "size", "Begin a new file at", "start a new segment at this size", "such as 256MiB"
+        "size", "Maximum segment size", "start a new segment at this size", "such as 256MiB"
     )
     segment_max_age_ms: int | None = _setting(
-        "duration", "Begin a new file after", "start a new segment at this age", "such as 1d", shortest=MINUTE
+        "duration", "Maximum segment age", "start a new segment at this age", "such as 1d", shortest=MINUTE
     )
     compact_enabled: bool | None = _setting(
         "switch", "Keep only the newest message of each key", "keep only the newest message of each key"
@@ -111,9 +112,7 @@ class StreamSettings:
         "delete a key when its newest message has an empty value",
         level=2,
     )
-    compact_max_goroutines: int | None = _setting(
-        "number", "Partitions compacted at a time", maximum=INT32_MAX
-    )
+    compact_max_goroutines: int | None = _setting("number", "Concurrent compactions", maximum=INT32_MAX)
     auto_pause_time_ms: int | None = _setting(
         "duration",
         "Pause when idle for",
@@ -123,36 +122,36 @@ class StreamSettings:
         shortest=SECOND,
     )
     auto_pause_disable_if_subscribers: bool | None = _setting(
-        "switch", "Never pause while somebody subscribes", "do not pause a partition that has subscribers"
+        "switch", "Do not pause partitions with subscribers", "do not pause a partition that has subscribers"
     )
     min_isr: int | None = _setting(
         "number",
-        "Replicas that must be in sync",
+        "Minimum in-sync replicas",
         "replicas that must be in sync for messages to be committed",
-        "to commit messages",
+        "required to commit messages",
         maximum=INT32_MAX,
     )
     optimistic_concurrency_control: bool | None = _setting(
-        "switch", "Check the offset that publishers expect", "check the offset that a publisher expects"
+        "switch", "Optimistic concurrency control", "check the offset that a publisher expects"
     )
     dedup_window_ms: int | None = _setting(
         "duration",
-        "Recognise repeated messages for",
+        "Deduplication window",
         "how long a repeated message (header Nats-Msg-Id) is recognised, such as 2m; 0s for never",
-        "by their header Nats-Msg-Id, such as 2m; 0s for never",
+        "for the header Nats-Msg-Id, such as 2m; 0s disables it",
         zero="never",
         shortest=SECOND,
         level=4,
     )
     nats_acks: bool | None = _setting(
         "switch",
-        "Answer publishers like JetStream",
+        "Send JetStream-style acks to NATS publishers",
         "answer plain NATS messages that have a reply subject as JetStream does",
         level=4,
     )
     nats_plain: bool | None = _setting(
         "switch",
-        "Send NATS subscribers ordinary messages",
+        "Send plain messages to NATS subscribers",
         "send NATS subscribers the value and headers of what gRPC clients publish, instead of an envelope",
         level=5,
     )
@@ -171,9 +170,9 @@ class StreamSettings:
     )
     sync_policy: str | None = _setting(
         "word",
-        "Force messages to disk",
+        "Sync messages to disk",
         "when messages are synced to disk",
-        words={"always": "before each ack", "interval": "now and then", "never": "never"},
+        words={"always": "before each ack", "interval": "periodically", "never": "never"},
     )
 
     def given(self) -> dict[str, Any]:

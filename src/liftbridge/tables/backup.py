@@ -39,7 +39,7 @@ class BackupFileSource:
         path = self._path
         try:
             if not stat.S_ISREG(path.stat().st_mode):
-                raise TableError(f"{path} is no regular file, and each query reads it again: save it first")
+                raise TableError(f"{path} is no regular file, so queries cannot reread it: save it first")
             with path.open("rb") as file:
                 found = os.fstat(file.fileno())
                 identity = found.st_ino, found.st_size, found.st_mtime_ns
@@ -93,7 +93,10 @@ class BackupFileSource:
                     return
 
     def _note_end(self, end: backup_pb2.PartitionEnd, spans: dict[int, PartitionRange]) -> None:
-        """Stop tracking a complete partition. For incomplete ones, read on: the last block may say why."""
+        """Remove a partition from `spans` once all its messages have been read.
+
+        An incomplete partition stays, so that the scan reaches the file's last block, which lists the gaps.
+        """
         if end.partition in spans and spans[end.partition].next_offset >= end.next_offset:
             del spans[end.partition]
 

@@ -37,7 +37,7 @@ class DataDirectorySource:
 
     def __init__(self, path: Path, query: TableQuery) -> None:
         self._query = query
-        self._now = time.time_ns()  # a message that expires later stays in the table
+        self._now = time.time_ns()  # expiry is evaluated at this time, so all queries see the same rows
         self._ranges: dict[PartitionFiles, range] = {}
         with _table_errors(path):
             directory, purged = _find_stream(path, query.stream)

@@ -49,7 +49,7 @@ class PartitionFiles:
             with suppress(_SegmentRemovedError):
                 segment = self._open(files[last], last, None)
                 return range(self._start(files), last if segment is None else segment.next_offset)
-        raise LogError("it has no segment")
+        raise LogError("the partition directory has no segment files")
 
     def read(self, span: PartitionRange, now: int) -> Iterator[bytearray | range]:
         """Yield the messages in `span` that have not expired at `now`, and the ranges of removed offsets."""
@@ -71,12 +71,12 @@ class PartitionFiles:
                     if segment is not None:
                         yield from _read_segment(segment, span, now)
                     if not span.done and (following is None or span.next_offset < following):
-                        raise LogError(f"its messages from offset {span.next_offset} on are missing")
+                        raise LogError(f"the messages from offset {span.next_offset} on are missing")
 
     def _listed(self) -> dict[int, Path]:
         """Return the segment files by base offset.
 
-        A compaction's `.swap` file replaces those in its range.
+        A `.swap` file, which compaction writes, replaces the segment files in its offset range.
         """
         names = sorted(each.name for each in self.directory.iterdir() if _SEGMENT_NAME.fullmatch(each.name))
         files = {int(name[:20]): self.directory / name for name in names if name.endswith(".log")}
@@ -98,7 +98,7 @@ class PartitionFiles:
         return min(files) if noted is None else noted
 
     def _open(self, path: Path, base: int, following: int | None) -> Segment | None:
-        """Open a segment, given the next one's base offset.
+        """Open a segment. `following` is the base offset of the next segment, or None for the last.
 
         Return None for a last file that is still empty.
         """
@@ -112,10 +112,10 @@ class PartitionFiles:
             block = file.read(SEGMENT_HEADER_BYTES)
             header = SegmentHeader.decode(block)
             if header is None and following is None and not file.read(SEGMENT_HEADER_BYTES).strip(b"\0"):
-                return None  # the server was creating it
+                return None  # the server was still creating this file
             ours = self._stream_id, self.number, base
             if header is None or (header.stream_id, header.partition, header.base_offset) != ours:
-                raise LogError(f"the header of {path.name} is damaged, or that of another segment")
+                raise LogError(f"the header of {path.name} is damaged, or belongs to another segment")
             codec = self._codec(block, path)
             segment = Segment(os.dup(file.fileno()), path, base, end_offset=header.end_offset, codec=codec)
         if following is None:

@@ -26,7 +26,7 @@ _CONFIG = {
     "listen": "127.0.0.1:0",
     "clustering.raft.bootstrap.seed": True,
     "cursors.stream.partitions": 1,  # for consumer groups
-    "streams.replication.factor.cap": 1,  # applications ask for the replicas that they need in production
+    "streams.replication.factor.cap": 1,  # reduce the replication factors that applications request to 1
     "streams.sync.policy": "never",  # tests do not need to survive a power loss
 }
 # Prefixes of environment variables not to inherit: settings meant for other servers, and instrumentation of

@@ -42,13 +42,13 @@ class StreamExport:
     description: bytes = b""
     """With `all_state`, an encoded `Stream` of proto/backup.proto. Empty if the server is too old."""
     state: tuple[bytes, ...] = ()
-    """One page of encoded `State` items of proto/backup.proto. With a `description`,
-    it replaces `cursors`."""
+    """One page of encoded `State` items of proto/backup.proto. If `description` is set, use this field
+    instead of `cursors`."""
 
 
 @dataclass(frozen=True, slots=True)
 class RestorePlan:
-    """The way in which a cluster would restore a stream."""
+    """The result of `Cluster.plan_restore`: how the cluster would restore a stream."""
 
     definition: bytes
     """The definition to pass to `begin_restore`."""
@@ -99,8 +99,9 @@ class BackupMethods(ClusterMethodsBase):
         has_queues: bool = False,
         timeout: float | None = None,
     ) -> RestorePlan:
-        """Check whether a stream can be restored, without changing anything or checking that its
-        name is free.
+        """Check whether a stream can be restored, without changing anything.
+
+        This does not check whether the name is already in use.
 
         Args:
             name: The name of the new stream.

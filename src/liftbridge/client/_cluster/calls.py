@@ -26,7 +26,7 @@ class Problem:
     advice: str = ""
     """What the operator should do, or empty if the problem resolves itself."""
     stores: bool = False
-    """Whether messages are still stored."""
+    """Whether new messages can still be stored despite the problem."""
     reads: bool = False
     """Whether stored messages can still be read."""
     since: int = 0

@@ -60,7 +60,8 @@ class ReachedQuota:
     """The client's login or address, or empty for a stream quota."""
     stream: str
     from_nats: int
-    """Bytes per second that arrive directly from NATS and cannot be throttled, or 0 for throttled calls."""
+    """Bytes per second that arrive directly from NATS and so cannot be throttled. It is 0 if the quota was
+    exceeded by gRPC calls, which are throttled."""
 
     def __str__(self) -> str:
         who = f"stream {self.stream}" if self.stream else f"client {self.client}"
@@ -121,7 +122,7 @@ class PartitionStatus:
     """The servers with a replica, starting with the preferred leader."""
     isr: tuple[str, ...]
     eligible: tuple[str, ...]
-    """Servers that are not in sync, but are known to have every committed message."""
+    """Servers outside the ISR that are known to have every committed message, and so may be elected."""
     adding: tuple[str, ...]
     """Servers that get a replica in the current move."""
     removing: tuple[str, ...]

@@ -74,10 +74,10 @@ class ErasureMethods(ClusterMethodsBase):
             RpcError: With FAILED_PRECONDITION, if the leader is unreachable or a server is too old.
         """
         if isinstance(offset, str | bytes | bool):
-            raise TypeError(f"an offset is a whole number, not {offset!r}")
+            raise TypeError(f"an offset must be an integer, not {offset!r}")
         offsets = sorted(set(offset)) if isinstance(offset, Iterable) else [offset]
         if offsets and not 0 <= offsets[0] <= offsets[-1] < INT64_MAX:
-            raise ValueError(f"offsets are between 0 and {INT64_MAX - 1}")
+            raise ValueError(f"offsets must be between 0 and {INT64_MAX - 1}")
         request = cluster_pb2.DeleteMessagesRequest(stream=stream, partition=partition, offsets=offsets)
         deadline = anyio.current_time() + wait
         first = last = await self._call("DeleteMessages", request, timeout)

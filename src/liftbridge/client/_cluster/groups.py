@@ -72,7 +72,7 @@ class ConsumerGroups:
     groups: Mapping[str, ConsumerGroup] = field(default_factory=dict)
     """The groups by id. Requested groups that do not exist are omitted."""
     incomplete: str = ""
-    """Why groups or positions may be missing. Empty if none are."""
+    """Why groups or positions may be missing from the result, or empty if it is complete."""
 
 
 @dataclass(frozen=True, slots=True)

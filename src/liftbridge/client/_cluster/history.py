@@ -1,6 +1,6 @@
 """`Cluster.explain`, which reports the history of one message.
 
-One call queries the replicas, and `Cluster.readers` supplies the groups and cursors.
+The RPC `ExplainMessage` queries the replicas, and `Cluster.readers` supplies the groups and cursors.
 
 Invariant: a value that no server knows is None, never a guess.
 """
@@ -54,7 +54,8 @@ class MessageCopy:
     reason: str
     """Why the state is `damaged` or `unknown`."""
     synced: bool | None
-    """Whether the message is synced to disk. This and the following fields are None without a message."""
+    """Whether the message is synced to disk. This field and the following ones are None if the replica does
+    not have the message."""
     synced_time: int | None
     """When the sync finished, in ns since the epoch on the replica's clock, or None if no longer known."""
     file: str | None
@@ -96,7 +97,7 @@ class MessageHistory:
     groups: tuple[MessageReader, ...]
     cursors: tuple[MessageReader, ...]
     incomplete: tuple[str, ...]
-    """Why groups or cursors may be missing."""
+    """The reasons why `groups` or `cursors` may be incomplete."""
 
 
 class HistoryMethods(ReaderMethods):
@@ -150,7 +151,7 @@ class HistoryMethods(ReaderMethods):
             cursors=tuple(
                 reader(name, at.position) for name, every in readers.cursors.items() for at in every
             ),
-            # The history does not list subscriptions, so drop the notes about missing ones.
+            # The history does not list subscriptions, so drop the notes that subscriptions are unknown.
             incomplete=tuple(
                 each for each in readers.incomplete if not _NOTE_ABOUT_SUBSCRIPTIONS.match(each)
             ),

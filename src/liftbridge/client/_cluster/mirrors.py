@@ -16,7 +16,8 @@ from liftbridge.client._util.durations import milliseconds_of
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.stream_settings import SETTINGS
 
-# The server may wait this long for the source or for leaders before it reports why a promotion failed.
+# Seconds that the server may wait for the source cluster or for partition leaders before it reports why the
+# promotion of a mirror failed.
 _PROMOTION_TIMEOUT = 75.0
 
 
@@ -40,9 +41,9 @@ class PromotedPartition:
 
     partition: int
     last_offset: int
-    """The offset after which new messages follow, or -1 if the partition never had a message."""
+    """The last offset before the promotion, or -1 if the partition never had a message."""
     missing: int | None
-    """The number of later offsets that the source had when it last responded, or None if unknown."""
+    """How many offsets the mirror was behind its source when the source last responded, or None."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,8 +52,9 @@ class Promotion:
 
     partitions: tuple[PromotedPartition, ...]
     consumer_state_time: int | None
-    """The time, in ns since the epoch, up to which the source's cursors, groups and queues were copied. Work
-    acknowledged later is repeated. None if they were never copied."""
+    """The time, in ns since the epoch, up to which the source's cursors, groups and queues were
+    copied. Messages acknowledged on the source after that time are redelivered. None if this state
+    was never copied."""
     warnings: tuple[str, ...]
     """Descriptions of the parts of the source stream that were not copied."""
 
@@ -127,8 +129,8 @@ class MirrorMethods(ClusterMethodsBase):
         This is idempotent, and works even if the source is unreachable.
 
         Args:
-            catch_up: The time allowed for first copying everything that the source has now. If that fails,
-                the stream remains a mirror.
+            catch_up: The time allowed for catching up with the source before the promotion. If the mirror
+                cannot catch up, the stream remains a mirror.
             timeout: Defaults to a time that is long enough for the server to report why a promotion fails.
 
         Raises:

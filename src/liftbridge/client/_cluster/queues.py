@@ -74,7 +74,7 @@ class _JobCounts:
     suspects: int = field(default=0, kw_only=True)
     """The number of open jobs that were running when a worker died, and are retried in isolation."""
     lost: int = field(default=0, kw_only=True)
-    """The number of jobs that retention removed recently. It resets to 0 a day after the last loss."""
+    """The number of unfinished jobs that retention deleted. It resets to 0 a day after the last deletion."""
     longest_delay: float = field(default=0.0, kw_only=True)
     """The longest time in seconds from the timestamp of a delayed job until it is due."""
 
@@ -94,7 +94,7 @@ class QueuePartition(_JobCounts):
     error: str
     """Why the counts are unknown, or empty if they are known."""
     limit: str
-    """The limit that keeps the queue from taking more messages of this partition, or empty."""
+    """A description of the limit that stops the queue from taking more jobs of this partition, or empty."""
     open_jobs: tuple[OpenJob, ...]
     """Up to 20 open jobs, starting with the most often delivered."""
 
@@ -119,7 +119,7 @@ class RetriedJobs:
 
     retried: int
     remaining: int
-    """The number of dead jobs for which the queue had no room. Call again when it has fewer open jobs."""
+    """The number of dead jobs that were not requeued because the queue has too many open jobs."""
     missing: int
     """The number of jobs that were erased, or whose dead letters were removed."""
 
@@ -202,7 +202,7 @@ class QueueAdminMethods(ClusterMethodsBase):
         """Return the first `limit` dead jobs of a queue, or all for None, in the order in which they died.
 
         Raises:
-            NotFoundError: there is no such queue.
+            NotFoundError: The queue does not exist.
         """
         jobs: list[DeadJob] = []
         request = queue_pb2.ListDeadJobsRequest(stream=stream, group=group)
@@ -220,7 +220,9 @@ class QueueAdminMethods(ClusterMethodsBase):
     async def retry_job(
         self, stream: str, group: str, offset: int, *, partition: int = 0, timeout: float | None = None
     ) -> JobState:
-        """Make one dead or delayed job due now, and return its previous state. Other states are left alone.
+        """Make one dead or delayed job due now, and return its previous state.
+
+        A job in any other state is not changed.
 
         Raises:
             NotFoundError: The queue or partition does not exist.
@@ -240,7 +242,7 @@ class QueueAdminMethods(ClusterMethodsBase):
         return _state_of(await self._call_for_queues("DropJob", request, timeout))
 
     async def pause_queue(self, stream: str, group: str, *, timeout: float | None = None) -> int:
-        """Stop delivering jobs until `resume_queue`, and return how many the workers hold and will finish.
+        """Stop delivering jobs until `resume_queue`, and return the number of jobs that workers still hold.
 
         Raises:
             NotFoundError: The queue does not exist.
@@ -268,7 +270,7 @@ class QueueAdminMethods(ClusterMethodsBase):
         dry_run: bool = False,
         timeout: float | None = None,
     ) -> tuple[QueuePosition, ...]:
-        """Move a queue to a position. Every message from there on is a new job, even if it was done or dead.
+        """Move a queue to a position. Every message from there on becomes a new job, even a finished one.
 
         Open jobs before the new position are dropped, and workers lose the jobs that they hold.
 

@@ -1,7 +1,7 @@
 """`Cluster.readers`, which lists the readers of a stream.
 
-One call normally returns all readers. If the server is too old for it or the policy denies it, the calls for
-groups and backups supply the groups and cursors, as far as they are permitted.
+The RPC `DescribeReaders` normally returns all readers. If the server is too old or the authorization policy
+denies that RPC, the client falls back to `DescribeGroups` for the groups and `ExportStream` for the cursors.
 
 Invariant: `StreamReaders.incomplete` has a reason for everything that could not be determined.
 """
@@ -77,7 +77,7 @@ class StreamReaders:
     subscriptions: tuple[OpenSubscription, ...] = ()
     """The open subscriptions on all servers, sorted by partition and start time."""
     incomplete: tuple[str, ...] = ()
-    """Why readers may be missing. Empty if none are."""
+    """The reasons why readers may be missing from the result. Empty if it is complete."""
     queues: tuple[QueueReader, ...] = ()
     """The work queues, sorted by group and partition."""
 
@@ -149,7 +149,7 @@ class ReaderMethods(GroupMethods):
     async def _cursors_in(
         self, stream: str, partitions: Collection[int], incomplete: list[str], timeout: float | None
     ) -> dict[str, tuple[ConsumerPosition, ...]]:
-        """Fetch a stream's cursors with the backup call, which does not report their lag."""
+        """Fetch a stream's cursors with the RPC `ExportStream`, which does not report their lag."""
         found: defaultdict[str, list[ConsumerPosition]] = defaultdict(list)
         request = cluster_pb2.ExportStreamRequest(stream=stream, partial=True)
         while True:
@@ -177,7 +177,7 @@ class ReaderMethods(GroupMethods):
 def _unknown(what: str, method: str, error: RpcError) -> str:
     """Describe why one kind of readers could not be listed."""
     if isinstance(error, UnsupportedError):
-        return f"{what} are not known: the version of the server that answers is too old"
+        return f"{what} are not known: the responding server is too old to report them"
     if isinstance(error, PermissionDeniedError):
         return f"{what} are not known: this client lacks the right {method}"
     return f"{what} are not known: {error}"

@@ -1,7 +1,7 @@
 """The stream methods of `client.cluster`: contents, settings and purges.
 
-Invariant: a retried call changes nothing more than the first. `purge_stream` therefore first resolves its
-limit to offsets, and then purges up to those offsets.
+Invariant: a retried call changes nothing more than the first. `purge_stream` therefore first converts the
+requested cutoff, such as a time, to offsets, and then purges up to those offsets.
 """
 
 from __future__ import annotations
@@ -95,19 +95,20 @@ class PartitionContents:
     mirror_time: int | None = None
     """For a mirror, the time in ns up to which it has all messages of its source, or 0 if unknown."""
     erasures: int | None = None
-    """The number of offsets erased by `delete_message` so far, by which copies detect missed erasures."""
+    """The number of offsets erased by `delete_message` so far. Copies of the stream compare it with their own
+    count to detect erasures that they have missed."""
     mirror_state_time: int | None = None
     """For partition 0 of a mirror, when cursors and queues were last copied, in ns, or 0 if never."""
 
     @property
     def stored(self) -> int | None:
-        """The number of offsets from the oldest to the newest message, or None if the
-        leader is unreachable."""
+        """The number of offsets from the oldest to the newest message, or None if they are unknown."""
         return None if self.next_offset < 0 else self.next_offset - self.first_offset
 
 
 _FIELDS = tuple(each.name for each in fields(PartitionContents))
-# Columns that older servers omit, in the order of the last fields of `PartitionContents`.
+# The per-partition lists in a `DescribeStreams` response that older servers omit. Their order matches the
+# fields of `PartitionContents` from `size_bytes` on.
 _MEASURES = ("bytes", *_FIELDS[_FIELDS.index("size_bytes") + 1 :])
 
 
@@ -119,7 +120,7 @@ class StreamDescription:
     settings: StreamSettings | None = None
     """The effective settings, or None if no leader was reachable or the servers are too old."""
     partitions: Mapping[int, PartitionContents] = field(default_factory=dict)
-    """The partitions that have a reachable leader or no leader at all."""
+    """The contents of each partition. Partitions whose leader is unreachable are omitted."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -209,7 +210,8 @@ class StreamMethods(ClusterMethodsBase):
 
         Args:
             reset: The names of settings that should follow the server's configuration again.
-            add_subjects: Additional NATS subjects to record. The stream is subscribed when this returns.
+            add_subjects: Additional NATS subjects to record. They are being recorded when this
+                method returns.
             remove_subjects: Subjects to stop recording, except the first one. Stored messages remain.
 
         Returns:
@@ -267,7 +269,7 @@ class StreamMethods(ClusterMethodsBase):
         request = cluster_pb2.PurgeStreamRequest(stream=name, partitions=partitions, dry_run=True)
         if isinstance(before_offset, Mapping):
             if partitions:
-                raise ValueError("before_offset names the partitions already")
+                raise ValueError("do not pass `partitions` when before_offset is a mapping by partition")
             if not before_offset:
                 return ()
             request.partitions.extend(before_offset)
@@ -298,8 +300,7 @@ class StreamMethods(ClusterMethodsBase):
 
 
 def requested(arguments: Mapping[str, Any]) -> dict[str, Any]:
-    """Pick the stream settings that are not None from a method's arguments, with
-    durations in milliseconds."""
+    """Return the stream settings in `arguments` that are not None, with durations in milliseconds."""
     found = {name: arguments[name] for name in SETTINGS if arguments.get(name) is not None}
     return {
         name: setting_milliseconds(SETTINGS[name], value) if SETTINGS[name].kind == "duration" else value
@@ -338,5 +339,5 @@ def _contents_of(response: Any) -> dict[tuple[str, int], PartitionContents]:
 
 
 def _known(column: Sequence[Any], row: int) -> Any:
-    """Return a partition's value from a column, or None if the leader does not know it or is too old."""
+    """Return one entry of a per-partition list in the response, or None if the leader did not report it."""
     return column[row] if row < len(column) and column[row] >= 0 else None

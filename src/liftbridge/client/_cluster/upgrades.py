@@ -38,7 +38,7 @@ class UpgradeMethods(ClusterMethodsBase):
     """The upgrade methods of `Cluster`."""
 
     async def finish_upgrade(self, *, timeout: float | None = None) -> UpgradeStatus:
-        """Enable the features of the new release, which rules out a rollback and ends any hold.
+        """Enable the features of the new release, even after `hold_upgrade`. This rules out a rollback.
 
         Raises:
             RpcError: With FAILED_PRECONDITION, if a server still runs an older release.

@@ -59,7 +59,7 @@ NO_METADATA: Mapping[str, str] = MappingProxyType({})
 # grpc-go closes a connection after more than two PINGs that are less than five minutes apart.
 _GRPC_GO_PING_INTERVAL = 310.0
 _BLOCKED_LOOP_THRESHOLD = 0.5  # a timer that fires this many seconds late indicates a blocked event loop
-_MIN_SILENCE = 1.0  # seconds of silence before a timeout is blamed on the connection
+_MIN_SILENCE = 1.0  # minimum seconds without received data before `is_silent_since` returns True
 _MAX_FRAME_SIZE = 256 * 1024
 _CONNECTION_WINDOW = http2.MAX_WINDOW
 _MAX_HEADER_BLOCK = 64 * 1024
@@ -68,8 +68,8 @@ _MAX_CALL_ID = http2.MAX_STREAM_ID - 2
 _LONG_LIVED_METHODS = ("Subscribe", "PublishAsync", "/liftbridge.queue.Queue/Work")
 _SEND_CHUNK_BYTES = 256 * 1024  # bytes that one call writes at a time, so that calls share the connection
 _RECEIVE_BATCH_BYTES = 64 * 1024  # bytes of messages that `Call.receive` returns at a time
-_MAX_INLINE_BYTES = 32 * 1024  # above this, waking a task is better than calling `on_messages`
-_WINDOW_UPDATE_THRESHOLD = 1 << 20  # received bytes per WINDOW_UPDATE of the connection
+_MAX_INLINE_BYTES = 32 * 1024  # more buffered bytes go to the reading task instead of `on_messages`
+_WINDOW_UPDATE_THRESHOLD = 1 << 20  # send a connection WINDOW_UPDATE after receiving this many bytes
 _LENGTH = struct.Struct(">L")
 
 _STATUS_OF_RESET: dict[int, StatusCode] = {
@@ -121,8 +121,7 @@ class Call:
         """An optional callback that handles small batches of messages inline while `receive` is waiting. It
         may run outside a task, and returns False to leave the messages to `receive`."""
         self.is_idle: Callable[[], bool] | None = None
-        """An optional callback that returns True while the call expects no response and so
-        needs no keepalive."""
+        """An optional callback that returns True while no response is expected, so no PING is needed."""
         self._arrived: anyio.Event | None = None
         self._needed = 0  # bytes that `receive` is waiting for, or 0 if it is not waiting
         self._finished = False
@@ -213,7 +212,7 @@ class Call:
             self._arrived.set()
 
     def _deliver_inline(self) -> bool:
-        """Pass buffered messages to `on_messages`. Return False if `receive` must handle the rest."""
+        """Pass buffered messages to `on_messages`. Return False if some are left for `receive`."""
         while self.on_messages is not None and len(self._inbound) <= _MAX_INLINE_BYTES:
             messages, size, needed = self._whole_messages()
             if messages:
@@ -260,7 +259,7 @@ class Call:
             await self._wait_for(needed)
 
     async def receive_bytes(self, least: int = 1) -> bytearray:
-        """Return all buffered bytes, unparsed, once there are at least `least` or the call has ended."""
+        """Wait until `least` bytes are buffered or the call has ended, then return the buffer unparsed."""
         while len(self._inbound) < least and not self._finished:
             await self._wait_for(least)
         if not self._inbound and self._error is not None:
@@ -309,7 +308,9 @@ class Call:
         flag, length = PREFIX.unpack_from(self._inbound)
         self.cancel()
         if flag:
-            raise from_status(StatusCode.INTERNAL, f"a message begins with {flag} where 0 is expected")
+            raise from_status(
+                StatusCode.INTERNAL, f"the response has the unsupported compression flag {flag}"
+            )
         limit = self._connection.options.max_message_bytes
         raise ResponseTooLargeError(
             StatusCode.RESOURCE_EXHAUSTED,
@@ -359,8 +360,8 @@ class Connection:
         self.draining = False
         """Whether the connection has stopped accepting new calls."""
         self.maybe_proxied = False
-        """Whether the peer lacks our custom HTTP/2 setting, as do proxies, the Go server
-        and release 0.1.0."""
+        """Whether the peer may be a proxy, because it did not send our custom `SETTINGS_TAKES_PINGS`. The Go
+        server and release 0.1.0 do not send that setting either."""
         self.sending = Wakeup()
         """Wakes blocked senders when bytes were sent, a window has grown or a call has ended."""
         self._tls_failed = False
@@ -450,10 +451,10 @@ class Connection:
         self._scope.cancel()
 
     def is_silent_since(self, time: float) -> bool:
-        """Return whether nothing has arrived since `time`, when a request that has now timed out was sent.
+        """Return whether no data has arrived since `time`, the send time of a request that timed out.
 
         Firewalls and load balancers drop idle connections without notifying either end. The keepalive would
-        detect that only after a publish has used up its retry time.
+        detect such a dead connection too late, after a publish has used up its retry timeout.
         """
         return self.last_received < min(time, anyio.current_time() - _MIN_SILENCE)
 
@@ -517,7 +518,7 @@ class Connection:
             self.write(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
             await anyio.sleep_until(pinged_at + options.keepalive_timeout)
             if anyio.current_time() > pinged_at + options.keepalive_timeout + _BLOCKED_LOOP_THRESHOLD:
-                continue  # the event loop was blocked, so the response may be waiting unread
+                continue  # the event loop was blocked, so the PING's ack may still be unread
             if self.last_received < pinged_at:
                 self.close("the server does not answer any more")
                 return
@@ -530,7 +531,11 @@ class Connection:
         return len(self._long_lived)
 
     def has_room(self, *, lasting: bool) -> bool:
-        """Return whether a new call will get a slot soon. Long-lived calls leave one slot for short ones."""
+        """Return whether a new call fits within the server's limit of concurrent calls.
+
+        Only long-lived calls are counted, because short ones end soon. A new long-lived (`lasting`) call must
+        leave one slot free for short calls.
+        """
         return len(self._long_lived) < self._max_calls - (lasting and self._max_calls > 1)
 
     async def call(
@@ -614,7 +619,9 @@ class Connection:
             while more := await call.receive():
                 messages += more
         if len(messages) != 1:
-            raise from_status(StatusCode.INTERNAL, f"{method} was answered {len(messages)} times")
+            raise from_status(
+                StatusCode.INTERNAL, f"{method} returned {len(messages)} responses instead of one"
+            )
         return messages[0]
 
     def forget(self, call: Call) -> None:
@@ -700,7 +707,7 @@ class Connection:
             return
         if self._block_flags & http2.END_STREAM:
             if self.maybe_proxied and call.method in _LONG_LIVED_METHODS:
-                self.reset(call)  # our side may still be open, and would count towards the proxy's limit
+                self.reset(call)  # a half-closed HTTP/2 stream counts towards a proxy's limit of calls
             self._end(call, headers)
         elif headers.get(":status") != "200" or not is_grpc(headers):
             self.reset(call)
@@ -714,7 +721,7 @@ class Connection:
         error = status_error(head, trailers, streaming=call.method in _LONG_LIVED_METHODS)
         if isinstance(error, UnauthenticatedError) and self._credentials is not None:
             self._credentials.note_refusal(call.token)
-            if not call.token_is_new or call.leading:  # the token may have been renewed since
+            if not call.token_is_new or call.leading:  # a newer token may be available
                 error = TokenRefusedError(StatusCode.UNAVAILABLE, error.message)
         call.end(error, trailers)
 
@@ -762,14 +769,14 @@ class Connection:
 
     def _on_ping(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if len(payload) != 8:
-            raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a PING of {len(payload)} bytes")
+            raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a PING of {len(payload)} bytes, not 8")
         if not flags & http2.ACK:
             self._allows_pings = self._allows_pings or payload == http2.LIVE_PING
             self.write(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
 
     def _on_goaway(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if len(payload) < 8:
-            raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a GOAWAY of {len(payload)} bytes")
+            raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a GOAWAY of only {len(payload)} bytes")
         last = _LENGTH.unpack_from(payload)[0] & http2.MAX_STREAM_ID
         text = bytes(payload[8:]).decode("utf-8", "replace") or "no reason given"
         self.draining = True

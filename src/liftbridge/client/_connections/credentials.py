@@ -60,11 +60,11 @@ class Credentials:
         return not isinstance(self._source, str)
 
     def for_another_loop(self) -> Credentials:
-        """Return credentials for another thread's event loop, which must not call the token function."""
+        """Return a copy for another thread's event loop. A token function is replaced by its last result."""
         return Credentials(self._source if isinstance(self._source, (str, Path)) else self._token)
 
     def _cached(self) -> tuple[str, bool] | None:
-        """Return the result of `current`, or None if that requires calling the token function."""
+        """Return the same pair as `current`, or None if the token function must be called first."""
         if isinstance(self._source, str):
             return self._token, True
         if isinstance(self._source, Path):
@@ -92,7 +92,7 @@ class Credentials:
         self._refused = self._refused or token == self._token
 
     def _poll_file(self, path: Path) -> bool:
-        """Reread the file if it has changed, and return whether it was checked. Blocks briefly."""
+        """Reread the file if it has changed, and return True. Return False if no poll is due yet."""
         now = time.monotonic()
         if now < self._next_poll and not self._refused:
             return False

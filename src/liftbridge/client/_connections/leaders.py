@@ -7,8 +7,8 @@ Invariants:
 - A publish never waits for metadata or for a connection to a leader. Background tasks obtain both.
 - Only messages with sequence numbers use these connections, so a connection can be dropped at any time. Its
   messages are resent through any server and still stored only once.
-- A server receives messages only after it has shown that it has the same stream. Behind a port forward, a
-  leader's address may belong to another cluster.
+- Messages go to a leader's address only after the server there has reported the same creation time for the
+  stream. For a client behind a port forward, that address may belong to another cluster.
 """
 
 from __future__ import annotations
@@ -109,7 +109,10 @@ class LeaderConnections:
         server.avoided_until = now + server.backoff.next_delay()
 
     def avoid(self, stream: str) -> None:
-        """Bypass a stream's leaders for a while, so that no message overtakes one sent without an ack."""
+        """Stop using a stream's leader connections for a while, after a publish with `AckPolicy.NONE`.
+
+        That message goes through any server, so a later one sent directly to the leader could overtake it.
+        """
         now = anyio.current_time()
         self._stream(stream, now).avoided_until = now + self._options.retry_timeout
 

@@ -4,7 +4,8 @@ Servers and proxies limit the concurrent calls on a connection, and a subscripti
 subscriptions have filled a connection, the next one opens another.
 
 Behind a proxy such as HAProxy, a subscription that is not being read can block every call on its connection.
-Subscriptions and workers therefore get dedicated connections there, and share them only above a limit.
+Subscriptions and workers therefore get dedicated connections there, and share them only when
+`_MAX_RESERVED` are open.
 
 Concurrent requests for the same address wait for the same connection attempt.
 """

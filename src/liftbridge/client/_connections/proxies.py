@@ -47,7 +47,7 @@ def http_error(status: str, content_type: str | None, *, streaming: bool) -> Rpc
     text = f"a proxy has answered with HTTP status {status}: {cause}"
     if status != "413":
         return from_status(code, text)
-    if streaming:  # the limit applies to all messages of the call together, so a new call can continue
+    if streaming:  # the proxy limits the total bytes of a call, so a retry on a new call works
         return from_status(StatusCode.UNAVAILABLE, text)
     return from_status(code, text, may_have_run=False, reason=Reason.MESSAGE_TOO_LARGE)
 

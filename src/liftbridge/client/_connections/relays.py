@@ -8,7 +8,7 @@ leader and connects to it directly if it can.
 Invariants:
 - A direct connection is always preferred. Every call that finds none starts a connection attempt, unless one
   is already running.
-- Only the first calls wait for an address that drops packets.
+- Once a call has timed out waiting for a direct connection, later calls use the relay without waiting.
 """
 
 from __future__ import annotations
@@ -55,7 +55,7 @@ class RelayConnections:
                 if address in self._silent:
                     return None
                 await attempt.ended.wait()
-                # After a success, loop: other calls may have filled the connection.
+                # After a successful attempt, check again, since other calls may have filled the connection.
                 if not attempt.connected:
                     return None
             return connection

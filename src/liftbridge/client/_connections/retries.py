@@ -12,7 +12,7 @@ from liftbridge.util.backoff import Backoff
 TRANSIENT = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
 """Statuses after which the same call may succeed."""
 TOKEN_RENEWAL_TIMEOUT = 30.0
-"""Seconds to keep retrying with an expired token, in case an agent is about to write a new one."""
+"""Seconds to keep retrying with an expired token, in case the token file is about to be renewed."""
 
 _MAX_RETRY_DELAY = 1.0
 

@@ -113,15 +113,15 @@ class Router:
         return await self._retry(attempt, timeout, (StatusCode.UNAVAILABLE,))
 
     def _current_address(self) -> str:
-        """Return the address that currently receives the calls for any server."""
+        """Return the address currently used for calls that any server can handle."""
         return self._addresses[self._next % len(self._addresses)]
 
     def prefer_another(self) -> None:
-        """Switch the calls for any server to the next address, because the current one has failed."""
+        """Use the next address for calls that any server can handle, because the current one has failed."""
         self._next += 1
 
     def leader_failed(self, connection: Connection) -> None:
-        """Avoid the server of a leader connection that has returned no ack."""
+        """Avoid a partition leader for a while, because a publish on `connection` got no ack."""
         self.leaders.failed(connection.address)
         if connection.address == self._current_address():
             self.prefer_another()
@@ -143,7 +143,7 @@ class Router:
         return self._pool.get_if_open(self._current_address())
 
     async def any_connection(self) -> Connection:
-        """Return a connection to the server that currently receives the calls for any server.
+        """Return a connection for calls that any server can handle.
 
         Raises UnavailableError. Call `prefer_another` before retrying.
         """
@@ -217,7 +217,8 @@ class Router:
 
     async def discover(self) -> None:
         """Fetch the list of servers. Raises RpcError if none responds."""
-        # Name one stream, or the response would list all. Consumer groups need this one anyway.
+        # A request without names would list all streams, so name the cursors stream, whose metadata consumer
+        # groups need anyway.
         await self.metadata([CURSORS])
 
     async def metadata(
@@ -234,7 +235,8 @@ class Router:
     async def takes_numbers(self) -> bool:
         """Return whether the cluster deduplicates messages by sequence number.
 
-        A cluster enables this for good once all its servers support it, so only a negative result expires.
+        A cluster enables deduplication permanently once all its servers support it. True is therefore cached
+        forever, and False is rechecked periodically.
         """
         if (
             not self._takes_numbers
@@ -256,7 +258,8 @@ class Router:
         self._known = Metadata(found.brokers, streams)
         self.leaders.alone = len(found.brokers) == 1
         if len(found.brokers) == 1:
-            # A single server is the one that responded, so keep the working address, whatever it advertises.
+            # The cluster's only server has just responded at the current address, so ignore the address that
+            # it advertises.
             return
         addresses = [broker.address for broker in found.brokers.values()]
         current = self._current_address()
@@ -300,7 +303,7 @@ class Router:
     # Calls for one server.
 
     async def server(self, server: str, *, lasting: bool = False) -> Connection:
-        """Return a connection to the server with an id.
+        """Return a connection to the server whose id is `server`.
 
         Raises UnavailableError if it is unknown or unreachable.
         """
@@ -347,7 +350,7 @@ class Router:
         if replica:
             servers = [name for name in info.isr if name in self._known.brokers]
             server = random.choice(servers) if servers else info.leader  # noqa: S311
-            # Servers forward calls only to the leader.
+            # Calls can be relayed only to the leader, so use the leader if this replica is unreachable.
             address = self._known.brokers[server].address if servers else ""
             if servers and self._can_relay(address):
                 if (direct := await self.relays.direct(address, lasting=lasting)) is not None:

@@ -38,7 +38,7 @@ def is_alert(received: bytes) -> bool:
 
 
 def other_protocol(received: bytes) -> str:
-    """Describe the foreign service that sent these first bytes, or return "" if it may be Liftbridge."""
+    """Return an error text if a connection's first bytes come from NATS or HTTP/1, and otherwise ""."""
     return next((text for begin, text in _OTHER_PROTOCOLS.items() if received.startswith(begin)), "")
 
 

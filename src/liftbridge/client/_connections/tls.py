@@ -4,8 +4,8 @@
 setup calls, and replays them on a new context when one of the files changes. Open connections keep their
 context.
 
-Invariant: if the changed files are unusable, the last context stays in use. This happens when a new
-certificate is written before its key.
+Invariant: if the changed files are unusable, the last context stays in use. They are unusable, for example,
+while a new certificate is written but its key is not yet.
 """
 
 from __future__ import annotations
@@ -163,7 +163,7 @@ class ReloadingSSLContext(ssl.SSLContext):
                 self._latest = self._rebuild()
             except (OSError, ValueError) as error:  # SSLError is an OSError
                 logger.warning(
-                    "changed files of TLS cannot be used (%s): %s; the last ones stay in use",
+                    "the changed TLS files cannot be used (%s): %s; their previous contents stay in use",
                     error,
                     ", ".join(Path(file).name for file in states),
                 )

@@ -24,8 +24,8 @@ import anyio
 from liftbridge.client._util.background import call_when_readable, protected
 from liftbridge.client._util.wakeups import Wakeup
 
-# Python allocates the full buffer for each read, and malloc maps large blocks anew each time. A large read is
-# therefore used only after a read that filled the small buffer.
+# `recv` allocates a buffer of the requested size on every call, and malloc needs an mmap for a large one. The
+# large size is therefore requested only after a read has filled the small buffer.
 _SMALL_READ = 64 * 1024
 _LARGE_READ = 256 * 1024
 _TLS_RECORD = 16 * 1024
@@ -92,7 +92,7 @@ class SocketTransport:
 
     def close(self) -> None:
         with suppress(OSError):
-            self.socket.shutdown(socket.SHUT_WR)  # a forked process may have the socket too
+            self.socket.shutdown(socket.SHUT_WR)  # a forked child may still hold the descriptor open
         self.socket.close()
 
     def _end(self, failure: BaseException | None = None) -> None:
@@ -115,7 +115,7 @@ class SocketTransport:
                 self._decrypt()
         except BlockingIOError:
             pass
-        except BaseException as error:  # asyncio would log it and continue
+        except BaseException as error:  # asyncio would only log an exception from this callback
             self._end(error)
 
     def _decrypt(self) -> None:
@@ -164,7 +164,7 @@ class SocketTransport:
                 self.unsent -= len(data)
                 on_sent()
         except OSError as error:
-            self._read()  # the server may have sent a reason, such as a certificate alert
+            self._read()  # the server may have sent the cause of the failure, such as a TLS alert
             self._end(error)
 
 

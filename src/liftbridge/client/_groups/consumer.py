@@ -8,8 +8,8 @@ Delivery is at least once: messages after a dead member's last checkpoint are re
 moves between live members, the server ends the old owner's subscription, and that owner stores its cursor.
 The new owner subscribes, waits for `handover`, and only then reads the cursor.
 
-A position belongs to one stream, not to a later stream of the same name. A member therefore sends the
-stream's creation time with each position, and starts over if the stream was recreated.
+A stream may be deleted and recreated under the same name, which invalidates its positions. A member therefore
+sends the stream's creation time with each position, and starts over if the stream was recreated.
 
 Messages that a filter excludes count as handled once all earlier messages are handled.
 
@@ -98,9 +98,9 @@ class _PartitionProgress:
         return self.handled not in (-1, self.stored)
 
     def adopt(self, cursor: int) -> int:
-        """Continue from the group's cursor, unless this member has unstored progress beyond it.
+        """Continue from the group's stored cursor, unless this member has already handled later messages.
 
-        Returns the last offset that needs no handling, -1 if there is none, or FROM_OLDEST.
+        Returns the offset after which reading continues, -1 if there is no position, or FROM_OLDEST.
         """
         if self.handled == self.stored or self.handled <= cursor:
             self.handled = -1
@@ -162,8 +162,9 @@ class Consumer:
         self._options = options
         self._start: StartPosition = "new" if start is None else start
         self._start_is_default = start is None
-        # State for the warning about the default start: the streams in which the group had no position, and
-        # their partitions in the first assignment. Partitions assigned later may have been read by others.
+        # State for `_warn_of_skipped`: the streams in which the group had no stored position, and those of
+        # their partitions that were in this member's first assignment. Partitions that are assigned later
+        # cause no warning, because other members may have read them.
         self._unread_streams: set[str] = set()
         self._unread: set[tuple[str, int]] = set()
         self._checkpoint_interval = checkpoint_interval
@@ -321,7 +322,7 @@ class Consumer:
         self._closed = True
         # The message in progress when the block exited does not count as handled.
         self._current = None
-        # The replacement owns the membership and the cursors.
+        # A consumer with the same id has replaced this one, so do not store positions or leave the group.
         if isinstance(self._failure, ConsumerFencedError):
             self._receiver.close()
             self._sender.close()
@@ -400,14 +401,14 @@ class Consumer:
             else:
                 heartbeats.note_heartbeat()
                 self._apply_assignment(assigned, tasks)
-            if pause:  # otherwise the epoch has changed since the join, so poll again first
+            if pause:  # with no pause, the group has changed, and `begun` waits for the next poll
                 self._polled.set()
             with anyio.move_on_after(max(pause, 0.01)):
                 await self._poll_now.wait()
         tasks.cancel_scope.cancel()
 
     async def _on_heartbeat_error(self, error: RpcError, silence: float) -> bool:
-        """Catch up with changes to the group after a failed heartbeat. Return whether there were any."""
+        """Refresh the group's state after a failed heartbeat, and return whether it had changed."""
         try:
             standing = await self._membership.standing(error)
             if standing is MemberStatus.GONE:
@@ -452,8 +453,7 @@ class Consumer:
             del self._owned[owned.stream, owned.partition]
 
     async def _hand_over(self, owned: _AssignedPartition) -> None:
-        """Store the position for a partition's next owner, after waiting briefly for the
-        message in progress."""
+        """Wait briefly for the message in progress, then store the position for the next owner."""
         self._handing_over.add(owned)  # if this task is cancelled, `leave` stores the position
         with anyio.move_on_after(self._handover / 2):
             while self._current is not None and self._current[0] is owned:
@@ -522,8 +522,9 @@ class Consumer:
     async def _read_after(self, owned: _AssignedPartition, last: int) -> int | None:
         """Read a partition from the offset after `last`, and return None at its end.
 
-        Returns another value for `last` if reading must restart earlier, because the previous owner started
-        at an earlier offset or the log has lost messages.
+        If reading must restart at an earlier offset, this returns the new value for `last` instead.
+        That happens if the previous owner stored a position before this subscription's start, or if the
+        log was truncated.
         """
         opened_after = last
         member = GroupMember(self.group, self.id, self._membership.epoch)
@@ -544,7 +545,7 @@ class Consumer:
                     return last
             if last == -1 and messages.begin >= 0:
                 # Store the group's start, so that the next owner does not resolve "new" to a later offset.
-                # Current servers already do this before they assign the partition.
+                # Only older servers need this; current ones store the start before they assign a partition.
                 owned.position.handled = messages.begin - 1 if messages.begin else FROM_OLDEST
                 await self._store(owned)
                 last = messages.begin - 1
@@ -574,7 +575,7 @@ class Consumer:
     async def _rewind(self, owned: _AssignedPartition, following: int) -> int:
         """Rewind the group's cursor to the offset at which a truncated log continues.
 
-        Returns the last offset that needs no handling, or FROM_OLDEST.
+        Returns the offset after which reading continues, or FROM_OLDEST.
         """
         await self._check_not_recreated(owned)
         logger.warning(

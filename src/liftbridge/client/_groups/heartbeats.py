@@ -7,7 +7,8 @@ them over its own connection until the loop recovers. Otherwise the thread only 
 Invariants:
 - A program that blocks for longer than `Options.blocked_timeout` loses its membership, so that other members
   take over the partitions of a hung one.
-- The thread counts its own polls instead of elapsed time, so a suspended process is not considered blocked.
+- The thread measures blocking by counting its own polls, not by the clock. Suspending the whole process stops
+  the thread too, so a suspension does not count as blocking.
 """
 
 from __future__ import annotations

@@ -42,7 +42,7 @@ class Membership:
     start: api_pb2.GroupStart | None = None
     """Where the group starts in streams that it has not read yet."""
     instance: str = field(default_factory=lambda: secrets.token_urlsafe(12))
-    """A random id that distinguishes this run from other runs with the same consumer id."""
+    """A random id that distinguishes this member from others that use the same consumer id."""
     joined: bool = False
     epoch: int = 0
     consumer_timeout: float = 15.0
@@ -116,7 +116,7 @@ class Membership:
 
     async def standing(self, error: RpcError) -> MemberStatus:
         """Determine why a heartbeat failed. Raises RpcError if no server responds."""
-        # Name one small stream, or the response would list all streams.
+        # A request without stream names would list all streams, so name one.
         known = await self.router.metadata([CURSORS], groups=[self.group])
         group = known.groups.get(self.group)
         if group is None:
@@ -129,7 +129,7 @@ class Membership:
         return MemberStatus.SAME
 
     async def report_coordinator(self) -> None:
-        """Report an unresponsive coordinator, which a majority of reports replaces. Raises RpcError."""
+        """Report the coordinator as unresponsive. It is replaced once a majority of members report it."""
         request = api_pb2.ReportConsumerGroupCoordinatorRequest(
             groupId=self.group, consumerId=self.consumer, coordinator=self.coordinator, epoch=self.epoch
         )

@@ -1,9 +1,9 @@
 """Tracking of messages published with `AckPolicy.NONE`, in case they are rejected or their call breaks.
 
 Such a message counts as done once it is sent, but servers still report rejections. When a call's token
-expires, they reject all later messages, and the publisher resends those with a fresh token. Messages that
-cannot be resent are lost, which is logged as a warning. A broken call is logged too, because only a clean end
-confirms that the server has read its messages.
+expires, the server rejects all later messages, and the publisher resends them with a fresh token. Messages
+that cannot be resent are lost, which is logged as a warning. A call that breaks is logged too, because only a
+call that ends cleanly proves that the server has read all messages.
 
 Invariants:
 - At most `_MAX_RETAINED_BYTES` are retained, and nothing if the client's token cannot change.
@@ -22,7 +22,7 @@ import anyio
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client.errors import PermissionDeniedError, RpcError
 
-_MAX_RETAINED_BYTES = 4 << 20  # the most that a server may not have read yet
+_MAX_RETAINED_BYTES = 4 << 20  # upper bound on the sent bytes that a server has not read yet
 _MIN_RENEWAL_INTERVAL = 10.0  # seconds
 _MIN_WARNING_INTERVAL = 10.0
 
@@ -37,8 +37,8 @@ class FireAndForgetTracker:
         self._sent: OrderedDict[str, tuple[bytes, int]] = OrderedDict()
         self._bytes = 0
         self._renewed = self._warned = -math.inf
-        self._lost = 0  # refused since the last warning
-        self.unconfirmed = 0  # sent on the current call
+        self._lost = 0  # messages rejected since the last warning
+        self.unconfirmed = 0  # messages sent on the current call
         self.maybe_lost = 0
         """The number of messages that were refused, or sent on a call that broke."""
 

@@ -12,8 +12,8 @@ from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.values import Ack
 
 Result: TypeAlias = "Ack | Any"
-"""An `Ack`, or None with `AckPolicy.NONE`. `Any` replaces None so that type checkers accept both `ack.offset`
-and a test for None."""
+"""An `Ack`, or None with `AckPolicy.NONE`. The alias uses `Any` instead of None, so that type checkers accept
+both `ack.offset` and `ack is None`."""
 
 
 class PublishFuture:

@@ -3,7 +3,8 @@
 These calls are only an optimization, so the end of one never fails a message. The publisher resends the
 unacknowledged messages through any server, and its other calls continue.
 
-Invariant: when a call has ended, `leave` was called for it, unless the publisher has lost all its calls.
+Invariant: the `leave` callback runs for every call that ends. The exception is a failure of the publisher's
+main call, which ends all leader calls and requeues their messages.
 """
 
 from __future__ import annotations
@@ -74,7 +75,7 @@ class LeaderCalls:
         return call
 
     async def _serve(self, leader: Connection, call: Call) -> None:
-        # An error that is not specific to this server recurs on the next one.
+        # Ignore errors: the messages are resent through another server, which reports any lasting error.
         with call, suppress(RpcError):
             await self._receive(call)
         if self._calls.get(leader) is call:

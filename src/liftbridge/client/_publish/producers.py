@@ -5,8 +5,8 @@ message only after all lower numbers that may still be resent. It acks a duplica
 stored message, and rejects a message if earlier ones are missing. After such a rejection, the client resends
 all unacknowledged messages in order.
 
-Invariant: a message keeps its producer and sequence number. Otherwise it could be stored twice, because a
-server that rejects it may not know yet that a new leader has stored it.
+Invariant: a message keeps its producer and sequence number. Even a rejected message may be stored, because
+the rejecting server may not know yet that a new leader has it. With a new number, it would be stored twice.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ FIELDS_SIZE = _FIELDS.size
 # Seconds that an idle producer is reused. Servers remember a producer for at least two minutes.
 _MAX_IDLE_SECONDS = 60.0
 _MAX_POOLED_PARTITIONS = 10_000
-_MAX_TRANSIT_SECONDS = 30.0  # worst-case seconds to reach the leader, such as via a suspended server
+_MAX_TRANSIT_SECONDS = 30.0  # the longest that a message is assumed to be in transit to the leader
 
 
 class Producer:
@@ -85,7 +85,10 @@ class ProducerPool:
         return Producer()
 
     def put_back(self, stream: str, partition: int, producer: Producer, now: float) -> None:
-        """Return a producer after an ack. After an error it is dropped, since its next number is unknown."""
+        """Put a producer back into the pool after its message was acknowledged.
+
+        Do not call this after a failed publish: it is then unknown which number the server expects next.
+        """
         producer.used = now
         if len(self._idle) >= _MAX_POOLED_PARTITIONS:
             self._idle.clear()
@@ -95,9 +98,9 @@ class ProducerPool:
 class PartitionSendQueue:
     """A publisher's send queue for one partition, which keeps messages in sequence number order.
 
-    The queue stops when a message has to be resent. It continues once the last sent message has a response,
-    so that no later response can belong to an earlier attempt. It also stops before it switches servers, so
-    that no message overtakes another.
+    The queue stops when a message has to be resent. It resumes only when the last sent message has a
+    response, so that responses to the old attempt cannot be mistaken for responses to the new one. It also
+    stops before it switches servers, so that no message overtakes another.
 
     Attributes:
         leader: The leader connection that its messages use, or None for the connection to any server.
@@ -109,8 +112,8 @@ class PartitionSendQueue:
 
     def __init__(self) -> None:
         self._producer = Producer()
-        self._acked = 0  # all messages below this number have a result
-        self._early: set[int] = set()  # higher numbers that also have a result
+        self._acked = 0  # all messages with lower sequence numbers were acknowledged or have failed
+        self._early: set[int] = set()  # sequence numbers above `_acked` that already have a result
         self._last: PublishFuture | None = None
         self.leader: Connection | None = None
         self.stopped = False

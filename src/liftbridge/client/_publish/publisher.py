@@ -3,8 +3,9 @@
 A lost ack is handled as for a single message (`single.py`).
 
 The server reports a rejected message by its correlation id and keeps the call open. A request above its size
-limit, however, ends the whole call, and all messages in flight lose their acks. A large message that exceeds
-every one acknowledged so far is therefore sent in a separate call, while nothing else is in flight.
+limit, however, ends the whole call, and all messages in flight lose their acks. A large message that is
+bigger than every message acknowledged so far is therefore sent in a separate call, while nothing else
+is in flight.
 
 The main call goes to any server. Messages with sequence numbers use a call to their partition's leader
 instead, as long as that works (`leader_calls.py`).
@@ -71,13 +72,13 @@ from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 from liftbridge.util.backoff import Backoff
 
 _BATCH_BYTES = 256 * 1024
-_REQUEST_REUSE_BYTES = 1 << 20  # protobuf frees the old values of a reused request only with the request
+_REQUEST_REUSE_BYTES = 1 << 20  # replace the reused request after this many bytes, to free its memory
 _MAX_RESEND_DELAY = 1.0  # maximum seconds before rejected messages are resent
 _SAFE_MESSAGE_BYTES = 1 << 20  # safely below the servers' default request limit of 4 MiB
 _MAX_NUMBERED_IN_FLIGHT = 50_000  # servers remember the offsets of a producer's last 65,536 messages
 _NUMBERS_POLL_INTERVAL = 1.0
 _MAX_KEPT_FAILURES = 1000  # failed futures that `flush` may still have to report
-_BROKEN_CALLS_BEFORE_WARNING = 3  # a proxy that keeps cutting calls loses nothing, but is very slow
+_BROKEN_CALLS_BEFORE_WARNING = 3  # a proxy that keeps resetting calls makes publishing very slow
 _Code = api_pb2.PublishAsyncError
 _ASYNC_ERRORS: dict[int, tuple[type[RpcError], StatusCode]] = {
     _Code.BAD_REQUEST: (PublishError, StatusCode.INVALID_ARGUMENT),
@@ -299,7 +300,8 @@ class Publisher:
         if self._closed:
             raise ClientClosedError("the publisher is closed: use it inside its `async with` block")
         self._number += 1
-        # Reusing a request costs a third of creating one. It is replaced now and then to free old values.
+        # Reusing the request object is three times as fast as creating one. It is replaced periodically,
+        # because protobuf frees overwritten field values only together with the object.
         if self._reused_bytes > _REQUEST_REUSE_BYTES:
             self._request, self._reused_bytes = self._make_request(), 0
         request = self._request
@@ -379,7 +381,7 @@ class Publisher:
                 connection = await self._router.any_connection()
                 call = await connection.call("PublishAsync", metadata=REPORT_DELAYS)
         except TimeoutError as error:
-            raise RpcError(StatusCode.UNAVAILABLE, "no server takes the messages") from error
+            raise RpcError(StatusCode.UNAVAILABLE, "timed out opening a publish call to a server") from error
         self._requeue_in_flight()
         self._stored = self._renewing = False
         self._fire_and_forget.forget_all()
@@ -422,7 +424,9 @@ class Publisher:
                 if self._ending or self._renewing:
                     await call.send(b"", last=True)
                     await self._delays.wait(anyio.sleep_forever)
-                    raise RpcError(StatusCode.UNAVAILABLE, "the server does not end PublishAsync")
+                    raise RpcError(
+                        StatusCode.UNAVAILABLE, "the server did not end the PublishAsync call in time"
+                    )
                 await self._wait_for_work()
             if not self._numbered and anyio.current_time() >= self._next_numbers_check:
                 await self._begin_numbering()
@@ -512,9 +516,10 @@ class Publisher:
                 await (call.send(data) if leader is None else self._leaders.send(leader, data))
 
     def _route(self, future: PublishFuture) -> PartitionSendQueue:
-        """Return a message's queue.
+        """Return the send queue of a message's partition.
 
-        If its best server has changed, switch now or stop the queue until it can.
+        If the queue should use another server, it switches now, or stops until its sent messages
+        have responses.
         """
         queue = self._queue_of(future)
         leader = self._router.leaders.connection(self._stream, future.partition)
@@ -528,7 +533,7 @@ class Publisher:
         return queue
 
     def _on_leader_call_ended(self, leader: Connection) -> None:
-        """Resend through any server the messages that a leader's ended call has not acknowledged."""
+        """Resend the unacknowledged messages through any server, after the call to a leader has ended."""
         partitions = [partition for partition, queue in self._queues.items() if queue.leader is leader]
         if not all(self._queues[partition].settled for partition in partitions):
             self._router.leader_failed(leader)
@@ -673,7 +678,7 @@ class Publisher:
         if not self._renewing:
             return
         if self._policy is AckPolicy.NONE:
-            return  # without acks, only the end of the call shows that no response is pending
+            return  # without acks, a rejection may still arrive until the server ends the call
         unanswered = [each for each in self._in_flight.values() if not each.refused]
         if not set(unanswered) - set(self._refused):
             self._router.note_refusal(call.token)

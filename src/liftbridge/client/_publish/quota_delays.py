@@ -1,8 +1,8 @@
 """Extension of a publisher's timeouts while a server quota delays its messages.
 
 Thousands of messages may be in flight while a quota admits only a few per second. Their acks would time out,
-and the publisher would queue duplicates after them. The server therefore reports the first delayed message,
-and the timeouts of that message and all later ones restart.
+and the publisher would resend them, which only adds to the backlog. The server therefore reports the first
+delayed message, and the timeouts of that message and all later ones restart.
 
 Invariant: earlier messages keep their timeouts, so a lost ack is detected as quickly as without a quota.
 """

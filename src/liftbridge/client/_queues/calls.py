@@ -2,7 +2,7 @@
 
 Workers run unattended, so they retry indefinitely unless the error is permanent.
 
-Invariant: the jobs of a deleted stream are never reported to a new stream of the same name.
+Invariant: if the stream is deleted and recreated, results of the old jobs are never sent to the new stream.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ logger = logging.getLogger("liftbridge.client")
 SERVICE = "/liftbridge.queue.Queue/"
 _RETRYABLE_STATUSES = (*TRANSIENT, StatusCode.INTERNAL, StatusCode.ABORTED)
 _STABLE_UPTIME = 1.0  # seconds of uptime after which a call is reopened without backoff
-_OUTAGE_WARNING_DELAY = 10.0  # seconds without a call; longer than a leader election takes
+_OUTAGE_WARNING_DELAY = 10.0  # seconds without an open call before a warning; longer than an election
 
 
 class WorkCall:
@@ -50,12 +50,12 @@ class WorkCall:
     Args:
         info: The stream's metadata when the worker started.
         opening: The first message of each call, without the list of started jobs.
-        before_request: Called before each request is built, and may change the holdings.
-        on_response: Called with each response and its size, and must apply it to the holdings.
+        before_request: Called before each request is built, and may change `holdings`, the state of the jobs.
+        on_response: Called with each response and its size, and must apply it to `holdings`.
 
     Attributes:
         live: Whether the leader has responded on the current call.
-        leader: The id of the called server, or empty during the lookup.
+        leader: The id of the partition leader, or empty while it is being looked up.
         unanswered: Seconds that the event loop has run since the last response.
         fault: The error that ended the last call.
     """
@@ -245,7 +245,7 @@ class WorkCall:
         try:
             return (await self._router.stream(self.holdings.stream)).creation_timestamp == self._created
         except (UnavailableError, TimeoutError):
-            return True  # assume so; the next call checks again
+            return True  # assume that the stream exists; the next call checks again
         except NotFoundError:
             return False
 

@@ -1,12 +1,12 @@
 """Flow control for a worker: how many jobs it requests, and from which partitions.
 
-Short jobs must be prefetched into a reserve, or the worker mostly waits for the network. Slow jobs must not
-be, because other workers may be idle. A worker therefore prefetches about 50 ms of work, and releases the
-excess if its jobs turn out to be slower.
+Short jobs must be prefetched into a buffer, the reserve, or the worker mostly waits for the network. Slow
+jobs must not be prefetched, because idle workers could be running them. A worker therefore prefetches about
+50 ms of work, and releases the excess if its jobs turn out to be slower.
 
-Partitions that have jobs share the credit, round-robin if there is not enough for all. An empty partition
-keeps its offer (its unused credit), so that its next job arrives immediately, but that offer does not count
-towards the total.
+Credit is the number of jobs that a partition leader may send. It is divided among the partitions that have
+jobs, round-robin if there is not enough for all. An empty partition keeps its unused credit (its `offer`), so
+that its next job arrives immediately, but that credit does not count towards the worker's total.
 """
 
 from __future__ import annotations
@@ -19,9 +19,9 @@ from liftbridge.client._queues.holdings import PartitionHoldings
 _EMPTY_PARTITION_TIMEOUT = 0.02  # seconds beyond the round trip before a partition counts as empty
 _PREFETCH_SECONDS = 0.05  # seconds of work to prefetch
 _STALL_SECONDS = 0.2  # seconds that excess prefetched jobs may wait before they are released
-_RESERVE_TOLERANCE = 4  # the reserve may exceed its target by this factor, as job durations vary
+_RESERVE_TOLERANCE = 4  # prefetched jobs are released only above this multiple of the prefetch target
 _MAX_RESERVE_BYTES = 16 << 20
-_MAX_STARTED = 8_000  # bounds the unconfirmed results that a new call must resend
+_MAX_STARTED = 8_000  # per partition; limits the job results to resend after a reconnect
 
 
 class CreditAllocator:
@@ -49,7 +49,11 @@ class CreditAllocator:
         self.duration = seconds if usual == math.inf else usual + (seconds - usual) / 8
 
     def note_round_trip(self, seconds: float) -> None:
-        """Adapt `patience` to a round trip, since polling all partitions would slow a slow server further."""
+        """Adapt `patience` to the measured round-trip time.
+
+        Otherwise the partitions of a slow server would look empty, and the worker would add to the server's
+        load by requesting jobs from all of them.
+        """
         self.patience += (_EMPTY_PARTITION_TIMEOUT + 2 * min(seconds, _STALL_SECONDS) - self.patience) / 4
 
     def share(self, waiting: int, now: float, *, starving: bool = False) -> None:
@@ -69,7 +73,7 @@ class CreditAllocator:
         usable = [each for each in usable if len(each.started) < _MAX_STARTED]
         busy = [each for each in usable if not each.offer or now < each.active_at + self.patience]
         wanted = waiting + target - reserved - sum([each.offer for each in busy])
-        # Small changes of a large reserve are not worth a request.
+        # Do not send a request if only a small fraction of the prefetch target is missing.
         if busy and wanted > target // _RESERVE_TOLERANCE:
             self._grant(busy[:wanted], wanted, now)
         if starving:
@@ -87,7 +91,10 @@ class CreditAllocator:
 
     @staticmethod
     def _give_back(partitions: list[PartitionHoldings], surplus: int, now: float) -> None:
-        """Withdraw credit, but release only jobs that have waited, since one slow job may be an outlier."""
+        """Withdraw unused credit, and release up to `surplus` prefetched jobs.
+
+        Only jobs that have waited for `_STALL_SECONDS` are released, because one slow job may be an outlier.
+        """
         for each in partitions:
             has_waited = now > each.active_at + _STALL_SECONDS and not each.expects_jobs
             count = min(surplus, len(each.reserve)) if has_waited else 0

@@ -32,7 +32,7 @@ def delayed(deliver_at: DeliverAt, headers: Mapping[str, bytes] | None = None) -
         name, value = "Liftbridge-Deliver-At", f"{time // SECOND}.{time % SECOND:09}"
     else:
         raise TypeError(
-            f"deliver_at is a datetime or a timedelta, not {deliver_at!r}: write timedelta(seconds=...)"
+            f"deliver_at must be a datetime or a timedelta, not {deliver_at!r}: write timedelta(seconds=...)"
         )
     return {**(headers or {}), name: value.encode()}
 

@@ -1,12 +1,13 @@
 """The state of the jobs that a worker holds in one partition. This module does no I/O.
 
-A job enters the reserve of prefetched jobs, is started, gets a result, and finally the leader confirms that
-result. Requests are built from this state, so after a failure a new call resends everything unconfirmed.
+A job is first prefetched into a buffer called the reserve. It is then started and gets a result, which
+the partition leader finally confirms. Requests are built from this state, so after a failure a new call
+resends everything unconfirmed.
 
 Invariants:
-- The reserve is used only before `valid_until`, after which the leader may have given its jobs to other
-  workers. It is not released after that time either, since the leader may have redelivered the same
-  jobs to this worker.
+- Prefetched jobs are started only before `valid_until`, because the leader may then give them to other
+  workers. After that time they are not released either: the leader may have redelivered the same jobs to this
+  worker, and a release would apply to the new delivery.
 - `started` contains each job from its start until its result is confirmed, or it is released or lost.
 """
 
@@ -109,7 +110,7 @@ class PartitionHoldings:
         """Start the first job of the reserve."""
         job = self.reserve.popleft()
         job.began = now
-        self.started[job.offset] = job  # may replace an earlier delivery that the leader knows has failed
+        self.started[job.offset] = job  # this may replace an earlier, failed delivery of the same job
         self.running += 1
         self._begun.append(job)
         if not self.dirty:
@@ -154,11 +155,11 @@ class PartitionHoldings:
 
     @property
     def expects_jobs(self) -> bool:
-        """Whether jobs may still be in transit. They would overtake any jobs that are released now."""
+        """Whether the leader may still be sending jobs, which would run before older ones released now."""
         return bool(self.offer or self._withdrawn)
 
     def extend(self) -> None:
-        """Request a response from the leader, which extends the validity of the reserve."""
+        """Request a response from the leader, which extends `valid_until` for the prefetched jobs."""
         self._extend = True
         self.mark_dirty()
 

@@ -1,8 +1,9 @@
 """The core of a worker: it takes jobs from all partitions of a stream and reports their results.
 
-A delivery counts only once the leader knows that the job has started, and a job may crash its process. `take`
-therefore waits until the start notice is written to the socket. For very short jobs that would take longer
-than the job itself, so their notices are batched every 2 ms, unless the job is a redelivery.
+The leader counts a delivery towards `max_deliver` only when the worker notifies it that the job has started.
+A job that crashed the process before this start notice was sent would be redelivered forever, so `take` waits
+until the notice is written to the socket. For very short jobs, that wait would take longer than the job
+itself. Their notices are therefore batched every 2 ms, unless the job is a redelivery.
 
 Invariants:
 - When the block exits, every started job has a result, and the leaders were given time to store it.
@@ -56,7 +57,7 @@ class JobIntake:
     """One worker's source of jobs, which runs during the `opened` block.
 
     Args:
-        opening: The names and settings that each call starts with.
+        opening: The first request of each `Work` call, with the stream, the group and the queue settings.
         max_reserve: The maximum number of prefetched jobs.
 
     Attributes:
@@ -98,7 +99,7 @@ class JobIntake:
 
     @asynccontextmanager
     async def opened(self) -> AsyncIterator[JobIntake]:
-        """Run the worker during a block. At its end, `abandon` handles the jobs without a result."""
+        """Run the worker during an `async with` block. On exit, `abandon` handles the unfinished jobs."""
         self._router.forget(self.opening.stream)
         info = await self._router.stream(self.opening.stream)
         self._created = info.creation_timestamp
@@ -169,7 +170,9 @@ class JobIntake:
         try:
             while not job.settled:
                 if self.failure is not None or self._closed:
-                    raise self.failure or ClientClosedError(f"the worker has ended before {job} was stored")
+                    raise self.failure or ClientClosedError(
+                        f"the worker ended before the result of {job} was stored"
+                    )
                 await job.holdings.settling.wait()
         finally:
             job.holdings.awaiting -= 1
@@ -252,7 +255,7 @@ class JobIntake:
     async def _announce(self, job: JobDelivery) -> bool:
         """Wait until a job's start notice is written to the socket.
 
-        On failure, release it and return False.
+        If the write fails or the job may no longer be run, release the job and return False.
         """
         holdings, usable = job.holdings, False
         try:
@@ -347,12 +350,13 @@ class JobIntake:
             await anyio.sleep(pause)
             now = monotonic()
             for call in self._calls.values():
-                # Not the elapsed time, because a blocked loop cannot read responses.
+                # Pass the poll interval instead of the elapsed time. A blocked event loop cannot read
+                # responses, so that time must not count as silence of the leader.
                 call.tick(pause, now)
             self._rebalance_credit()
 
     async def _poll_leaders(self) -> None:
-        """Poll for a new leader while a call is silent, because a frozen server never ends its calls."""
+        """Poll for a new leader while a response is overdue, since a frozen server keeps its calls open."""
         stream, timeout = self.opening.stream, 2 * _LEADER_POLL_INTERVAL
         while True:
             await anyio.sleep(_LEADER_POLL_INTERVAL)
@@ -394,7 +398,7 @@ class JobIntake:
                 await self._changed.wait()
         if unconfirmed := sum(len(holdings.started) for holdings in self.credit.partitions):
             logger.warning(
-                "the worker of stream %r ends, and results of %d jobs are not stored: they come again",
+                "the worker of stream %r ends, and results of %d jobs are not stored: they will be rerun",
                 self.opening.stream,
                 unconfirmed,
             )

@@ -64,7 +64,7 @@ class HandlerInterrupter:
             finally:
                 self._end_call()
         except BaseException as error:
-            self._calling = False  # the interruption may have hit `_end_call`
+            self._calling = False  # HandlerInterrupted may have been raised inside `_end_call`
             return None, error
 
     def interrupt(self) -> None:

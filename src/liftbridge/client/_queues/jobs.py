@@ -80,7 +80,7 @@ class JobFields:
 class Job(JobFields):
     """A message that this worker must handle and finish with one of `done`, `retry` and `reject`.
 
-    These methods return once the server has stored the result, however long it is unavailable. Cancelling the
+    These methods wait until the server has stored the result, even through a long outage. Cancelling the
     wait does not withdraw the result. They raise `JobLostError` if the worker no longer holds the job, and
     ValueError if the job already has a different result.
     """
@@ -105,7 +105,7 @@ class Job(JobFields):
             after: Seconds until the redelivery. By default, the delay doubles with each failure.
         """
         if not isinstance(reason, str):
-            raise TypeError(f"the reason is a text, not {reason!r}: for a delay, write retry(after=...)")
+            raise TypeError(f"the reason must be a str, not {reason!r}: for a delay, write retry(after=...)")
         delay = None if after is None else checked_delay("after", after)
         await self._intake.settle(self._delivery, JobResult.RETRY, reason, delay)
 

@@ -1,14 +1,14 @@
-"""A watchdog thread that extends a worker's leases while its calls cannot.
+"""A watchdog thread that extends a worker's leases while its event loop is blocked.
 
-A handler that calls `time.sleep` or a synchronous library blocks the event loop and its calls, so its job
-would be redelivered to another worker. The thread therefore checks when each leader last heard from the
-worker. If that was too long ago and jobs are running, it extends the lease over its own connection. This also
-covers connections that died silently. While the calls work, the thread only sleeps.
+A handler that calls `time.sleep` or a synchronous library blocks the event loop, which normally extends the
+leases, so its job would be redelivered to another worker. The thread therefore checks when each leader last
+heard from the worker. If that was too long ago and jobs are running, it extends the lease over its own
+connection. This also covers connections that died silently. While the calls work, the thread only sleeps.
 
 A handler that blocks the event loop cannot be cancelled. Once a job exceeds its timeout, the thread therefore
 lets the lease expire, and the leader fails this worker's jobs.
 
-Invariant: the thread never modifies the holdings. Lost jobs are reported on the calls.
+Invariant: the thread never modifies `PartitionHoldings`. Leaders report lost jobs on the `Work` calls.
 """
 
 from __future__ import annotations
@@ -30,12 +30,12 @@ logger = logging.getLogger("liftbridge.client")
 
 _TAKEOVER_FRACTION = 0.4  # fraction of `reserve_seconds` after which the thread takes over
 _EXTEND_FRACTION = 0.25  # fraction of `reserve_seconds` between two extensions
-_FIRST_EXTEND_TIMEOUT = 1.5  # short, so that a frozen leader leaves time to try its successor
+_FIRST_EXTEND_TIMEOUT = 1.5  # short enough to retry with a new leader if the old one hangs
 _MAX_EXTEND_TIMEOUT = 6.0
 
 
 def poll_interval(opening: queue_pb2.Open) -> float:
-    """Return the seconds between checks of the calls, long enough to keep idle workers cheap."""
+    """Return the seconds between checks whether a lease needs extending."""
     return min(0.25, opening.lease_ms / 16_000)
 
 
@@ -83,7 +83,7 @@ class LeaseThread:
         return any(job.result is None and job.began < latest for job in jobs)
 
     async def _take_over(self) -> None:
-        """Extend leases until the calls recover or the thread is stopped."""
+        """Extend leases until the event loop's `Work` calls recover or the thread is stopped."""
         self._extending.clear()
         async with self._router.another() as router, anyio.create_task_group() as tasks:
             while not self._stopping.is_set() and (neglected := self._neglected()):

@@ -144,11 +144,11 @@ class QueueMethods:
 
         Args:
             group: The workers of a group share the jobs. Every group receives all messages of the stream.
-            max_deliver: The number of deliveries after which a job moves to the stream `<stream>.dead`. A new
-                queue has 5.
+            max_deliver: The number of deliveries after which a job moves to the stream `<stream>.dead`. The
+                default for a new queue is 5.
             retry_delay: Seconds until a job is redelivered after its first failure. The delay doubles with
-                each further failure. A new queue has 1.
-            max_retry_delay: The upper limit of that delay. A new queue has 300.
+                each further failure. The default for a new queue is 1.
+            max_retry_delay: The maximum redelivery delay in seconds. The default for a new queue is 300.
             lease: Seconds until the jobs of a dead worker are redelivered. A live worker keeps extending its
                 lease, so this does not limit the duration of a job.
             reserve: The maximum number of prefetched jobs. With slow jobs, fewer or none are prefetched.
@@ -163,7 +163,7 @@ class QueueMethods:
         check_numbers(max_deliver=max_deliver, retry_delay=retry_delay, max_retry_delay=max_retry_delay)
         check_numbers(lease=lease, reserve=reserve)
         if start not in ("earliest", "new"):
-            raise ValueError(f"a queue starts with 'earliest' or 'new', not with {start!r}")
+            raise ValueError(f"start must be 'earliest' or 'new', not {start!r}")
         opening = queue_pb2.Open(
             stream=stream,
             group=group,
@@ -182,7 +182,7 @@ class QueueMethods:
 def check_handler(handler: object, concurrency: int, grace: float, timeout: float | None) -> None:
     """Validate the arguments that only `work` takes. Raises TypeError and ValueError."""
     if not callable(handler):
-        raise TypeError(f"the handler is a function that takes a job, not {handler!r}: pass it uncalled")
+        raise TypeError(f"the handler must be a function, not {handler!r}: pass it without calling it")
     if inspect.isgeneratorfunction(handler) or inspect.isasyncgenfunction(handler):
         raise TypeError("the handler is a generator, so calling it would not do the job: remove its `yield`")
     check_numbers(concurrency=concurrency, grace=grace, timeout=timeout)

@@ -88,7 +88,7 @@ class TaskRunner(HandlerRunner):
 
     async def _run(self) -> None:
         intake = self._intake
-        # Trio raises KeyboardInterrupt only in the tasks of the program.
+        # On Trio, Ctrl-C never raises KeyboardInterrupt here, because this is a system task.
         gets_ctrl_c = _in_main_thread() and sniffio.current_async_library() != "trio"
         try:
             while not SIGTERM.received and (job := await intake.take()) is not None:
@@ -119,7 +119,7 @@ class ThreadRunner(HandlerRunner):
         self._loop = loop
         self._handler = handler
         self._interrupter = HandlerInterrupter()
-        # Unlike `loop.call`, this works while the client closes.
+        # Unlike `loop.call`, this callback still works while the client is closing.
         self._report_end = threadsafe_callback(self.ended.set)
 
     def interrupt(self) -> None:

@@ -70,5 +70,6 @@ class SigtermHandler:
 
 SIGTERM = SigtermHandler()
 if hasattr(os, "register_at_fork"):
-    # multiprocessing terminates a handler's child processes with SIGTERM and waits for them to exit.
+    # A forked child must not inherit the signal handler: multiprocessing stops its children with SIGTERM, and
+    # would wait forever for them to exit.
     os.register_at_fork(after_in_child=SIGTERM.restore)

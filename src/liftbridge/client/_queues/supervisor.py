@@ -1,4 +1,4 @@
-"""Supervision of the handlers of `work` in both clients: the job timeout, and the grace period at shutdown.
+"""Enforcement of the job timeout and the shutdown grace period for the async and the synchronous `work`.
 
 A runner is a task or thread that calls the handler for one job after another (`runners.py`). It is not a
 child of the task that called `work`, so cancelling `work` reaches a handler only after the grace period.
@@ -26,7 +26,8 @@ from liftbridge.client._util.background import BackgroundTaskGroup, ScopedTask, 
 
 logger = logging.getLogger("liftbridge.client")
 
-# Seconds to wait after each further interruption, which nested `finally` blocks may need.
+# A handler that blocks in nested `finally` clauses must be interrupted several times. These are the seconds
+# to wait after each repeated interruption.
 _FURTHER_INTERRUPTIONS = (0.1, 0.1, 0.1)
 _MAX_STUCK = 100  # unstoppable handlers that are tolerated, in addition to the concurrency
 

@@ -1,7 +1,8 @@
 """Encoding of a stream's subjects in requests, so that an older server cannot silently drop some of them.
 
 Servers that support only one subject ignore the field `moreSubjects`. A request with several subjects
-therefore puts all of them there and leaves `subject` empty, which makes such servers reject it.
+therefore puts all of them there and leaves `subject` empty, which makes those older servers
+reject the request.
 """
 
 from __future__ import annotations

@@ -146,7 +146,7 @@ class AllPartitionsSubscription(Subscription):
 
     async def _read(self, wanted: SubscriptionSpec) -> None:
         """Read a partition to its end."""
-        # Reuse the fresh metadata, or every partition would fetch that of the whole stream again.
+        # `asked` reuses the metadata that was just fetched, instead of refetching it for each partition.
         subscription = Subscription(self._router, wanted, self._options, self._note_gap, asked=True)
         try:
             async with subscription:

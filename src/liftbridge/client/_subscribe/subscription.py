@@ -1,15 +1,15 @@
 """A subscription to one partition, which resumes after failures without gaps or duplicates.
 
-The positions "new" and "latest" would mean something else after a failure, so the client first resolves them
-to offsets with the leader. After a failure, it resubscribes at the offset after the last received message.
+The positions "new" and "latest" move as messages arrive, so the client asks the leader for their offsets
+before it subscribes. After a failure, it resubscribes at the offset after the last received message.
 
 Retention or a purge may remove messages before a slow reader gets them, and the server then continues at the
-oldest one. Because the client sends the header `liftbridge-gaps`, the server announces this with an empty
-message, followed by a notice that contains only the next offset. Ordinary messages are never empty.
+oldest one. Because the client sends the header `liftbridge-gaps`, the server announces such a gap with an
+empty gRPC message, followed by one that contains only the next offset. Ordinary messages are never empty.
 
 With a filter, the server reports its position in the same way, so that the subscription can resume there. A
-server that does not confirm the filter sends all messages, and the client filters them. This is decided for
-each call, because the servers of a cluster may run different versions.
+server that does not confirm the filter sends all messages, and the client filters them. The client checks for
+the confirmation on each call, because the servers of a cluster may run different versions.
 
 Invariants:
 - Messages are returned once each, in offset order.
@@ -121,7 +121,7 @@ class SubscriptionSpec:
         if not isinstance(self.start, exact) and self.start not in ("new", "earliest", "latest", None):
             raise ValueError(f'start is "new", "earliest", "latest", an offset or a time, not {self.start!r}')
         if not isinstance(self.stop, exact) and self.stop not in ("latest", None):
-            raise ValueError(f'stop is None, "latest", an offset or a time, not {self.stop!r}')
+            raise ValueError(f'stop must be None, "latest", an offset or a time, not {self.stop!r}')
         for time in (self.start, self.stop):
             if isinstance(time, datetime):
                 nanoseconds_of(time)
@@ -163,7 +163,7 @@ class Subscription:
         self._options = options
         self._on_gap = on_gap
         self._time_slice = TimeSlice()
-        self._spans: ReaderSpans | None = None  # set only if a traced application reads this object directly
+        self._spans: ReaderSpans | None = None  # None without tracing, or if a wrapper creates the spans
         self._name = f"partition {wanted.partition} of stream {wanted.stream!r}"
         self._request = api_pb2.SubscribeRequest()
         self._call: Call | None = None
@@ -172,7 +172,7 @@ class Subscription:
         self._last: int | None = None  # the last offset that was received or filtered out
         self._filter = wanted.filter or None
         self._confirmed = False  # the server of the current call applies the filter
-        self._reached = Progress(wanted.partition, [], -1, 0)  # the position reached with a filter
+        self._reached = Progress(wanted.partition, [], -1, 0)  # read position when filtering
         self._gap_follows = False  # an empty message has announced a gap or position notice
         self._gap_end = 0  # the end of the last reported gap, so that none is reported twice
         self._lost: RpcError | None = None  # the failure that requires resubscribing, until that succeeds
@@ -269,8 +269,10 @@ class Subscription:
         return raw
 
     async def _next_encoded(self) -> list[bytes] | None:
-        """Return the next encoded messages, an empty list if only the position advanced, or None
-        at the end."""
+        """Return the next encoded messages, or None at the end.
+
+        The list is empty if a filter skipped all messages and only the read position advanced.
+        """
         if self._filter is None:
             return await self.encoded_batch() or None
         raw = await self._receive(positions=True)
@@ -425,14 +427,14 @@ class Subscription:
     async def _newest(self) -> int | None:
         """Return the partition's newest offset, or None if the server must resolve the position."""
         wanted, options = self._wanted, self._options
-        if not self._metadata_is_fresh:  # set if the caller has just refreshed the metadata
+        if not self._metadata_is_fresh:  # otherwise the caller has just refreshed the metadata
             self._router.forget(wanted.stream)
         info = await self._router.partition(wanted.stream, wanted.partition)
         if info.paused:
             # A paused partition has no leader to ask, but it does not grow, so the metadata is accurate.
             return info.newest_offset if info.newest_offset >= 0 else None
         if info.readonly and wanted.start == "new" and not (await self._router.stream(wanted.stream)).mirror:
-            return None  # a read-only partition has no offset after its end to start from
+            return None  # servers reject a start offset beyond the end of a read-only partition
         return (
             await leader_info(self._router, wanted.stream, wanted.partition, options.timeout)
         ).newest_offset
@@ -613,7 +615,7 @@ class Subscription:
         raise error
 
     def _done(self) -> bool:
-        """Return whether the last requested message has arrived, so that only the final status was lost."""
+        """Return whether the last requested message has arrived, so that resubscribing is unnecessary."""
         if self._last is None:
             return False
         stop = self._request.stopOffset if self._request.stopPosition == api_pb2.STOP_OFFSET else None
@@ -642,8 +644,7 @@ def _check_handshake(first: list[bytes]) -> None:
 
 
 def is_empty_range(error: LiftbridgeError, stop: StopPosition) -> bool:
-    """Return whether the server rejected a subscription because nothing precedes its stop
-    time or "latest"."""
+    """Return whether the server rejected a subscription because no message precedes its stop position."""
     refused = isinstance(error, InvalidArgumentError) or (
         isinstance(error, RpcError) and error.reason == Reason.EMPTY_RANGE
     )

@@ -1,7 +1,7 @@
 """The classes of `liftbridge.client.sync`, whose methods run those of the async client and wait.
 
 Names, signatures and docstrings are copied from the async classes, so most methods take one line here. A test
-fails if one is missing.
+fails if an async method has no synchronous counterpart.
 
 Invariant: Ctrl-C during a wait loses no message. The event loop stores received messages in these wrappers,
 and the next call returns them.
@@ -205,7 +205,7 @@ class Subscription(_SyncWrapper[subscription.Subscription]):
         self._held = HeldContext(loop, original)
         self._arrived: deque[Message] = deque()
         self._progress: Progress | None = None
-        # Spans have to be current in the caller's thread, not in that of the loop.
+        # Spans have to be current in the caller's thread, not in the event loop's thread.
         self._spans, original._spans = original._spans, None
 
     def __enter__(self) -> Subscription:

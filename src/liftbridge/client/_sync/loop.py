@@ -5,7 +5,7 @@ close their clients.
 
 Invariants:
 - The thread stops when `stop` is called, when the `BackgroundLoop` is garbage collected, and at interpreter
-  exit. Open blocks are exited first, starting with the newest.
+  exit. Open context managers are exited first, starting with the newest.
 - Every call returns, because a stopping loop cancels all calls.
 - An exception in the caller's thread, such as KeyboardInterrupt, cancels the call and waits for it to finish,
   so no call continues unnoticed.
@@ -68,7 +68,7 @@ class BackgroundLoop:
             )
             raise ClientClosedError(text)
         if threading.get_ident() == worker.thread.ident:
-            raise RuntimeError("functions that the client calls, such as partitioners, cannot use it")
+            raise RuntimeError("callbacks, such as partitioners, cannot call the client that runs them")
         call = _SubmittedCall(partial(in_callers_trace(function), *args, **kwargs))
         try:
             worker.begin(call)
@@ -146,7 +146,10 @@ class HeldContext(Generic[T]):
 
 
 class _ContextHolderTask(Generic[T]):
-    """The task of a `HeldContext`. It must not refer to the `BackgroundLoop`, or that is never collected."""
+    """The task of a `HeldContext`.
+
+    It must not refer to the `BackgroundLoop`, which could then never be garbage collected.
+    """
 
     def __init__(self, manager: AbstractAsyncContextManager[T, bool | None]) -> None:
         self._manager = manager
@@ -156,7 +159,9 @@ class _ContextHolderTask(Generic[T]):
 
     def start(self, entered: asyncio.Future[T]) -> asyncio.Task[None]:
         if self._task is not None:
-            raise RuntimeError("this object was entered before: make another one")
+            raise RuntimeError(
+                "this context manager was entered before and cannot be reused: create a new one"
+            )
         self._task = asyncio.create_task(self._hold(entered))
         return self._task
 
@@ -176,7 +181,10 @@ class _ContextHolderTask(Generic[T]):
 
 
 class _FailedBlockError(Exception):
-    """A stand-in for the exception in the caller's block, since a KeyboardInterrupt would stop the loop."""
+    """The exception that exits an async context manager when the caller's `with` block has failed.
+
+    The original exception is not used, because a KeyboardInterrupt would stop the event loop.
+    """
 
 
 class _SubmittedCall(Generic[T]):
@@ -216,7 +224,10 @@ _KeptTasks: TypeAlias = "dict[asyncio.Task[None], None]"
 
 
 class _LoopThread:
-    """The thread and its event loop. It must not refer to a `BackgroundLoop`, or that is never collected."""
+    """The thread and its event loop.
+
+    It must not refer to a `BackgroundLoop`, which could then never be garbage collected.
+    """
 
     def __init__(self) -> None:
         self.process = os.getpid()
@@ -226,14 +237,17 @@ class _LoopThread:
         self._loop = asyncio.SelectorEventLoop()
         self._ended = False
         self.ends = False
-        """Whether the thread is stopping, and so accepts no new users."""
+        """Whether the thread is stopping, and so no further `BackgroundLoop` may share it."""
         self._stopped = asyncio.Event()
         self._ending: set[asyncio.Task[None]] = set()
         self.thread = threading.Thread(target=self._run, name="liftbridge client", daemon=True)
         self._started = False
 
     def start(self, kept: _KeptTasks) -> None:
-        """Register a user, and start the thread for the first one. Other greenlets may run meanwhile."""
+        """Register a `BackgroundLoop` by its tasks, and start the thread if necessary.
+
+        Under gevent or eventlet, starting the thread may switch to other greenlets.
+        """
         self._users.append(kept)
         if not self._started:
             self._started = True
@@ -247,7 +261,7 @@ class _LoopThread:
             self.calls.discard(call)
             raise ClientClosedError("the client is closed")
         try:
-            # Use a fresh context, because the caller's may tell sniffio that Trio is running.
+            # Use empty context variables: if the caller runs Trio, its own would make sniffio detect Trio.
             self._loop.call_soon_threadsafe(self._begin, call, context=Context())
         except RuntimeError:  # the loop is closed
             self.calls.discard(call)
@@ -265,7 +279,7 @@ class _LoopThread:
             self._loop.call_soon_threadsafe(call.cancel)
 
     def leave(self, kept: _KeptTasks) -> None:
-        """Unregister a user, and stop the thread if it was the last.
+        """Unregister a `BackgroundLoop`, and stop the thread if no other one uses it.
 
         This never waits, because the garbage collector may call it in any thread.
         """

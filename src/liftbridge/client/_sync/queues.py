@@ -42,8 +42,7 @@ class Job(jobs.JobFields):
         self._loop.run(self._original.done)
 
     def retry(self, reason: str = "", *, after: float | timedelta | None = None) -> None:
-        """Fail the job, so that it is redelivered in `after` seconds, or by default
-        with exponential backoff."""
+        """Fail the job. It is redelivered in `after` seconds, or by default with exponential backoff."""
         self._loop.run(self._original.retry, reason, after=after)
 
     def reject(self, reason: str = "") -> None:
@@ -165,8 +164,10 @@ class _CallerThreadExecutor:
                 finished.wait()
 
     def _stop(self) -> None:
-        """Stop the worker, and keep the supervisor from waiting for a runner that Ctrl-C
-        kept from starting."""
+        """Stop the worker, and mark the newest runner as ended.
+
+        After Ctrl-C that runner may never have started, and the supervisor would wait for it forever.
+        """
         self._intake.stop()
         if self._newest is not None:
             self._newest.ended.set()

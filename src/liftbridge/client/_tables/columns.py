@@ -67,7 +67,7 @@ def schema_of(column: Column) -> object:
 
 
 def has_unknown_types(columns: Iterable[Column]) -> bool:
-    """Return whether the sample had no value for one of the columns or their nested fields."""
+    """Return whether a column or nested field has no type, because all its sampled values were null."""
     return any(each.kind == "unknown" or has_unknown_types(each.children) for each in columns)
 
 

@@ -2,8 +2,8 @@
 
 Invariants:
 - The inferred types represent every sampled value exactly. If no type fits all values, the column holds their
-  JSON text. The exception is that non-objects among top-level objects are ignored, since they would cost the
-  table all its columns.
+  JSON text. There is one exception: if some messages are JSON objects, the others are ignored. Otherwise one
+  stray value would collapse all columns into a single JSON column.
 - Further values only ever widen a type.
 """
 

@@ -83,7 +83,8 @@ class TableMethods:
 
             from anyio.to_thread import run_sync
 
-            # The readers of files need the server's code, so the full package registers them as a plugin.
+            # Reading files needs server code, which the client must not import. The full package therefore
+            # registers the file readers as an entry point.
             plugins = entry_points(group="liftbridge.client")
             if "file_tables" not in plugins.names:
                 raise ModuleNotFoundError(

@@ -43,7 +43,10 @@ class Misfit:
 
 
 def misfits_of(rows: ArrowBatchBuilder, columns: Sequence[Column], *, inferred: bool) -> list[Misfit]:
-    """Return a scan's misfits so far. Extra fields count only if the types were inferred, not given."""
+    """Return the values that a scan has found so far not to fit their columns.
+
+    JSON fields without a column are included only if the schema was inferred.
+    """
     sources = {each.name: each.source for each in columns}
     tallies = {**rows.misfits(), NO_OBJECT: rows.no_objects}
     if inferred:
@@ -52,7 +55,10 @@ def misfits_of(rows: ArrowBatchBuilder, columns: Sequence[Column], *, inferred: 
 
 
 def python_advice(misfit: Misfit, document: Column | None) -> str:
-    """Suggest arguments of `Client.table` that keep the values. `document` is the type of their JSON."""
+    """Suggest arguments of `Client.table` with which the misfit values would not become null.
+
+    `document` is the current type of the JSON values, or None if they are not parsed.
+    """
     if misfit.name == NO_OBJECT:
         return f'columns=[..., "{RAW_VALUE}"] shows them'
     if document is not None and misfit.source in ("field", "document"):

@@ -65,11 +65,11 @@ class TableQuery:
     ) -> TableQuery:
         """Validate the arguments and build a query. Raises ValueError and TypeError."""
         if key not in _FORMS:
-            raise ValueError(f'key is "bytes", "text" or "base64", not {key!r}; `keys=` selects messages')
+            raise ValueError(f'key must be "bytes", "text" or "base64", not {key!r}; to filter, use `keys=`')
         if value not in (*_FORMS, "json"):
-            raise ValueError(f'value is "bytes", "text", "base64" or "json", not {value!r}')
+            raise ValueError(f'value must be "bytes", "text", "base64" or "json", not {value!r}')
         if schema is not None and value not in ("bytes", "json"):
-            raise ValueError(f"a schema describes JSON: leave value={value!r} out")
+            raise ValueError(f"a schema requires JSON values, so it cannot be used with value={value!r}")
         first, since = _position("start", start, "earliest")
         last, until = _position("stop", "latest" if stop is None else stop, "latest")
         return cls(
@@ -112,9 +112,11 @@ def _distinct_items(name: str, given: Iterable[_T] | None, kind: type[_T]) -> tu
     if given is None:
         return None
     if isinstance(given, (str, bytes, int)):
-        raise TypeError(f"{name} is a list: write [{given!r}], not {given!r}")
+        raise TypeError(f"{name} must be a list: write [{given!r}], not {given!r}")
     items = tuple(given)
     for item in items:
         if not isinstance(item, kind):
-            raise TypeError(f"{name} has {kind.__name__}, and {item!r} is {type(item).__name__}")
+            raise TypeError(
+                f"the items of {name} must be {kind.__name__}, but {item!r} is {type(item).__name__}"
+            )
     return tuple(dict.fromkeys(items))

@@ -1,15 +1,16 @@
 """The table source that reads from running servers.
 
 Each partition's range is resolved to offsets when the table is created. A scan then uses its own thread,
-event loop and connections, because its reader blocks, possibly inside the client's event loop.
+event loop and connections, because the library that reads the table blocks, and may be blocking the client's
+own event loop.
 
 Invariants:
 - A table contains only committed messages, so leader changes do not affect its rows.
 - After a failure, a partition resumes at the next offset, retrying for up to `Options.retry_timeout`. The
   server's position reports advance that offset past filtered messages.
 - A scan reads ahead at most three HTTP/2 windows for each of up to `MAX_CONCURRENT_PARTITIONS` partitions.
-- A recreated stream or a truncated log is an error, since the server would wait forever for
-  the missing offsets.
+- A scan fails if the stream was recreated or its log truncated since the table was created. Otherwise it
+  would wait forever for offsets that no longer exist.
 """
 
 from __future__ import annotations
@@ -132,8 +133,7 @@ class _ServerSource:
             self.ranges[number] = range(first, last + 1)
 
     async def _committed(self, number: int) -> int:
-        """Return the last committed offset, after waiting briefly for acknowledged messages
-        to be committed."""
+        """Wait briefly until the stored messages are committed, then return the last committed offset."""
         stream, timeout = self.query.stream, self.options.timeout
         info = await leader_info(self.router, stream, number, timeout)
         stored, retries = (
@@ -154,7 +154,7 @@ class _ServerSource:
     async def same_stream(self, router: Router, number: int | None = None) -> StreamInfo:
         """Return the stream's metadata.
 
-        Raises if it was recreated, or if partition `number` must stay paused.
+        Raises if the stream was deleted or recreated, or if partition `number` is paused and `resume` is off.
         """
         name, info = self.query.stream, None
         with suppress(NotFoundError):
@@ -247,7 +247,7 @@ class _PartitionReader:
     Attributes:
         deliver: Receives messages and ranges of removed offsets. If it is None, the reader only finds the
             first message of the range.
-        enough: The partitions that are sampled sufficiently. The reader stops once its own is among them.
+        enough: The partitions that need no more sample rows. The reader stops once its partition is added.
     """
 
     source: _ServerSource

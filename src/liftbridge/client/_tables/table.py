@@ -37,11 +37,11 @@ BATCH_BYTES = 8 << 20
 BATCH_SECONDS = 0.25
 """The maximum time spent on a batch, even an empty one. DuckDB notices Ctrl-C only between batches."""
 LOOKAHEAD_BYTES = 64 << 20
-"""How far a new table reads beyond its sample, for a column whose type the sample does not reveal."""
+"""The most bytes that a new table reads after its sample, to find the type of an all-null column."""
 _PARTITION_SAMPLE_ROWS = 100
 _EXIT_TIMEOUT = 2.0
 
-_CACHED_RULES = 64  # partitions with a cached filter; bounded because each can take a megabyte
+_CACHED_RULES = 64  # the number of per-partition filters to cache; each can take a megabyte
 
 logger = logging.getLogger("liftbridge.client")
 _exiting = threading.Event()
@@ -84,7 +84,8 @@ class Table:
         error: The exception of the last failed query. The querying library sees only its text.
         on_progress: An optional callback that receives the fraction read, from 0 to 1, during a query.
         on_misfit: An optional callback that replaces the warnings about values that do not fit their column.
-            It receives each `Misfit` so far before every batch and at the end. If it raises, the query fails.
+            Before every batch and at the end, it is called with each `Misfit` found so far. If it raises,
+            the query fails.
     """
 
     def __init__(
@@ -133,7 +134,8 @@ class Table:
         if self._shape is None:
             return False
         before = self._columns
-        # A wider type may not fit the rows before it, as a float does not fit large integers.
+        # Repeat until no type changes, because earlier rows may not fit a widened type. For example, a float
+        # cannot hold large integers exactly.
         while self._read_ahead(self._shape, lambda: None, math.inf, lambda: True):
             pass
         self._columns, self._misfits = self._columns_named(self._query.columns), {}
@@ -141,7 +143,7 @@ class Table:
 
     @property
     def has_unknown_types(self) -> bool:
-        """Whether a column is text only because no row has revealed its type so far."""
+        """Whether a column has defaulted to text because all its values so far were null."""
         return has_unknown_types(self._columns)
 
     def __arrow_c_stream__(self, requested_schema: object = None) -> object:
@@ -169,7 +171,7 @@ class Table:
         return columns_of(query.key, query.value, self._document(), names, flat=query.flat)
 
     def _is_incomplete(self) -> bool:
-        """Return whether further rows could reveal a requested column or its type."""
+        """Return whether a requested column, or its type, is still missing from the sampled rows."""
         try:
             return has_unknown_types(self._columns_named(self._query.columns))
         except ValueError:
@@ -246,7 +248,7 @@ class Table:
         return misfits_of(rows, self._columns, inferred=self._shape is not None)
 
     def _report_misfits(self, rows: ArrowBatchBuilder) -> None:
-        """Pass a scan's misfits so far to `on_misfit`."""
+        """Call `on_misfit` for each column in which the scan has found values of the wrong type."""
         if self.on_misfit is not None:
             for misfit in self._misfits_in(rows):
                 self.on_misfit(misfit)
@@ -289,7 +291,7 @@ class _TableScan:
             with closing(table._source.read()) as chunks:
                 for chunk in chunks:
                     if _exiting.is_set():
-                        raise ClientClosedError("Python is ending")
+                        raise ClientClosedError("the table cannot be read, because Python is shutting down")
                     if isinstance(chunk, Gap):
                         missing += chunk.count
                         table._note_gap(chunk, missing)

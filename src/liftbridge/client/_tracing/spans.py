@@ -6,9 +6,10 @@ A `send` span lasts until the ack, and the program's propagators write its conte
 `process` span is a child of that span and links to it. It is the current span from when a loop receives the
 message until the loop requests the next one or its block exits.
 
-A loop has no `with` block per message, so it cannot use context tokens: another task may request the next
-message, and the loops of two readers may interleave. Instead, the context of a `process` span refers to its
-enclosing context, and contexts whose spans have ended are skipped.
+OpenTelemetry's attach and detach calls must nest, which a loop over messages cannot guarantee: another task
+may request the next message, and the loops of two readers may interleave. This module therefore never
+detaches. Instead, the context of a `process` span refers to its enclosing context, and contexts whose spans
+have ended are skipped.
 
 Invariants:
 - The caller's headers are never modified, and unreadable headers never stop a reader.
@@ -96,12 +97,12 @@ class SendSpan:
             self._span, self.headers = trace.INVALID_SPAN, headers
             return
         ours, theirs = _span_context(parent), _span_context(_extracted(headers, context.Context()))
-        # A message that belongs to another trace stays there, as when a program relays an outbox.
+        # If the headers already carry another trace, as in a message relayed from an outbox, keep it.
         foreign = theirs.is_valid and theirs.trace_id != ours.trace_id
         if foreign and not ours.is_valid:
             parent = _extracted(headers, parent)
         self._span = tracer.start_span(
-            "send" if is_subject else f"send {name}",  # span names need low cardinality, unlike subjects
+            "send" if is_subject else f"send {name}",  # subjects vary too much to be span names
             parent,
             trace.SpanKind.CLIENT if foreign else trace.SpanKind.PRODUCER,
             _attributes("send", name, headers),
@@ -161,8 +162,7 @@ class ReaderSpans:
             context.attach(_without_ended(context.get_current()))
 
     def received(self, messages: list[Message], since: int) -> list[Message]:
-        """Record a `receive` span for a batch requested at `since` (ns since the epoch), and
-        return the batch."""
+        """Record a `receive` span that starts at `since` (ns since the epoch), and return `messages`."""
         if not messages or _is_suppressed(context.get_current()):
             return messages
         created = (
@@ -228,7 +228,7 @@ def _begin(reader: object, tracer: trace.Tracer, message: TracedMessage, more: A
     around = _outside_process_spans(outer)
     parent = _extracted(headers, around)
     created, ambient = _span_context(parent), _span_context(around)
-    # The conventions also ask for a link to the span that the new one would have had as its parent.
+    # OpenTelemetry's conventions ask for links to both the producer's span and the reader's current span.
     links = [] if created == ambient else [trace.Link(each) for each in (created, ambient) if each.is_valid]
     attributes = _attributes("process", message.stream, headers) | more | _position_attributes(message)
     if _is_suppressed(outer):
@@ -292,7 +292,7 @@ def _end(span: trace.Span, error: BaseException | None) -> None:
 def _record(span: trace.Span, error: BaseException) -> None:
     span.set_attribute("error.type", type(error).__qualname__)
     span.set_status(trace.Status(trace.StatusCode.ERROR))
-    with suppress(Exception):  # both call the `__str__` of the program's exception
+    with suppress(Exception):  # both statements call the exception's `__str__`, which may raise
         span.set_status(trace.Status(trace.StatusCode.ERROR, str(error)))
         span.record_exception(error)
 

@@ -57,7 +57,7 @@ class BackgroundTaskGroup:
 
     async def __aexit__(self, *_: object) -> None:
         assert self._group is not None
-        if self._closed.is_set():  # it ended with its event loop, and the caller may run in another one
+        if self._closed.is_set():  # the group ended with its event loop, so skip `check_loop`
             return
         self.check_loop()
         self._group.cancel_scope.cancel()
@@ -123,7 +123,7 @@ class ScopedTask:
 
 
 class DetachedTask:
-    """A task outside all cancel scopes, which is cancelled in the native way of its event loop.
+    """A task outside all cancel scopes, which on asyncio is cancelled with `Task.cancel`.
 
     An anyio cancel scope cancels every `await` inside it, even in `finally` blocks, whereas code written for
     asyncio expects a single CancelledError. `work` must raise nothing except that cancellation.
@@ -203,8 +203,8 @@ async def call_when_readable(watched: socket.socket, callback: Callable[[], None
     """Call `callback` whenever a socket is readable, until cancelled. It may be called outside a task.
 
     On asyncio, a reader callback is cheaper than anyio, which registers the socket and wakes a
-    task for each wait. The default loop on Windows has no reader callbacks, and those of
-    trio-asyncio cannot use their loop.
+    task for each wait. Other loops fall back to anyio: the default loop on Windows has no reader callbacks,
+    and under trio-asyncio a callback cannot access the event loop.
     """
     loop: Any = _running_loop()
     if type(loop).__module__.partition(".")[0] in ("asyncio", "uvloop"):

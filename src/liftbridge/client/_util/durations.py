@@ -37,7 +37,7 @@ def setting_milliseconds(setting: Setting, duration: object) -> int:
     if not isinstance(duration, SupportsIndex):
         return milliseconds_of(setting.name, duration)
     number = operator.index(duration)
-    if number <= 0:  # the unit is irrelevant: it means no limit, or the server rejects it
+    if number <= 0:  # in any unit, such a value either means no limit or is invalid
         return number
     if number * MILLISECOND < setting.shortest:
         raise ValueError(f"{_meaning(setting.name, number)}, too short to be meant; {_advice(number)}")
@@ -46,7 +46,7 @@ def setting_milliseconds(setting: Setting, duration: object) -> int:
 
 
 def check_seconds(name: str, seconds: object) -> None:
-    """Raise TypeError for a `timedelta` where seconds are expected, which would fail much later."""
+    """Raise TypeError if an argument in seconds is a `timedelta`, instead of failing when it is used."""
     if isinstance(seconds, timedelta):
         raise TypeError(f"{name} is a number of seconds, not a timedelta: write {seconds.total_seconds():g}")
 

@@ -13,8 +13,8 @@ import anyio.lowlevel
 
 _SLICE_SECONDS = 0.002
 # asyncio needs two event loop iterations to notice an expired timeout, and several to serve a task that
-# waits for the network. If the program has overrun its slice by this many seconds, the extra iterations
-# are comparatively cheap.
+# waits for the network. A loop that has overrun its slice by this many seconds therefore yields more often,
+# which costs little compared with the time that it has blocked.
 _BLOCKED_THRESHOLD = 0.01
 _CHECKPOINTS_AFTER_BLOCKING = 10
 
