@@ -31,7 +31,7 @@ from liftbridge.proto import backup_pb2
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 BLOCK_BYTES = 1 << 20
-# After this long without a message, the export checks that the stream was not replaced by another one.
+# After this long without a message, the export checks that the stream was not deleted and recreated.
 IDLE_TIMEOUT = 5.0
 # How long the export polls for the response of a leader that has just been elected.
 ELECTION_TIMEOUT = 5.0
@@ -83,7 +83,7 @@ class StreamExporter:
         return [*self.gaps.values(), *self.lost_positions.values()]
 
     def fault(self, *, deletions: bool) -> BackupError | None:
-        """Return an error that describes the gaps, or None. `deletions` makes a deleted stream an error."""
+        """Return an error that describes the gaps, or None. With `deletions`, deleted streams count too."""
         faults = [
             gap
             for gap in self._all_gaps
@@ -92,7 +92,7 @@ class StreamExporter:
         if not faults:
             return None
         others = len({gap.stream for gap in faults}) - 1
-        more = f", and {others} more streams lack something" if others else ""
+        more = f", and {others} more streams are incomplete" if others else ""
         failure = (
             BackupFailureKind.NOT_FOUND if all(gap.deleted for gap in faults) else BackupFailureKind.FAILED
         )
@@ -122,7 +122,7 @@ class StreamExporter:
 
     @contextmanager
     def _noting_deletion(self, name: str) -> Iterator[None]:
-        """Record a gap, instead of failing, if the block finds that the stream has been deleted."""
+        """Record a gap, instead of failing, if the `with` body finds that the stream was deleted."""
         try:
             yield
         except lc.NotFoundError:
@@ -175,7 +175,8 @@ class StreamExporter:
         dead, has_queues = name + DEAD_LETTER_SUFFIX, exported.has("queue")
         if dead in self._names:
             return
-        # The first job may have died since the export began.
+        # With queues, fetch fresh metadata: the first dead job creates the dead-letter stream, and that may
+        # have happened since the export began.
         found = (await self._client.metadata([dead]) if has_queues else known).streams.get(dead)
         if found is not None and (has_queues or has_server_subject(dead, found.subject)):
             self._names.append(dead)
@@ -276,7 +277,7 @@ class StreamExporter:
                         left -= len(batch)
                         advance(len(batch))
         except lc.InvalidArgumentError:
-            pass  # retention has removed everything up to the end
+            pass  # retention has removed all the requested messages
         except lc.NotFoundError:
             raise
         except lc.LiftbridgeError as error:
@@ -301,7 +302,8 @@ class StreamExporter:
                 with trio.move_on_after(IDLE_TIMEOUT) as limit:
                     batch = await messages.encoded_batch()
                 if limit.cancelled_caught:
-                    # A new stream of the same name may not reach these offsets for years.
+                    # The stream may have been deleted and recreated. The subscription would then wait
+                    # indefinitely for offsets that the new stream does not have.
                     await self._same_stream(name)
                 elif batch:
                     yield batch

@@ -72,7 +72,7 @@ class PlannedStream:
         source: its description and state in the backup. Items that are not restored are removed.
         parent: for a dead-letter stream, the stream whose dead letters it holds.
         definition: the request that creates it.
-        existing: the same dead-letter stream is in the target already, and is kept.
+        existing: whether the target already has this dead-letter stream, which is then kept.
     """
 
     source: ExportedStream
@@ -94,7 +94,7 @@ class RestorePlanner:
     """The plan of one restore. Its methods raise BackupError and LiftbridgeError.
 
     Attributes:
-        streams: by their names in the backup. A dead-letter stream comes after its parent.
+        streams: keyed by their names in the backup. A dead-letter stream comes after its parent.
         max_request_bytes: the target cluster's request size limit.
         stores_state: whether the target cluster supports the `RestoreState` RPC.
     """
@@ -209,16 +209,17 @@ class RestorePlanner:
         if any(kind_of(item) is None for each in sources for item in each.items):
             self._reporter.note("the backup has state that only a newer version of liftbridge restores")
 
-    # -- the target --------------------------------------------------------------------------------------
+    # -- checks against the target cluster ---------------------------------------------------------------
 
     async def check_names(self, client: lc.Client) -> None:
-        """Check that the target has none of the streams."""
+        """Check that none of the streams to restore exists in the target cluster."""
         existing = (await client.metadata()).streams
         for planned in self.streams.values():
             found = existing.get(planned.name)
             if found is None or is_unfinished(found):
                 continue
-            # Deleting a stream leaves its dead letters. The subject shows whether they belong to this stream.
+            # Deleting a stream keeps its dead-letter stream. If the subjects match, the existing dead-letter
+            # stream belongs to the stream that is being restored, and can be kept.
             same = found.subject.partition(".")[2] == planned.subjects[0].partition(".")[2]
             if planned.parent is None or not same or not await self._has_letters(client, planned):
                 text = f"there is a stream {planned.name!r}; delete it first, or "
@@ -247,7 +248,8 @@ class RestorePlanner:
             except lc.UnsupportedError:
                 self.stores_state, refusal = False, "its servers run an older version"
                 if has_server_subject(planned.name, planned.subjects[0]):
-                    put_subjects(planned.definition, [planned.name])  # they refuse the internal subject
+                    # Older servers refuse the internal subject.
+                    put_subjects(planned.definition, [planned.name])
             except lc.InvalidArgumentError as error:
                 raise self._refusal(planned, error.message) from error
             had_queues = planned.source.has("queue")

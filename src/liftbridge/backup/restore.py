@@ -37,7 +37,7 @@ from liftbridge.util.printable import printable
 
 CURSORS_AT_ONCE = 64
 CLEANUP_TIMEOUT = 30.0
-# How long the restore waits for a server that restarts. Hours of work may depend on it.
+# How long the restore waits for a restarting server. Giving up would discard what may be hours of work.
 RESTART_TIMEOUT = 120.0
 # An upper bound for the bytes of a request besides its messages, and for the framing of each message.
 _REQUEST_OVERHEAD, _MESSAGE_OVERHEAD = 320, 6
@@ -146,7 +146,7 @@ class RestoreDryRun:
         stream.partitions[number].next_offset = next_offset
 
     async def _handle_gap(self, gap: backup_pb2.Gap) -> None:
-        """Adjust a stream of which the backup is incomplete. A dry run does nothing."""
+        """Adjust a restored stream for data that the backup lacks. A dry run does nothing."""
 
 
 class StreamRestorer(RestoreDryRun):
@@ -231,7 +231,8 @@ class StreamRestorer(RestoreDryRun):
             del self.streams[gap.stream]
             await self._client.delete_stream(stream.name)
             return
-        # New messages must not get offsets that consumers have handled already.
+        # The backup lacks messages of this stream. Advance each partition past its consumers' cursors, or new
+        # messages would get offsets that the consumers skip.
         reached: defaultdict[int, int] = defaultdict(int)
         for item in stream.plan.source.items:
             if item.HasField("cursor") and item.partition < stream.plan.definition.partitions:
@@ -248,8 +249,8 @@ class StreamRestorer(RestoreDryRun):
         """Return the stream's state, clamped to the ends of partitions that were restored in part."""
         items, numbers = stream.plan.source.items, range(stream.plan.definition.partitions)
         ends = {number: stream.partitions[number].next_offset or 0 for number in numbers}
-        # A cursor may be any number, so only a cut at the `until` time moves it. All other state refers to
-        # existing offsets.
+        # A cursor may legitimately point past the end of its partition, so it is clamped only if `until` has
+        # cut the partition short. All other state is clamped to the restored end.
         cursors = limited((each for each in items if each.HasField("cursor")), stream.selection.cuts)
         return cursors + limited((each for each in items if not each.HasField("cursor")), ends)
 
@@ -261,7 +262,7 @@ class StreamRestorer(RestoreDryRun):
         if not self.plan.stores_state:
             await self._set_cursors(stream, [each for each in new if each.HasField("cursor")])
             return
-        # Each cursor of a request is a write of its own, so requests stay well below the limit.
+        # The server stores each cursor with a separate write, so keep requests far below the size limit.
         for batch in in_batches(new, min(PAGE_BYTES, self.plan.max_request_bytes or PAGE_BYTES) // 8):
             await self._client.cluster.restore_state(
                 stream.name,
@@ -285,7 +286,7 @@ class StreamRestorer(RestoreDryRun):
             for item in cursors:
                 nursery.start_soon(store, item)
 
-    # -- the end -----------------------------------------------------------------------------------------
+    # -- verification and cleanup ------------------------------------------------------------------------
 
     async def _verify(self, stream: RestoredStream) -> None:
         """Read a restored stream back, and compare it with what was sent."""
@@ -302,7 +303,7 @@ class StreamRestorer(RestoreDryRun):
                         "others, or they have expired. --retention-max-age 0s keeps all"
                     )
                 elif (count, checksum) != (sent.messages, sent.checksum):
-                    raise BackupError(f"{where} is not as in the backup; please report this defect")
+                    raise BackupError(f"{where} differs from the backup; please report this defect")
 
     async def _read(self, name: str, number: int, end: int, advance: Advance) -> tuple[int, int]:
         """Return the number and the checksum of the messages in a partition."""
@@ -316,7 +317,7 @@ class StreamRestorer(RestoreDryRun):
                     checksum = checksum_of(map(stored_form, batch), checksum)
                     advance(len(batch))
         except lc.InvalidArgumentError:
-            pass  # retention has removed everything up to the end
+            pass  # retention has removed all the restored messages
         return count, checksum
 
     async def _finish(self, stream: RestoredStream) -> None:
@@ -348,7 +349,7 @@ class StreamRestorer(RestoreDryRun):
             )
 
     async def _warn_of_retention(self, name: str) -> None:
-        """Report messages that will soon be removed for their age."""
+        """Warn if the stream's retention will soon remove restored messages because of their age."""
         try:
             found = (await self._client.cluster.streams([name])).get(name)
         except lc.PermissionDeniedError:

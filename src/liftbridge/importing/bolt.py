@@ -34,13 +34,13 @@ _PAGE_SIZES = tuple(1 << power for power in range(10, 17))
 
 
 class BoltError(ValueError):
-    """The bytes are not a usable BoltDB file. The text has the reason."""
+    """The bytes are not a usable BoltDB file. The message gives the reason."""
 
 
 class _BoltPage(NamedTuple):
     kind: int
-    number: int  # of elements
-    data: memoryview  # with the header of the page
+    number: int  # the number of elements
+    data: memoryview  # includes the page header
 
 
 class BoltFile:
@@ -72,7 +72,7 @@ class BoltFile:
             elif page.kind == _KIND_BRANCH:
                 waiting += reversed(_children(page))
             else:
-                raise BoltError(f"a page of kind {page.kind} is in the tree")
+                raise BoltError(f"the B+ tree contains a page of the unexpected kind {page.kind}")
             if not waiting:
                 return
             page = self._page(waiting.pop())
@@ -99,14 +99,14 @@ def _parse_page(data: memoryview) -> _BoltPage:
 def _children(page: _BoltPage) -> list[int]:
     end = _PAGE.size + page.number * _BRANCH.size
     if end > len(page.data):
-        raise BoltError("a branch page has more elements than room")
+        raise BoltError("a branch page has more elements than fit in it")
     return [child for _, _, child in _BRANCH.iter_unpack(page.data[_PAGE.size : end])]
 
 
 def _leaves(page: _BoltPage) -> Iterator[tuple[int, memoryview, memoryview]]:
     data = page.data
     if _PAGE.size + page.number * _LEAF.size > len(data):
-        raise BoltError("a leaf page has more elements than room")
+        raise BoltError("a leaf page has more elements than fit in it")
     for number in range(page.number):
         element = _PAGE.size + number * _LEAF.size
         flags, position, key_size, value_size = _LEAF.unpack_from(data, element)

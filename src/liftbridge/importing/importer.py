@@ -149,7 +149,7 @@ class Importer:
                 f"{self._target} is not empty: it has {min(others)}; name a new directory with --data-dir"
             )
 
-    # ---- which copies ----
+    # ---- choosing replicas ----
 
     def _choose(
         self, streams: OriginalStreams, sources: Sequence[OriginalDataDirectory]
@@ -245,7 +245,7 @@ class Importer:
     # ---- encryption ----
 
     def _job(self, stream: Stream, partition: int, segments: tuple[SourceSegment, ...]) -> _PartitionCopyJob:
-        """Plan the copy of a partition, keeping any encryption. Raises ImportingError without its key."""
+        """Plan the copy of a partition. Raises ImportingError if it is encrypted and no key is set."""
         options = partition_settings(self._config, stream).log
         if options.encryption and self._config.keyring is None:
             raise ImportingError(

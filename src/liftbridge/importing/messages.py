@@ -28,8 +28,8 @@ WINDOW_BYTES = 4 << 20
 BATCH_BYTES = 256 << 10
 SYNC_BYTES = 64 << 20
 
-FRAME_BYTES = 28  # bytes in front of a message
-_FILE_OFFSETS = (1 << 31) - 1  # most offsets in an original file, and in a gap within a batch
+FRAME_BYTES = 28  # size of the header before each message
+_FILE_OFFSETS = (1 << 31) - 1  # the maximum offset range of an original file, and of a gap in a batch
 _MOST_LEFT_OUT = (1 << 32) - 1
 
 
@@ -89,7 +89,7 @@ class PartitionCopy:
                 yield number
                 noted = 0
             noted += self._copy_segment(segment)
-        # The name of an empty last file determines the next offset.
+        # The last file may be empty. Its name, the base offset, then gives the log's next offset.
         following = max(messages.last_offset + 1, self._segments[-1].base_offset)
         self._leave_out(following, self._segments[-1])
         log.writer.sync()
@@ -100,7 +100,7 @@ class PartitionCopy:
         if missing > _MOST_LEFT_OUT:
             raise ImportingError(
                 f"{segment.path} begins {missing} offsets after the end of the file before it, which is more "
-                "than is possible here; publish its messages to another stream instead"
+                "than a log can skip; publish its messages to another stream instead"
             )
         if missing > 0:
             self._log.writer.append_gap(following)
@@ -122,7 +122,7 @@ class PartitionCopy:
                 elif not taken and self._messages.offset - self._log.next_offset >= _FILE_OFFSETS:
                     self._leave_out(self._messages.offset, segment)
                 elif not taken:
-                    # A whole message does not fit into the window, or its end is missing.
+                    # The next message is larger than the window, or the file ends inside it.
                     window = FRAME_BYTES + int.from_bytes(data[24:FRAME_BYTES], "big")
                     if len(data) < FRAME_BYTES or position + window > size:
                         problem = "the file ends within a message"
@@ -173,8 +173,8 @@ def count_messages(directory: Path) -> int:
         problem = scan_through(segment, os.fstat(segment.fileno()).st_size)
         if problem or segment.holes:
             raise ImportingError(
-                f"{path} is not as it was written; check the disk, delete the new data directory and import "
-                "again"
+                f"{path} does not read back as it was written; check the disk, delete the new data "
+                "directory and import again"
             )
         count += segment.count
     return count

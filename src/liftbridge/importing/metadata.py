@@ -5,8 +5,8 @@ directory came first. The other servers that had replicas are registered as stop
 assignments. When they are started with their old ids and empty data directories, they join
 and copy their replicas.
 
-The operations get the indices after the last one of the original. So epochs of consumer groups and ids of
-activity events keep increasing.
+The generated operations get Raft indices after the original's last one, so that epochs of consumer groups and
+ids of activity events keep increasing.
 
 Invariant: UUIDs and epochs are derived from the cluster UUID and the original metadata, so a resumed import
 finds the files that it wrote before.
@@ -160,7 +160,8 @@ def write_metadata(data: DataDirectory, state: ClusterState, cluster_id: uuid.UU
             journal.install(Snapshot(SnapshotMeta(state.applied_index, 1, members), state.snapshot()))
     finally:
         journal.close()
-    # These operations are not in the journal, and are not published as events.
+    # The imported operations exist only in the snapshot. Mark them as already published to the activity
+    # stream.
     replace_file(directory / POSITION_FILE, b"%d\n" % state.applied_index)
     remember_boot(data.path)
     data.join_cluster(cluster_id)

@@ -121,7 +121,7 @@ def _decode_entry(data: bytes) -> _RaftEntry:
 class _MessagePackReader:
     """A reader for the subset of MessagePack in Raft entries: maps, integers, strings and nil."""
 
-    # Type byte: number of bytes of the integer, or of the length in front of a text.
+    # Each table maps a type byte to the size of the value, or of the length prefix of a string.
     _UNSIGNED: ClassVar[Mapping[int, int]] = {0xCC: 1, 0xCD: 2, 0xCE: 4, 0xCF: 8}
     _SIGNED: ClassVar[Mapping[int, int]] = {0xD0: 1, 0xD1: 2, 0xD2: 4, 0xD3: 8}
     _TEXTS: ClassVar[Mapping[int, int]] = {0xC4: 1, 0xC5: 2, 0xC6: 4, 0xD9: 1, 0xDA: 2, 0xDB: 4}
@@ -163,7 +163,7 @@ class _MessagePackReader:
             return self._number(self._UNSIGNED[kind])
         if kind in self._SIGNED:
             return self._number(self._SIGNED[kind], signed=True)
-        if kind in self._EXTENSIONS:  # a time
+        if kind in self._EXTENSIONS:  # an extension type, used for timestamps
             return self._take(1 + self._EXTENSIONS[kind])
         if kind == 0xC0:
             return None
@@ -176,7 +176,7 @@ class _MessagePackReader:
 def _newest_snapshot(directory: Path) -> tuple[int, int, bytes | None]:
     """Return index, term and state of the newest valid snapshot; 0, 0 and None without one."""
     found = []
-    # A name that ends in .tmp is that of an unfinished snapshot.
+    # Skip directories that end in .tmp, which hold unfinished snapshots.
     for path in directory.glob("*/meta.json"):
         if not path.parent.name.endswith(".tmp"):
             try:

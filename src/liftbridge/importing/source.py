@@ -72,8 +72,8 @@ class OriginalDataDirectory:
             lock = os.open(raft / LOG_FILE, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
             raise ImportingError(
-                f"{raft / LOG_FILE} does not exist. It has the names and settings of the streams: name the "
-                "data directory of an original Liftbridge server, or restore that file from a copy"
+                f"{raft / LOG_FILE} does not exist. That file holds the names and settings of the streams: "
+                "name the data directory of an original Liftbridge server, or restore that file from a copy"
             ) from None
         try:
             try:
@@ -100,7 +100,7 @@ class OriginalDataDirectory:
         """Return the log files of a partition in order; none if the server had no replica."""
         name = PurePosixPath(stream)
         if name.is_absolute() or ".." in name.parts:
-            raise ImportingError(f"the stream name {stream!r} leads out of {self.path}")
+            raise ImportingError(f"the stream name {stream!r} leads out of the directory {self.path}")
         directory = self.path / "streams" / name / str(partition)
         if not directory.is_dir():
             return []

@@ -1,7 +1,7 @@
 """Reconstructs the streams of the original server from its last snapshot and the later operations.
 
-Members of consumer groups are left out. They have left while the server was stopped, and join again. The
-positions of groups are cursors, so they are in the stream `__cursors`.
+Members of consumer groups are not imported, because they rejoin by themselves. The positions of groups are
+cursors, so they are imported with the stream `__cursors`.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ class OriginalStreams:
     """The streams of the original cluster.
 
     Attributes:
-        by_name: each with its partitions in the order of their ids, from 0.
+        by_name: the streams, keyed by name. The partitions of each are sorted by id, starting at 0.
         resume_all: the streams in which a publish resumes all paused partitions.
     """
 

@@ -25,7 +25,7 @@ _SAVE_SECONDS = 1.0
 
 @dataclass
 class PartitionProgress:
-    """The progress of one partition: source files done, their messages and damaged ranges, and completion."""
+    """The progress of one partition: the counts of finished files, messages and damaged ranges."""
 
     segments: int = 0
     messages: int = 0
@@ -52,7 +52,7 @@ class ImportProgress:
     def open(cls, directory: Path, origin: str) -> ImportProgress:
         """Continue the import into a directory, or begin one.
 
-        Raises ImportingError if the import was begun from something else, and OSError.
+        Raises ImportingError if the unfinished import had other source files, and OSError.
         """
         path = directory / IMPORT_FILE
         try:
@@ -65,7 +65,7 @@ class ImportProgress:
             stored = {}
         if not isinstance(stored, dict) or stored.get("version") != _VERSION:
             raise ImportingError(
-                f"{path} is damaged, or of another version of liftbridge; delete {directory} and run the "
+                f"{path} is damaged, or from another version of liftbridge; delete {directory} and run the "
                 "command again"
             )
         if stored["origin"] != origin:

@@ -24,7 +24,7 @@ _MAX_CACHED_KEYS = 1024
 class ValueDecryptor:
     """A callable that decrypts the stored values of the original server.
 
-    `keyring` has the master keys. None if there are none; then every encrypted value is an error.
+    `keyring` holds the master keys. If it is None, every encrypted value raises an error.
     """
 
     def __init__(self, keyring: Keyring | None) -> None:
@@ -42,8 +42,8 @@ class ValueDecryptor:
         cipher = self._ciphers.get(wrapped) or self._unwrap(wrapped)
         if cipher is None:
             raise ImportingError(
-                f"it is encrypted, and {MASTER_KEY_VARIABLE} has another key or none; set it to the key of "
-                "the original server, and run the command again"
+                f"its value is encrypted, and {MASTER_KEY_VARIABLE} has another key or none; set it to the "
+                "key of the original server, and run the command again"
             )
         nonce = 1 + _WRAPPED_KEY_BYTES
         try:

@@ -9,8 +9,8 @@ message. On disk:
 
 The attributes of a batch say how it is stored, so a log stays readable after its settings have changed.
 Nonces are random. A nonce that is derived from the offset could repeat, because a batch may be truncated and
-written again at the same offset. With a data key per segment, a segment cannot contain the 2^32 batches up to
-which random nonces are safe.
+written again at the same offset. Random nonces are safe for up to 2^32 batches per key. Each segment has its
+own data key, and cannot hold that many batches.
 
 The header is not encrypted, because recovery and replication work without keys. The header fields that locate
 and describe the records are authenticated with the body as associated data, little-endian:
@@ -82,7 +82,7 @@ class BatchCodec:
         self._codec = COMPRESSIONS[compression]
         self._compress = _COMPRESSORS[self._codec]
         if self._compress is not None:
-            self._compress(b"")  # imports the library here, because the first batch must not block
+            self._compress(b"")  # import the library now, so that the first batch does not block on it
         self._cipher = None if data_key is None else _cipher(data_key)
         self.encrypted = data_key is not None
         self.encodes = self.encrypted or self._compress is not None
@@ -153,10 +153,10 @@ class BatchCodec:
             associated = _ASSOCIATED.pack(self._stream, self._partition, *place, raw_length)
             stored = self._decrypted(stored, associated)
         elif self._cipher is not None:
-            raise ValueError("it is not encrypted, as all batches of its segment must be")
+            raise ValueError("the batch is not encrypted, as all batches of its segment must be")
         codec = attributes & CODEC_BITS
         if codec >= len(_DECOMPRESSORS):
-            raise ValueError(f"it is compressed with codec {codec}, which this version does not know")
+            raise ValueError(f"the batch is compressed with codec {codec}, which this version does not know")
         decompress = _DECOMPRESSORS[codec]
         records = bytes(stored) if decompress is None else decompress(stored, raw_length)
         if len(records) != raw_length:
@@ -169,12 +169,15 @@ class BatchCodec:
         if self._cipher is None:
             raise ValueError("it is encrypted, and its segment has no data key")
         if len(body) < NONCE_BYTES + TAG_BYTES:
-            raise ValueError(f"it is encrypted, and {len(body)} bytes are too few for that")
+            raise ValueError(
+                f"the batch is encrypted, and {len(body)} bytes are too few for a nonce and a tag"
+            )
         try:
             return self._cipher.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], associated)
         except InvalidTag:
             raise ValueError(
-                "it does not authenticate: it was altered, or it belongs to another place or another key"
+                "the batch does not authenticate: it was altered, or it belongs to another place or another "
+                "key"
             ) from None
 
 
@@ -182,7 +185,7 @@ def _cipher(data_key: bytes) -> AESGCM:
     from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
     if len(data_key) != 32:
-        raise ValueError(f"a data key has 32 bytes, not {len(data_key)}")
+        raise ValueError(f"a data key must have 32 bytes, not {len(data_key)}")
     return AESGCM(data_key)
 
 
@@ -205,9 +208,9 @@ def _lz4_decompress(body: bytes | memoryview, raw_length: int) -> bytes:
     try:
         length = cramjam.lz4.decompress_block_into(body, records)
     except cramjam.DecompressionError:
-        raise ValueError(f"it is not an LZ4 block of {raw_length} bytes") from None
+        raise ValueError(f"the batch body is not an LZ4 block of {raw_length} bytes") from None
     if length != raw_length:
-        raise ValueError(f"it is an LZ4 block of {length} bytes, and its header declares {raw_length}")
+        raise ValueError(f"the batch is an LZ4 block of {length} bytes, and its header declares {raw_length}")
     return bytes(records)
 
 
@@ -227,7 +230,7 @@ _zstd: _ZstdContexts | None = None
 def _contexts() -> _ZstdContexts:
     global _zstd
     if _zstd is None:
-        # If two threads do this at the same time, one of the objects is not used.
+        # Two threads may race here. That is harmless, because one of the two objects is just discarded.
         _zstd = _ZstdContexts()
     return _zstd
 
@@ -245,16 +248,16 @@ def _zstd_decompress(body: bytes | memoryview, raw_length: int) -> bytes:
         stated = zstandard.frame_content_size(body)
         if stated != raw_length:
             raise ValueError(
-                "it is a Zstandard frame that does not declare its size"
+                "the batch is a Zstandard frame that does not declare its size"
                 if stated < 0
-                else f"it is a Zstandard frame of {stated} bytes, and its header declares {raw_length}"
+                else f"the batch is a Zstandard frame of {stated} bytes, and its header declares {raw_length}"
             )
         return contexts.decompressor.decompress(body, allow_extra_data=False)
     except zstandard.ZstdError as error:
-        raise ValueError(f"it is not a Zstandard frame of {raw_length} bytes: {error}") from None
+        raise ValueError(f"the batch body is not a Zstandard frame of {raw_length} bytes: {error}") from None
 
 
-# By codec number.
+# Indexed by codec number.
 _COMPRESSORS: tuple[Callable[[bytes | memoryview], bytes] | None, ...] = (None, _lz4_compress, _zstd_compress)
 _DECOMPRESSORS: tuple[Callable[[bytes | memoryview, int], bytes] | None, ...] = (
     None,

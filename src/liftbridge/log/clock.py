@@ -8,8 +8,8 @@ matters, not which of the two clocks was right.
 
 An error is certain if the server observed the jump or the machine kept running. Otherwise it is only
 possible: while the machine was off, its clock may have been corrected, or the time may really have passed.
-Retention never removes a record because of time that may not have passed. However, a possible error does not
-extend a record's time to live.
+Retention allows for possible errors too, so it never removes a record early. The expiry of records with a
+time to live allows only for certain errors.
 
 Invariant: an ambiguous timestamp is interpreted as the later time. A clock error may cost disk space for a
 while, but never a message.
@@ -27,7 +27,10 @@ _NEVER = (1 << 63) - 1
 
 @dataclass(frozen=True)
 class ClockError:
-    """A period in which the clock, reading `first` to `last`, was `behind` ns slow (fast if negative)."""
+    """A period between the clock readings `first` and `last` in which the clock was `behind` ns slow.
+
+    `behind` is negative if the clock was fast.
+    """
 
     first: int
     last: int

@@ -14,9 +14,9 @@ learn of the deletion. An expired record is removed together with the older reco
 otherwise reappear.
 
 The remaining records keep their offset, epoch, timestamp and bytes. They are copied unchanged into a batch
-with the offsets and the epoch of the old one. An empty batch is removed, but the first batch of an epoch
-leaves a control batch, so that the start of the epoch stays known. Compressed or encrypted bodies are decoded
-with the codec of the old segment and encoded with the codec of the new one.
+with the offsets and the epoch of the old one. A batch that becomes empty is removed. If it was the first of
+its leader epoch, a control batch replaces it, so that the start of the epoch stays known. Compressed or
+encrypted bodies are decoded with the codec of the old segment and encoded with the codec of the new one.
 
 An erasure (`erasure.py`) writes a segment in the same way. It leaves a gap in the place of an empty batch.
 
@@ -54,7 +54,7 @@ from liftbridge.log.throttle import Throttle
 from liftbridge.util.durable_files import write_all
 
 _NO_TIME = -1  # earlier than the time of any `CleanPoint`
-_MAX_RANGE = (1 << 32) - 1  # offsets in a segment; its index counts them in 32 bits
+_MAX_RANGE = (1 << 32) - 1  # the maximum offset range of a segment, whose index stores 32-bit deltas
 # Sync interval while a new file is written. One long sync at the end would delay the syncs of all logs.
 _SYNC_BYTES = 16 << 20
 
@@ -114,7 +114,7 @@ class Compaction:
     replace: Callable[[Sequence[SealedSegment], SealedSegment, Segment], None]
     bytes_read: int = 0
     bytes_written: int = 0
-    full: bool = False  # the map had no room for all keys
+    full: bool = False  # whether the key map ran out of room
     damaged: set[int] = field(default_factory=set)  # the first offsets of damaged segments
 
     def run(self, now_ns: int, limit_offset: int, *, go_on: bool = False) -> CompactionResult:
@@ -138,7 +138,7 @@ class Compaction:
         keys, limit = self._build_key_map(clean, limit)
         if limit <= clean:
             if not tombstones_due:
-                return self._result(clean, 0, 0)  # the dirty part begins with damage
+                return self._result(clean, 0, 0)  # a damaged segment blocks further compaction
             limit = clean
         measured = self._measure(keys, clean, limit, state.tombstones_below(since_ns), now_ns)
         removed = merged = 0
@@ -328,7 +328,7 @@ class Compaction:
             sealed = SealedSegment.of(segment, self.log.codecs)
             self.replace([each.sealed for each in group], sealed, segment)
         except LogClosedError:
-            raise  # the log may be open again, and may be writing another file of this name
+            raise  # do not delete the file: a reopened log may be writing one of the same name
         except BaseException:
             with suppress(OSError):
                 cleaned.unlink(missing_ok=True)
@@ -343,7 +343,8 @@ class Compaction:
         codec, key_slots = self.log.codecs.fresh()
         fd = os.open(cleaned, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
         segment = Segment(fd, path, base_offset, end_offset=end_offset, codec=codec, **vars(group[0].before))
-        # Earlier records were stored before the first of the old segments was created.
+        # Keep the creation time of the first old segment: retention relies on all earlier records having been
+        # stored before that time.
         segment.created = min(group[0].sealed.created, now_ns)
         header = self.log.header(base_offset, segment.created, end_offset)
         write_all(fd, header.encode(key_slots), 0)
@@ -363,7 +364,7 @@ class Compaction:
         reason = segment.scan(output.end)
         wanted = sum(each.sealed.summary.count - each.removed for each in group)
         if reason or segment.end != output.end or segment.count != wanted:
-            problem = f"it does not read back as it was written ({reason or segment})"
+            problem = f"the compacted segment does not read back as it was written ({reason or segment})"
             raise OSError(errno.EIO, problem, str(cleaned))
         sync_data(fd)
         return segment

@@ -1,8 +1,8 @@
 """Stores how far a log has been compacted, and when.
 
 Below the clean offset, no key has more than one record. Each run advances the clean offset and records the
-time. A tombstone's age counts from that time, because only from then on can removing the tombstone not bring
-back an older record of its key.
+time. A tombstone's retention period starts at that time, because the older records of its key are then gone,
+and removing the tombstone cannot bring them back.
 
 The file `compaction` in the log's directory, little-endian:
 
@@ -68,7 +68,8 @@ class CompactionState:
         below = self.tombstones_below(since_ns)
         points = [each for each in self.points if each.offset > below]
         if len(points) >= MAX_POINTS:
-            # Merge pairs of points. The tombstones of the older one count as clean since the newer one.
+            # Too many checkpoints: merge them in pairs. Each pair keeps the later time, so its tombstones are
+            # kept longer rather than shorter.
             points = [
                 replace(second, tombstones=first.tombstones + second.tombstones)
                 for first, second in zip(points[::2], points[1::2], strict=True)

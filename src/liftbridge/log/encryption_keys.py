@@ -160,8 +160,9 @@ class Keyring:
             data_key = b""
         if len(data_key) != DATA_KEY_BYTES:
             raise DamagedKeyError(
-                f"{path}: the key of the segment does not unwrap with master key {key.key_id:08x}, which it "
-                "names; restore the file from a copy, or delete the stream to give up what it holds"
+                f"{path}: the key of the segment does not unwrap with master key {key.key_id:08x}, which "
+                "its header names; restore the file from a copy, or delete the stream to give up what it "
+                "holds"
             )
         return data_key
 
@@ -236,7 +237,7 @@ def _decode_slot(sector: bytes, slot: int) -> WrappedKey | None:
     magic, version, length, key_id, sequence, wrapped = _FIELDS.unpack(fields)
     if magic != _MAGIC or version != _SLOT_VERSION or length > _WRAPPED_ROOM:
         raise _UnknownKeySlotError(
-            "its key is in a format that this version does not know; use the newer version"
+            "the segment's key is in a format that this version does not know; use the newer version"
         )
     return WrappedKey(key_id, wrapped[:length], sequence, slot)
 
@@ -281,6 +282,6 @@ def rewrap(fd: int, path: Path, keyring: Keyring) -> None:
         other = key.slot
     elif not needs_rewrap(block, key, keyring):
         return
-    # Delete the old wrapping, or a slot that was written only partly.
+    # Clear the other slot, which holds the key wrapped with the old master key, or a partial write.
     write_all(fd, bytes(SLOT_BYTES), SLOT_POSITIONS[other])
     sync_data(fd)

@@ -81,7 +81,7 @@ def erase_records(
 
 
 def sealed_early(log: LogState, segments: SegmentSnapshot) -> int:
-    """Return how many of the last sealed segments would still be active without erasures.
+    """Return how many of the newest sealed segments were sealed early, only to erase records in them.
 
     Retention keeps these segments. Otherwise erasing one message could remove all other messages of a stream
     with a low retention limit.

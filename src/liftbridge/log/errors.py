@@ -14,7 +14,7 @@ from liftbridge._log import LogError as LogError
 class LogDamagedError(LogError):
     """The log cannot be opened, because stored data is missing or has changed. Nothing was removed.
 
-    Nothing was removed. Attributes: `path` of the file, `position` of the damage, `reason`.
+    The attributes are the file's `path`, the byte `position` of the damage, and the `reason`.
     """
 
     def __init__(self, path: Path, position: int, reason: str) -> None:

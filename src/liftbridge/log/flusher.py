@@ -55,7 +55,7 @@ _Results = list[int | LogError]
 MAX_LOGS = 256  # per flush; applies separately to delayed and immediate requests
 PARALLEL_SYNCS = 4  # the file system merges concurrent fdatasync calls into few commits of its journal
 LATENCY_BOUNDS = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-# A sync that takes the first duration marks the disk as slow for the second.
+# A sync that takes at least SLOW_SYNC_SECONDS marks the disk as slow for SLOW_DISK_HOLD_SECONDS.
 SLOW_SYNC_SECONDS = 5.0
 SLOW_DISK_HOLD_SECONDS = 30.0
 
@@ -70,13 +70,13 @@ class Flusher:
     def __init__(self, read_cycle: ReadCycle | None = None) -> None:
         self._read_cycle = read_cycle or ReadCycle()
         self._requests: _Requests = {}  # the callbacks for each log, in order
-        self._due: dict[LogWriter, float] = {}  # the latest start of the sync of each log, by Trio's clock
+        self._due: dict[LogWriter, float] = {}  # the Trio deadline for starting each log's sync
         self._wake = trio.Event()
         self._serving = False  # `run` is running and was not cancelled
-        self._running = 0  # threads of the current flush
+        self._running = 0  # the number of threads still working on the current flush
         self._flush_done: trio.Event | None = None  # set when the current flush ends, if a task is waiting
         self._unexpected_error: BaseException | None = None
-        self._begin_due = self._begin_what_is_due  # one object, so a read cycle calls it only once
+        self._begin_due = self._begin_what_is_due  # bound once, so that a read cycle can deduplicate it
         self._poller: Poller | None = None
         self._thread: SyncThread | None = None
         self._in_thread: _Requests = {}  # the requests that `_thread` is syncing
@@ -122,7 +122,7 @@ class Flusher:
         self._serving = True
         try:
             while True:
-                # The end of a flush begins the next one, or wakes this task.
+                # While a flush runs, no deadline is needed: its end starts the next flush or wakes this task.
                 due = inf if self._running else min(self._due.values(), default=inf)
                 with trio.CancelScope(deadline=due):
                     await self._wake.wait()

@@ -32,7 +32,7 @@ _VERSION = 3
 _FIELDS = struct.Struct("<8sII16sqqIIq")
 _CHECKSUM = struct.Struct("<I")
 _SPARSE = 1
-KEY_SLOTS = 1024  # their position in the block
+KEY_SLOTS = 1024  # the byte position of the key slots in the header block
 _PADDING = bytes(KEY_SLOTS - _FIELDS.size - _CHECKSUM.size)
 
 

@@ -45,7 +45,7 @@ _EPOCH = struct.Struct("<Qq")
 _CHECKSUM = struct.Struct("<I")
 _BATCH_START = struct.Struct("<4xII")  # length and CRC (`native/shared/batch.h`)
 _DIGEST_BYTES = 16
-_MAX_EPOCHS = 1 << 16  # in a valid index file
+_MAX_EPOCHS = 1 << 16  # an index file that claims more is invalid
 
 
 @dataclass(frozen=True)
@@ -119,7 +119,7 @@ def _decode_summary(
 def ends_with(summary: SegmentSummary, segment: Segment) -> bool:
     """Return whether a segment file ends with the last batch of a summary.
 
-    An older copy of the file may have the same size. Raises OSError.
+    The size alone is not enough, because an older copy of the file may have the same size. Raises OSError.
     """
     if summary.end <= SEGMENT_HEADER_BYTES:
         return True
@@ -127,8 +127,8 @@ def ends_with(summary: SegmentSummary, segment: Segment) -> bool:
     if len(start) < _BATCH_START.size:
         return False
     length, crc = _BATCH_START.unpack(start)
-    # The summary of a sparse segment has no CRC, because the next batch may originally have followed a
-    # different batch.
+    # The summary of a sparse segment has no last CRC. Compaction may have removed the batch whose CRC the
+    # next segment's first batch refers to.
     known = summary.last_crc == crc or (summary.last_crc == -1 and segment.end_offset >= 0)
     return known and bool(summary.last_position + length == summary.end)
 

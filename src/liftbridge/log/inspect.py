@@ -128,7 +128,7 @@ class LogInspector:
         yield from self._other_files(names, {_base_of(path) for path in paths})
 
     def _compare_with_note(self, in_place: list[Segment]) -> Iterator[Finding]:
-        """Drop the segments before the stored start offset from the list, and report a missing first one."""
+        """Drop segments below the stored start offset from `in_place`, and report a missing first one."""
         noted = []
         for name in _START_NOTES:
             with suppress(FormatError, OSError), BufferedFile(self.directory / name, _ignore) as file:
@@ -218,7 +218,7 @@ class LogInspector:
     def _misplaced(self, segment: Segment) -> Finding:
         header, base, start = segment.header, segment.base_offset, self.start_offset
         assert header is not None
-        first = following = None  # the offsets that are missing, if the file should be at an end of the log
+        first = following = None  # the missing offsets, if its name puts the file at either end of the log
         if start is None or base < start or base == self.next_offset:
             first, following = base, start if start is not None and base < start else None
         if (header.stream_id, header.partition) == (self.stream_id, self.partition):
@@ -349,7 +349,7 @@ class LogInspector:
                 yield Finding("unknown", False, path, text, "move it away if nobody needs it here")
 
     def _orphan(self, path: Path) -> Finding:
-        """Check an index file without a segment. Retention leaves some at the start of the log."""
+        """Check an index file whose segment is missing. That is harmless at the start of the log."""
         base = _base_of(path)
         content = self._read_index(Segment(path.with_suffix(".log"), base, 0, None, None)).content
         if content is None or not content.count or base < (self.next_offset or 0):

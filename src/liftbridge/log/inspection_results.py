@@ -96,7 +96,7 @@ Item = Segment | Batch | Index | Finding
 
 
 def note_epoch(epochs: list[tuple[int, int]], header: BatchHeader) -> None:
-    """Add the leader epoch of a batch with its first offset, if it is a new one. 0 is no epoch."""
+    """Append a batch's leader epoch and base offset to `epochs` if the epoch is new. 0 means no epoch."""
     if header.epoch and (not epochs or header.epoch > epochs[-1][0]):
         epochs.append((header.epoch, header.base_offset))
 
@@ -108,7 +108,7 @@ class InspectionTotals:
     Attributes:
         tail_bytes: bytes of incomplete writes at the end.
         allocated_bytes: zeros after the data.
-        unopened: batches whose records cannot be read here.
+        unopened: encrypted batches, whose records the inspector cannot read.
         epochs: leader epochs with their first offsets.
     """
 

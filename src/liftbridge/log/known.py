@@ -1,9 +1,8 @@
 """Rebuilds a log's deduplication state when it opens: recent message ids and producer sequence numbers.
 
 Invariant: if the log has a message from `DeduplicationState.complete_since` or later, its producer is known.
-    A
-damaged range may have held the last messages of any producer. All producers before its end therefore count as
-forgotten, and a message that they retry is refused rather than stored twice.
+A damaged range may have held the last messages of any producer. All producers that last wrote before the end
+of that range therefore count as forgotten, and a message that they retry is refused rather than stored twice.
 
 Tests: tests/native/test_wire_producer_numbers.py, tests/native/test_wire_message_ids.py.
 """
@@ -17,8 +16,8 @@ from liftbridge.log.clock import machine_clock
 from liftbridge.log.state import LogState
 from liftbridge.util.quantities import INT64_MAX
 
-# How far back from the end of the log sequence numbers are read. A client that retries an older message gets
-# an error saying that the message may have been stored.
+# How far back from the end of the log the producers' sequence numbers are loaded. A client that retries an
+# older message gets an error saying that the message may have been stored.
 _PRODUCERS_READ_NS = 120 * 10**9
 
 
@@ -30,8 +29,8 @@ def learn_known(state: LogState) -> None:
     segments, known, window = state.segments, state.known, state.options.dedup_window_ns
     now, newest = time.time_ns(), segments.active.last_timestamp
     ids_since = min(now - window, newest) if window else INT64_MAX
-    # The newest timestamp is in the future if the clock was set back. The last messages were then stored at
-    # earlier clock readings.
+    # If the clock was set back, the newest timestamp lies in the future, and later messages were stored at
+    # earlier clock readings. Count back from the current time in that case.
     known.complete_since = max(min(newest, now) - _PRODUCERS_READ_NS, 0)
     numbers_since = machine_clock.history.smallest_since(known.complete_since)
     for sealed in segments.sealed:
@@ -46,7 +45,8 @@ def learn_known(state: LogState) -> None:
             except (LogError, OSError):
                 complete = False
         if not complete:
-            # Its last messages may be lost, and their timestamps with them.
+            # The segment is damaged, so its last messages and their timestamps may be lost. Use the latest
+            # time at which they can have been stored.
             end = max(segments.stored_until(sealed), summary.last_timestamp + 1)
             known.complete_since = max(known.complete_since, end)
     try:

@@ -27,7 +27,7 @@ _SEGMENT_VERSION = 3
 _HEADER_FIELDS = struct.Struct("<8sII16sqqIIq")
 _KEY_SLOTS = 1024  # position of the wrapped keys
 _KEY_SLOT_POSITIONS = (1024, 2048)
-_KEY_SLOT_BYTES = 88  # before the checksum
+_KEY_SLOT_BYTES = 88  # excluding the checksum that follows
 _SPARSE = 1
 
 BATCH_MAGIC = struct.pack("<I", 0x4C42AB0E)
@@ -50,7 +50,7 @@ _RECORD_KEY = struct.Struct("<QI")
 _RECORD_EXPIRY = struct.Struct("<q")
 _RECORD_NUMBER = struct.Struct("<QQ")
 _PLACE_BITS = 40
-_RECORD_MIN = _RECORD.size + 2  # a timestamp of one byte
+_RECORD_MIN = _RECORD.size + 2  # the smallest record has only a timestamp: one tag byte and one value byte
 HAS_KEY, HAS_VALUE, HAS_EXPIRES, HAS_NUMBER = 1, 2, 4, 8
 _FIELD_TIMESTAMP, _FIELD_SUBJECT, _FIELD_REPLY = 0x20, 0x3A, 0x42
 _FIELD_KEY, _FIELD_VALUE, _FIELD_HEADERS = 0x12, 0x1A, 0x4A
@@ -104,20 +104,20 @@ def parse_header_block(block: bytes) -> HeaderBlock:
         raise FormatError("the file ends inside its header block")
     magic, version, used = _HEADER_START.unpack_from(block)
     if magic != _SEGMENT_MAGIC:
-        raise FormatError("its header block has a wrong magic number")
+        raise FormatError("the segment's header block has a wrong magic number")
     if not _HEADER_START.size <= used <= _KEY_SLOTS - _CHECKSUM.size:
-        raise FormatError("its header block has an impossible length")
+        raise FormatError("the segment's header block has an impossible length")
     if _CHECKSUM.unpack_from(block, used) != (crc32c(block[:used]),):
-        raise FormatError("the checksum of its header block does not match")
+        raise FormatError("the checksum of the segment's header block does not match")
     if (version, used) != (_SEGMENT_VERSION, _HEADER_FIELDS.size):
-        raise UnknownVersionError(f"its header block has format version {version}")
+        raise UnknownVersionError(f"the segment's header block has format version {version}")
     *_, stream, base, created, partition, flags, end = _HEADER_FIELDS.unpack_from(block)
     if flags & ~_SPARSE:
-        raise UnknownVersionError("its header block has flags of a later version")
+        raise UnknownVersionError("the segment's header block has flags of a later version")
     if block[used + _CHECKSUM.size : _KEY_SLOTS].strip(b"\0"):
-        raise FormatError("its header block has content where there should be none")
+        raise FormatError("the segment's header block has non-zero bytes in its padding")
     if end < base if flags else end != -1:
-        raise FormatError("its header block names an impossible end")
+        raise FormatError("the segment's header block has an impossible end offset")
     return HeaderBlock(version, uuid.UUID(bytes=stream), partition, base, created, end if flags else None)
 
 
@@ -128,7 +128,9 @@ def check_key_slots(block: bytes) -> None:
         if slot.strip(b"\0") and _CHECKSUM.unpack_from(block, position + len(slot)) == (crc32c(slot),):
             return
     if block[_KEY_SLOTS:HEADER_BLOCK].strip(b"\0"):
-        raise FormatError("the key slots of its header block are not empty, but contain no whole key")
+        raise FormatError(
+            "the key slots of the segment's header block are not empty, but contain no intact key"
+        )
 
 
 # ---- batches ----
@@ -177,13 +179,13 @@ class BatchHeader:
 def parse_batch_header(data: bytes) -> BatchHeader:
     """Return the fields of a header. Checks only magic number and length. Raises FormatError."""
     if len(data) < BATCH_HEADER:
-        raise FormatError("the file ends inside its header")
+        raise FormatError("the file ends inside a batch header")
     magic, *fields = _BATCH.unpack_from(data)
     if magic != BATCH_MAGIC:
-        raise FormatError("its magic number is wrong")
+        raise FormatError("the batch's magic number is wrong")
     header = BatchHeader(*fields)
     if not BATCH_HEADER <= header.length <= BATCH_MAX:
-        raise FormatError("its length is impossible")
+        raise FormatError("the batch's length is impossible")
     return header
 
 
@@ -198,11 +200,11 @@ def check_batch_header(header: BatchHeader) -> None:
     body = header.length - BATCH_HEADER
     codec, sealed = header.attributes & CODEC_MASK, _SEALED_EXTRA if header.encrypted else 0
     if header.version != BATCH_VERSION:
-        raise FormatError("its header version is unknown")
+        raise FormatError("the batch's header version is unknown")
     if header.attributes & ~_ATTRIBUTES or codec not in CODECS:
-        raise FormatError("it has attributes this version does not know")
+        raise FormatError("the batch has attributes this version does not know")
     if not 0 <= header.base_offset <= _I64_MAX - 1 - header.last_delta:
-        raise FormatError("its offsets are impossible")
+        raise FormatError("the batch's offsets are impossible")
     if header.control:
         content = (header.count, header.raw_length, body)
         if header.attributes != CONTROL or any(content):
@@ -210,11 +212,11 @@ def check_batch_header(header: BatchHeader) -> None:
         return
     compressed = body - sealed < header.raw_length <= BATCH_MAX
     if not (compressed if codec else body - sealed == header.raw_length):
-        raise FormatError("its body length does not match")
+        raise FormatError("the batch's body length does not match its header")
     if not 1 <= header.count <= header.raw_length // _RECORD_MIN or header.last_delta < header.count - 1:
-        raise FormatError("its record count is impossible")
+        raise FormatError("the batch's record count is impossible")
     if header.max_timestamp < header.base_timestamp:
-        raise FormatError("its timestamps are impossible")
+        raise FormatError("the batch's timestamps are impossible")
 
 
 def open_body(header: BatchHeader, body: bytes) -> bytes | None:
@@ -227,26 +229,26 @@ def open_body(header: BatchHeader, body: bytes) -> bytes | None:
     codec = CODECS[header.attributes & CODEC_MASK]
     records = body if codec == "none" else _decompressed(codec, body, header.raw_length)
     if len(records) != header.raw_length:
-        raise FormatError("its body length does not match")
+        raise FormatError("the batch's body length does not match its header")
     return records
 
 
 def _decompressed(codec: str, body: bytes, length: int) -> bytes:
-    """Decompress `length` bytes. The libraries never get more memory than that."""
+    """Decompress a body of `length` uncompressed bytes, allocating no more memory than that."""
     import cramjam
     import zstandard
 
     try:
         if codec == "zstd":
             if zstandard.frame_content_size(body) != length:
-                raise FormatError("its Zstandard frame does not have the declared length")
+                raise FormatError("the batch's Zstandard frame does not have the declared length")
             return zstandard.ZstdDecompressor().decompress(body, allow_extra_data=False)
         if length > _LZ4_MAX_RATIO * len(body):
-            raise FormatError("its LZ4 block is too short for the declared length")
+            raise FormatError("the batch's LZ4 block is too short for the declared length")
         records = bytearray(length)
         return bytes(records[: cramjam.lz4.decompress_block_into(body, records)])
     except (zstandard.ZstdError, cramjam.DecompressionError):
-        raise FormatError(f"its body is not valid {codec} data") from None
+        raise FormatError(f"the batch's body is not valid {codec} data") from None
 
 
 # ---- records ----
@@ -275,32 +277,32 @@ def parse_records(header: BatchHeader, body: bytes) -> Iterator[Record]:
     for number in range(header.count):
         size, delta = _record_bounds(body, at)
         if not last_delta < delta <= header.last_delta:
-            raise FormatError(f"the offset of record {number} in it is impossible")
+            raise FormatError(f"the offset of record {number} in the batch is impossible")
         try:
             record = _parse_record(memoryview(body)[at : at + size], header.base_offset + delta)
         except FormatError as error:
-            raise FormatError(f"record {number} in it is malformed: {error}") from None
+            raise FormatError(f"record {number} in the batch is malformed: {error}") from None
         if record.timestamp > header.max_timestamp:
-            raise FormatError(f"the timestamp of record {number} in it is impossible")
+            raise FormatError(f"the timestamp of record {number} in the batch is impossible")
         yield record
         at, last_delta = at + size, delta
     if at != len(body):
-        raise FormatError("bytes are left over after its records")
+        raise FormatError("bytes are left over after the last record of the batch")
 
 
 def _record_bounds(body: bytes, at: int) -> tuple[int, int]:
     if len(body) - at < _RECORD_MIN:
-        raise FormatError("it ends before its last record")
+        raise FormatError("the batch ends before its last record")
     size, delta, *_ = _RECORD.unpack_from(body, at)
     if not _RECORD_MIN <= size <= len(body) - at:
-        raise FormatError("a record in it has an impossible length")
+        raise FormatError("a record in the batch has an impossible length")
     return size, delta
 
 
 def _parse_record(data: memoryview, offset: int) -> Record:
     _, _, flags, subject_size, reply_size, reserved = _RECORD.unpack_from(data)
     if flags & ~(HAS_KEY | HAS_VALUE | HAS_EXPIRES | HAS_NUMBER) or reserved:
-        raise FormatError("it has flags this version does not know")
+        raise FormatError("the record has flags this version does not know")
     fields = _ProtobufFieldReader(data, _RECORD.size)
     key_hash, key_size = fields.unpack(_RECORD_KEY) if flags & HAS_KEY else (0, 0)
     (expiry,) = fields.unpack(_RECORD_EXPIRY) if flags & HAS_EXPIRES else (None,)
@@ -315,13 +317,13 @@ def _parse_record(data: memoryview, offset: int) -> Record:
         headers.append(_parse_entry(entry))
     fields.end()
     if (len(subject or b""), len(reply or b"")) != (subject_size, reply_size):
-        raise FormatError("its subjects do not have the declared lengths")
+        raise FormatError("the record's subjects do not have the declared lengths")
     if (key is not None) != bool(flags & HAS_KEY) or len(key or b"") != key_size:
-        raise FormatError("its key does not have the declared length")
+        raise FormatError("the record's key does not have the declared length")
     if key is not None and xxh64_intdigest(key) != key_hash:
-        raise FormatError("the hash of its key does not match")
+        raise FormatError("the hash of the record's key does not match")
     if value is not None and not flags & HAS_VALUE:
-        raise FormatError("it has a value, but its flags say that it has none")
+        raise FormatError("the record has a value, but its flags say that it has none")
     stored = (value or b"") if flags & HAS_VALUE else None
     number = place & (1 << _PLACE_BITS) - 1
     texts = (subject or b"", reply or b"")
@@ -348,7 +350,7 @@ class _ProtobufFieldReader:
 
     def unpack(self, layout: struct.Struct) -> tuple[int, ...]:
         if len(self.data) - self.at < layout.size:
-            raise FormatError("it ends too early")
+            raise FormatError("the record ends too early")
         self.at += layout.size
         values: tuple[int, ...] = layout.unpack_from(self.data, self.at - layout.size)
         return values
@@ -363,7 +365,7 @@ class _ProtobufFieldReader:
             value |= (byte & 0x7F) << shift
             if byte < 0x80:
                 return value & 0xFFFF_FFFF_FFFF_FFFF
-        raise FormatError("a varint in it is not terminated")
+        raise FormatError("a varint in the record is not terminated")
 
     def _is_next(self, tag: int) -> bool:
         if self.at < len(self.data) and self.data[self.at] == tag:
@@ -373,7 +375,7 @@ class _ProtobufFieldReader:
 
     def number(self, tag: int) -> int:
         if not self._is_next(tag):
-            raise FormatError("it does not begin with a timestamp")
+            raise FormatError("the record does not begin with a timestamp")
         value = self._varint()
         return value - (1 << 64) if value > _I64_MAX else value
 
@@ -382,13 +384,13 @@ class _ProtobufFieldReader:
             return None
         length = self._varint()
         if length > len(self.data) - self.at:
-            raise FormatError("a field in it is longer than the record")
+            raise FormatError("a protobuf field extends past the end of the record")
         self.at += length
         return bytes(self.data[self.at - length : self.at])
 
     def end(self) -> None:
         if self.at != len(self.data):
-            raise FormatError("it has a field that does not belong there")
+            raise FormatError("the record has an unexpected field")
 
 
 # ---- index files ----
@@ -436,7 +438,7 @@ class IndexFile:
 def parse_index(content: bytes) -> IndexFile:
     """Parse an index file. Raises FormatError if its summary is damaged."""
     if len(content) < _INDEX.size:
-        raise FormatError("it ends inside its summary")
+        raise FormatError("the index file ends inside its summary")
     (magic, stream, base, following, end, last, partition, number, attributes, *rest) = _INDEX.unpack_from(
         content
     )
@@ -444,11 +446,11 @@ def parse_index(content: bytes) -> IndexFile:
     summary = _INDEX.size + number * _INDEX_EPOCH.size
     start = summary + _CHECKSUM.size
     if len(content) < start:
-        raise FormatError("it ends inside its summary")
+        raise FormatError("the index file ends inside its summary")
     if _CHECKSUM.unpack_from(content, summary) != (crc32c(content[:summary]),):
-        raise FormatError("the checksum of its summary does not match")
+        raise FormatError("the checksum of the index file's summary does not match")
     if magic != _INDEX_MAGIC:
-        raise FormatError("it is of a kind this version does not know")
+        raise FormatError("the index file has a format that this version does not know")
     data = content[start : max(start, len(content) - _INDEX_DIGEST)]
     problem = None
     if len(data) != size or size % _INDEX_ENTRY.size:
@@ -483,7 +485,7 @@ def parse_start(content: bytes) -> int:
         raise FormatError("the start offset file has an impossible length")
     magic, offset = _START.unpack_from(content)
     if magic != _START_MAGIC or offset < 0:
-        raise FormatError("it is not a start offset file")
+        raise FormatError("the start offset file has a wrong magic number or a negative offset")
     if content[_START.size :] != _CHECKSUM.pack(crc32c(content[: _START.size])):
         raise FormatError("the checksum of the start offset file does not match")
     return int(offset)

@@ -7,16 +7,16 @@ oversized (`size_limits.py`). What remains is within the limit, or is only a sma
 segments with expired records only are removed, too. A segment that an erasure has sealed early still counts
 as active.
 
-Two facts give a minimum age for the records of a segment: its last timestamp, and the creation of the
-segments after it. The creation time is used if the clock was fast, because the timestamp is then meaningless.
-If the clock was set back, the last timestamp may be inherited from a record before the segment, and is
-ignored as well.
+There are two upper bounds for the time at which a segment's records were stored: its last timestamp, and the
+creation time of any later segment. The creation time helps if the clock was fast, because the timestamp is
+then too late. If the clock was set back, the last timestamp may be inherited from a record before the
+segment, and is ignored.
 
 Threads: all methods that change something block, and belong in worker threads. Appends and reads continue
-meanwhile. One of them runs at a time, and the others wait.
+meanwhile. Only one of these methods runs at a time.
 
-Locks are taken in this order: that of `LogMaintenance`,
-`LogReader.opening`, `LogWriter.sync_lock`, and `LogState.lock`.
+Locks are taken in this order: that of `LogMaintenance`, `LogReader.opening`, `LogWriter.sync_lock`, and
+`LogState.lock`.
 
 Tests: tests/log/test_log_retention.py, tests/core/test_epochs.py.
 """
@@ -85,7 +85,7 @@ class LogMaintenance:
         self._reader = reader
         self.damage = tuple(damage)
         self._expiries: dict[SealedSegment, int] = {}  # when the last record of a leading segment expires
-        self._expiries_clock = machine_clock.history  # the history used for `_expiries`
+        self._expiries_clock = machine_clock.history  # the clock history with which `_expiries` was computed
         self._removed: tuple[SealedSegment, ...] = ()  # segments whose files are not deleted yet
         self._lock = threading.Lock()
         self._urgent = 0  # number of running or waiting repairs and erasures
@@ -93,13 +93,13 @@ class LogMaintenance:
     # ---- retention ----
 
     def needs_retention(self, now_ns: int) -> bool:
-        """Return whether `retain` may have something to do at a time (ns). Does not block."""
+        """Return whether `retain` may have work to do at the time `now_ns`. Does not block."""
         segments = self._state.segments
         pending = segments.sealed or self._writer.unsynced or self._removed or self._active_exceeds_limits()
         return bool(pending) or segments.active.is_old(now_ns, self._state.options.segment_max_age_ns)
 
     def exceeds_limits(self) -> bool:
-        """Return whether the limits by bytes or messages would remove something. Does not block."""
+        """Return whether the log exceeds its retention limits in bytes or messages. Does not block."""
         return bool(count_excess(self._state.options, self._state.segments)) or self._active_exceeds_limits()
 
     def _active_exceeds_limits(self) -> bool:
@@ -186,7 +186,8 @@ class LogMaintenance:
             state.check_usable()
             self._writer.noted_start = None
             note_start(state.directory, start)
-            if read_start(state.directory) != start:  # recovery would find two files with these offsets
+            # Without the stored start, recovery would find an overlap.
+            if read_start(state.directory) != start:
                 cleaned.unlink()
                 raise OSError(errno.EIO, "the start of the log cannot be stored", str(state.directory))
             self._writer.noted_start = start
@@ -462,7 +463,7 @@ class LogMaintenance:
         state = self._state
         sealed = [SealedSegment.of(each, state.codecs) for each in new]
         self._install([old], list(zip(sealed, new, strict=True)))
-        # If every batch was lost, the log did not know its last epoch until now.
+        # If all batches of the log were damaged, the active segment learns the last leader epoch only now.
         state.segments.active.follow(new[-1].last_epoch)
         for each in new:
             if not each.holes:

@@ -29,7 +29,8 @@ from typing import Protocol
 from liftbridge.log.errors import LogError
 
 DEFAULT_OPEN_FILES = 8192
-# Maximum number of logs asked to close their files when one log opens its own. A publisher waits for this.
+# The maximum number of logs that are asked to close their files when another log opens its file. It is small,
+# because a publisher is waiting meanwhile.
 MAX_EVICTION_ATTEMPTS = 8
 
 
@@ -60,7 +61,7 @@ class OpenFiles:
     def make_room(self) -> None:
         """Evict logs if far too many files are open. May block; call it without locks before opening one."""
         most = self.capacity + self.capacity // 2
-        for _ in range(2 * len(self._queue)):  # the first round only resets the flags
+        for _ in range(2 * len(self._queue)):  # two passes, because the first may only clear the used flags
             if len(self._queue) < most:
                 return
             self._evict_first(may_sync=True)
@@ -102,7 +103,7 @@ class OpenFiles:
     def _close_file(self, log: FileOwner, may_sync: bool) -> bool:
         if log.release_descriptor():
             return True
-        # The event loop must not wait for a sync that has begun, because it may have to end that sync itself.
+        # Do not wait for a running sync: the caller may be the event loop, which has to complete that sync.
         if not may_sync or log.sync_lock.locked():
             return False
         with suppress(LogError):  # the next user of the log gets the error

@@ -12,7 +12,7 @@ MAX_SEGMENT_BYTES = (1 << 31) - 1  # positions in a segment must fit 32 bits, th
 
 MIN_COMPACT_MEMORY_BYTES = 1024
 
-# Retention removes whole segments, so a limit by bytes or messages is spread over this many segments.
+# Retention removes whole segments, so a byte or message limit is divided into this many segments.
 SEGMENTS_PER_LIMIT = 4
 # A retention limit never seals a segment below this size, because each new segment costs several syncs.
 MIN_LIMITED_SEGMENT_BYTES = 1 << 20

@@ -54,7 +54,7 @@ def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[Ran
         pieces.append(piece)
         size += len(piece.batches)
         if piece.next_offset == place:
-            break  # there is nothing but batches without records
+            break  # only control batches, which cover no offsets, are left
         place = piece.next_offset
     return pieces
 

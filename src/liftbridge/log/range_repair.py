@@ -87,8 +87,8 @@ class HoleBounds:
 def examine(sealed: SealedSegment, last_crc: int = -1) -> tuple[Segment | None, list[Damage]]:
     """Scan a whole segment. Return the open segment (None if it is unreadable) and its damage.
 
-    If `last_crc` is given, the first batch must name it as the CRC of its
-    predecessor. Raises OSError, LogError.
+    If `last_crc` is given, the first batch must store it as the CRC of its predecessor. Raises OSError,
+    LogError.
     """
     try:
         segment = sealed.open(believe_index=False, last_crc=last_crc)
@@ -115,7 +115,7 @@ def damage_of(segment: Segment) -> list[Damage]:
 
 
 def first_bounds(sealed: Iterable[SealedSegment], active: Segment) -> HoleBounds:
-    """Return the bounds that the first undamaged batch in these segments sets for everything before them."""
+    """Return the epoch and timestamp of the first intact batch in these segments, as upper bounds."""
     for each in sealed:
         with suppress(FileNotFoundError):
             segment = each.open()
@@ -158,8 +158,8 @@ class RangeRepair:
     def run(self, copied: Sequence[CopiedRange]) -> list[Damage]:
         """Insert `copied`, which is in the order of the offsets. Blocks. Returns what is still damaged.
 
-        Raises RangeMismatchError, and OSError if there is no space. Then the segment is
-        unchanged or partly repaired.
+        Raises RangeMismatchError, and OSError if there is no space. The segment is then unchanged or partly
+        repaired.
         """
         old, damage = examine(self.sealed, self.before.last_crc)
         useful = [each for each in copied if any(_lies_in(each, hole) for hole in damage)]
@@ -172,7 +172,7 @@ class RangeRepair:
         front = added = None
         if old is not None and start > self.sealed.base_offset and _is_outdated(old, start, inside, missing):
             front = self._write(old, self.before, self.sealed.base_offset, start, inside)
-        if missing:  # they get their own file
+        if missing:  # offsets missing at the end of the segment get their own file
             empty = old is None or old.end == SEGMENT_HEADER_BYTES
             before = self.before if old is None or empty else PrecedingBatch.of(front or old)
             try:
@@ -315,7 +315,7 @@ class _SparseSegmentWriter:
         for each in copied:
             if place <= each.first <= each.next_offset <= following:
                 self._mark_lost(place, each.first)
-                if self._lost_last:  # otherwise the lost range would reach to the next batch
+                if self._lost_last:  # end the lost range here, or it would extend to the next batch
                     self._write_gap(
                         each.first, each.next_offset if each.batches is None else each.batches.base_offset(0)
                     )
@@ -336,7 +336,7 @@ class _SparseSegmentWriter:
         if self._lost_last:
             self._lost[-1] = (self._lost[-1][0], following)
             return
-        if self._segment.next_offset < first:  # otherwise the hole would begin at the last batch
+        if self._segment.next_offset < first:  # write a gap first, so the hole begins only at `first`
             self._write_gap(self._segment.next_offset, first)
         self._put(LOST)
         self._lost.append((first, following))
@@ -370,7 +370,8 @@ class _SparseSegmentWriter:
         found = [(first, following) for first, following, *_ in segment.holes]
         if found != self._lost:
             problem = (
-                f"it does not read back as it was written: {found} are lost in it instead of {self._lost}"
+                f"the repaired segment does not read back as it was written: its holes are {found} "
+                f"instead of {self._lost}"
             )
             raise OSError(errno.EIO, problem, str(cleaned_path(segment.path)))
         sync_data(self._fd)

@@ -86,7 +86,7 @@ class LogReader:
             raise BlockingIOError(f"{sealed.path} is not open")
         with self.opening:
             if sealed not in state.segments.sealed:
-                return None  # its name may belong to another file now
+                return None  # the segment was removed or replaced, so its path may name another file now
             try:
                 return self._prepare(segments, sealed, open_segments.get(sealed))
             except FileNotFoundError:
@@ -95,7 +95,7 @@ class LogReader:
                 raise _missing_file_error(sealed) from None
 
     def _prepare(self, segments: SegmentSnapshot, sealed: SealedSegment, opened: Segment) -> Segment:
-        """Give a segment the time bound that it needs to decide which of its records have expired."""
+        """Set `stored_until` on an opened segment, which needs it to decide which records have expired."""
         if sealed.summary.attributes & ATTRIBUTE_EXPIRY:
             opened.stored_until = segments.stored_until(sealed)
         return opened
@@ -211,7 +211,7 @@ class LogReader:
             frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
             assert following < offset, "a read must make progress"
             if lowest > floor:
-                following = max(following, lowest - 1)  # the segment skips all that is below its floor
+                following = max(following, lowest - 1)  # resume at the erased offset, not further down
             if frames or only is not None:
                 return frames, following
             offset = following
@@ -256,7 +256,8 @@ class LogReader:
             read = methodcaller("read_batches", place, epoch, max_bytes, nowait)
             payload, described = self._read_around_damage(segments, place, segment, nowait, read)
             if described:
-                # Retention or compaction has removed the offsets before the first batch.
+                # Count any gap that retention or compaction left before the first batch as part of that
+                # batch.
                 described[0] = (offset, *described[0][1:])
                 return payload, described
             if segments.holder(place) is None:
@@ -414,7 +415,7 @@ class LogReader:
             try:
                 found = open_segments.get(sealed).offset_at_or_after(last)
             except LogError:
-                return True  # nothing else is known of a segment that cannot be read
+                return True  # the segment is unreadable, so trust its last timestamp
             sealed.older_than = last if found < 0 else last + 1
         return sealed.older_than > last
 
@@ -435,14 +436,14 @@ def _scan_incrementally(sealed: SealedSegment, before: PrecedingBatch, spend: Ca
         if segment.end > start:
             size = READ_CHUNK_BYTES
         elif stop < end:
-            size *= 2  # for a batch that is larger than a piece
+            size *= 2  # the next batch is larger than the read size
         else:
             return False
     return segment.next_offset == sealed.next_offset
 
 
 def _find_time(timestamp_ns: int, strict: bool, segment: Segment) -> int:
-    """Return `Segment.offset_at_or_after`. If `strict`, raise CorruptBatchError if it may be in a hole."""
+    """Search a segment by time. With `strict`, raise CorruptBatchError if the result may lie in a hole."""
     found = segment.offset_at_or_after(timestamp_ns)
     for first, following, position, _, reason in segment.holes if strict else ():
         if first < following == (segment.next_offset if found < 0 else found):
@@ -456,7 +457,7 @@ def _missing_file_error(sealed: SealedSegment) -> CorruptBatchError:
 
 
 def _scan_active(active: Segment) -> Segment:
-    """Return a second Segment for the file of the active one, which knows its damage."""
+    """Rescan the active segment's file, and return a separate Segment that lists its holes."""
     end, following = active.end, active.next_offset
     scanned = Segment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)
     scan_to(scanned, end, following)

@@ -180,7 +180,7 @@ class _LogRecovery:
         self.truncated_bytes = 0
         self.damage: list[Damage] = []
         self.lost_segment_indexes: list[Path] = []  # index files at the end of the log without a segment
-        self.synced_offset = 0  # orphaned indexes and the stored start prove that all below it existed
+        self.synced_offset = 0  # orphaned indexes or the stored start prove that lower offsets existed
         self.noted_start: int | None = None
         self.proven_offset = 0  # all offsets below it were on disk once
         # Intact segments after damage get their index files last. An index file proves that everything before
@@ -194,10 +194,11 @@ class _LogRecovery:
         finish_swaps(self.directory, self.stream_id, self.partition)
         paths = self._from_start(self._clean_up())
         if not paths and self.lost_segment_indexes:
-            # All files are lost. An empty one at the first known offset makes the lost offsets a hole of the
-            # log.
+            # All segment files are lost. Create an empty one at the first known offset, so that the lost
+            # offsets become a hole in the log.
             paths = [self._write_empty(int(self.lost_segment_indexes.pop(0).stem))]
-        # After retention, the name of the only file may be the only trace of its offset.
+        # Remember the first offset before an empty file is removed below. If retention has deleted all other
+        # files, that file's name may be the only record of the log's offset.
         first = int(paths[0].stem) if paths else self.synced_offset
         if paths and self._is_empty_file(paths[-1]):
             self._remove(paths.pop())
@@ -211,11 +212,12 @@ class _LogRecovery:
         for segment in self.unindexed:
             try_write_index(segment, self.stream_id, self.partition)
         for sealed in self.sealed:
-            if sealed.damaged:  # the name of the next file shows the end offset, too
+            if sealed.damaged:  # the index is not needed: the next file's name gives the end offset
                 index_path(sealed.path).unlink(missing_ok=True)
-        for path in self.lost_segment_indexes:  # the active segment begins after the offsets in them
+        # The new active segment now records that these offsets existed.
+        for path in self.lost_segment_indexes:
             path.unlink()
-        if self.noted_start is None and self.sealed:  # the note was lost
+        if self.noted_start is None and self.sealed:  # the start offset file was lost
             self.noted_start = self.sealed[0].base_offset
             note_start(self.directory, self.noted_start)
         return RecoveredLog(
@@ -275,7 +277,8 @@ class _LogRecovery:
         if start is None:
             return paths
         if len(paths) > 1 and int(paths[1].stem) <= start:  # retention was interrupted
-            # The note may not be durable. Without it, the files that are deleted here would count as lost.
+            # Make the stored start offset durable first. If a crash lost it, the files that are deleted below
+            # would be reported as lost.
             sync_directory(self.directory)
         while len(paths) > 1 and int(paths[1].stem) <= start:
             self._remove(paths.pop(0))
@@ -284,7 +287,7 @@ class _LogRecovery:
             self.damage.append(Damage(segment_path(self.directory, start), 0, start, start, ALL_MISSING))
         if paths and int(paths[0].stem) > start:
             following = int(paths[0].stem)
-            self.proven_offset = max(self.proven_offset, following)  # the start was stored after that sync
+            self.proven_offset = max(self.proven_offset, following)  # all offsets up to here were once synced
             paths = [self._write_empty(start), *paths]
         self.synced_offset = max(self.synced_offset, start)
         return paths
@@ -292,8 +295,8 @@ class _LogRecovery:
     def _proves_loss(self, index: Path, paths: list[Path]) -> bool:
         """Return whether an index file proves that records at the end of the log are lost.
 
-        At the start of the log, retention deletes a segment before its index file. At the end of the log, a
-        segment is never deleted first.
+        Retention deletes a segment before its index file, so an orphaned index is normal at the start of the
+        log. Truncation deletes the index first, so an orphaned index at the end of the log means data loss.
         """
         path = index.with_suffix(SEGMENT_SUFFIX)
         if not _SEGMENT_NAME.fullmatch(path.name) or (paths and path < paths[-1]):
@@ -394,7 +397,7 @@ class _LogRecovery:
         return kept
 
     def _is_intact(self, segment: Segment, size: int) -> bool:
-        """Return whether a sparse segment is undamaged. Then other files in its range are obsolete."""
+        """Return whether a sparse segment is undamaged, which makes other files in its range obsolete."""
         whole, _ = open_segment(segment.path, os.O_RDONLY, self.codecs, self._before())
         return not self._scan_through(whole, size) and not whole.holes
 
@@ -432,7 +435,7 @@ class _LogRecovery:
             segment = self._finish_truncation(segment, size, following)
             size, reason = segment.end, ""
         elif segment.next_offset > following:
-            # An older copy of the file: the next files have its last offsets, too.
+            # The file overlaps the next one, so it must be an outdated copy. Cut off the overlap.
             last = segment.next_offset - 1
             segment = self._finish_truncation(segment, size, following)
             size, reason = segment.end, ""
@@ -462,7 +465,8 @@ class _LogRecovery:
 
     def _finish_truncation(self, segment: Segment, size: int, following: int) -> Segment:
         position, start, lost = truncation_point(segment, following)
-        # The index file may reappear after a power failure, and would report a loss then.
+        # Delete the index durably first. If it reappeared after a power failure, recovery would report the
+        # truncated offsets as lost.
         index_path(segment.path).unlink(missing_ok=True)
         sync_directory(self.directory)
         self.truncated_bytes += size - position

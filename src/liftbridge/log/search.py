@@ -6,7 +6,8 @@ matches often, or that follows the end of a log, therefore never builds a summar
 Invariants:
 
 - The reads return the same messages as `LogReader` does with the filter.
-- Each read ends in a batch that it has checked, so the filter knows the time of the log there.
+- Each read ends in a batch that it has checked, so the filter knows the timestamp that the search has
+  reached.
 - A forecast is about committed offsets only. Committed records can be removed but never change, so the
   forecast stays valid.
 """
@@ -65,7 +66,7 @@ class FilteredSearch:
         return frames, following
 
     def _next_admitted(self, offset: int) -> range:
-        """Return the next range that may match, or the forecast's last offset if there is none."""
+        """Return the next offset range that may match, or else only the last offset of the forecast."""
         known, admitted = self._forecast.known, self._forecast.admitted
         at = bisect_right(admitted, offset, key=lambda part: part.stop)
         return range(max(offset, admitted[at].start), admitted[at].stop) if at < len(admitted) else known[-1:]

@@ -62,7 +62,7 @@ class SegmentCodecs:
         Raises MissingKeyError if the log is encrypted and there is no master key.
         """
         if not self._options.encryption:
-            return self._codec(None), b""  # batches from other servers may be compressed
+            return self._codec(None), b""  # a codec is still needed to decode compressed batches
         if self._keyring is None:
             raise MissingKeyError(
                 "the log is to be encrypted, and this server has no usable master key; "
@@ -84,7 +84,7 @@ class SegmentCodecs:
         try:
             key = key_of(block, path)
         except DamagedKeyError as error:
-            # Only the encrypted batches are lost, if there are any.
+            # Open the segment without a key. Only its encrypted batches, if it has any, are unreadable.
             logger.error("%s", error)  # noqa: TRY400
             key = None
         if key is None:

@@ -94,7 +94,7 @@ class BufferedFile:
 
     def __init__(self, path: Path, read: Callable[[int], None]) -> None:
         self.path = path
-        # With O_NONBLOCK, a pipe with the name of a segment does not block.
+        # O_NONBLOCK keeps the open from hanging if the path turns out to be a named pipe.
         self._fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC | os.O_NONBLOCK)
         self.size = os.fstat(self._fd).st_size
         self._read = read
@@ -146,13 +146,16 @@ class BufferedFile:
         header = layout.parse_batch_header(self.at(position, BATCH_HEADER))
         data = b"" if header.length > self.size - position else self.at(position, header.length)
         if len(data) < header.length:
-            raise FormatError("the file ends inside it")
+            raise FormatError("the file ends inside the batch")
         layout.check_checksum(data)
         layout.check_batch_header(header)
         return header, data[BATCH_HEADER:]
 
     def find_batch(self, position: int, next_offset: int) -> int | None:
-        """Return the position of the next undamaged batch from offset `next_offset` on, or None."""
+        """Return the position of the next intact batch with a base offset of `next_offset` or more.
+
+        Returns None if there is no such batch.
+        """
         while self.size - position >= BATCH_HEADER:
             window = self.at(position, READ_AHEAD)
             found = window.find(BATCH_MAGIC)
@@ -228,7 +231,7 @@ class SegmentScan:
     # ---- batches ----
 
     def _batch(self) -> Batch | None:
-        """Return the batch at the current position, also a damaged one. None if no header is there."""
+        """Return the batch at the current position, even if damaged, or None if no header is there."""
         batch = self._read_batch()
         if self.may_be_growing and (batch is None or batch.problem is not None):
             self.file.forget()  # the server may have been writing it
@@ -329,7 +332,8 @@ class SegmentScan:
     def _extent(self, batch: Batch | None) -> int:
         """Return how many bytes to skip for a damaged batch: all of it if its header is consistent, else 1.
 
-        A payload that looks like a batch must not turn an incomplete write into damage.
+        A message payload may itself look like a batch. If the scan found it, an incomplete write would be
+        reported as damage.
         """
         if batch is None:
             return 1
@@ -447,7 +451,7 @@ class _IndexCheck:
         self._end = FIRST_POSITION
 
     def compare(self, batch: Batch, before: int | None) -> None:
-        """Compare the entries up to an undamaged batch. `before` is the largest known timestamp before it."""
+        """Check the index entries up to an intact batch. `before` is the largest earlier timestamp."""
         header, content = batch.header, self.content
         if content is None or batch.position >= content.end:
             return
@@ -471,7 +475,11 @@ class _IndexCheck:
         self._end = batch.position + header.length
 
     def _is_time_before(self, entry: IndexEntry, before: int) -> bool:
-        """Return whether an entry has the right timestamp. A repair may have put later ones before it."""
+        """Return whether an entry's timestamp matches the largest timestamp before its batch.
+
+        The first entry may have an older one, because a repair may have added newer batches to the previous
+        segment.
+        """
         return entry.before == before or (entry.position == FIRST_POSITION and entry.before < before)
 
     def result(self, damaged: bool, end: int, next_offsets: set[int | None]) -> tuple[Index, Finding | None]:
@@ -513,7 +521,7 @@ class _IndexCheck:
         stated, last = (content.last_timestamp, content.last_epoch), self._last
         if last is not None and stated != (last.max_timestamp, last.epoch):
             return "it describes another last batch"
-        unchained = self.sparse and content.last_crc == -1  # the next batch may have followed another one
+        unchained = self.sparse and content.last_crc == -1  # a sparse segment's index need not store a CRC
         if last is not None and content.last_crc != last.crc and not unchained:
             return "it describes another last batch"
         if (content.attributes, list(content.epochs)) != (self._attributes, self._epochs):

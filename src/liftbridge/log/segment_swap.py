@@ -65,7 +65,7 @@ def _finishing_steps(segment: Path, end_offset: int) -> list[Callable[[], object
 
 
 def _remove_range(segment: Path, end_offset: int) -> None:
-    """Delete the files in the range, except the one that the rename replaces."""
+    """Delete the old files in the new segment's offset range, except the one that the rename overwrites."""
     base_offset = int(segment.name.partition(".")[0])
     index_path(segment).unlink(missing_ok=True)
     summary_path(segment).unlink(missing_ok=True)

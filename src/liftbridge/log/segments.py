@@ -121,7 +121,7 @@ class SealedSegment:
 
     @property
     def behind(self) -> PrecedingBatch:
-        """The end of this segment, as the predecessor of the next segment."""
+        """The last batch of this segment, which the first batch of the next segment must continue."""
         before = PrecedingBatch.of(self.summary)
         return replace(before, last_crc=-1) if self.sparse else before
 
@@ -191,8 +191,8 @@ def open_source(
 def has_valid_header(segment: Segment) -> bool:
     """Return whether the header block of a segment is undamaged.
 
-    Its checksum does not cover the key slots. Without a usable key, they have to be empty. Raises OSError;
-    ValueError if the format is unknown.
+    The header's checksum does not cover the key slots, so they must either hold a usable key or be empty.
+    Raises OSError; ValueError if the format is unknown.
     """
     block = segment.read(0, SEGMENT_HEADER_BYTES)
     if SegmentHeader.decode(block) is None:
@@ -244,15 +244,15 @@ def truncation_point(segment: Segment, offset: int) -> tuple[int, int, bool]:
 
 
 def truncate_segment(path: Path, position: int, following: int, *, lost: bool) -> None:
-    """Truncate a segment file at a position, which is the offset `following`, and sync it.
+    """Truncate a segment file at byte `position`, so that its next offset is `following`, and sync it.
 
-    `lost` says that the offsets before it are lost. Raises OSError.
+    `lost` is true if the offsets just before `following` are lost to damage. Raises OSError.
     """
     fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)
     try:
         header = SegmentHeader.decode(os.pread(fd, SEGMENT_HEADER_BYTES, 0))
         if header is not None and header.end_offset >= 0:
-            # The header of a sparse segment has its range, so the file is replaced.
+            # A sparse segment stores its end offset in its header, so the whole file must be rewritten.
             content = os.pread(fd, position, 0)
             block = replace(header, end_offset=following).encode(content[KEY_SLOTS:SEGMENT_HEADER_BYTES])
             replace_log_file(path, block + content[SEGMENT_HEADER_BYTES:] + (LOST if lost else b""))
@@ -282,8 +282,8 @@ def mark_truncated(segment: Segment, size: int, end: int) -> int:
 def scan_through(segment: Segment, size: int, *, last: bool = True) -> str:
     """Scan all batches up to byte `size`. Damage becomes holes of the segment.
 
-    `last` says that the data ends there. Returns what is wrong with the bytes after the last good batch: ""
-    if there are none, or only zeros. Raises OSError.
+    `last` is true if no more data follows `size`. Returns what is wrong with the bytes after the last good
+    batch, or "" if there are none, or only zeros. Raises OSError.
     """
     while True:
         reason = segment.scan(size, last)
@@ -291,7 +291,7 @@ def scan_through(segment: Segment, size: int, *, last: bool = True) -> str:
             return ""
         start = segment.end
         if segment.holes and segment.holes[-1][3] == start:
-            start += 1  # a valid batch, but not one that can follow
+            start += 1  # skip this batch: it is intact, but does not continue the previous one
         position = segment.find_batch(start, size)
         if position < 0:
             return reason or ("" if is_zero(segment, size) else ZEROS_REASON)
@@ -337,7 +337,7 @@ def detached(segment: Segment) -> Segment:
 
 
 def reopened(segment: Segment) -> Segment:
-    """Return a copy of a detached Segment with its file open for reading and writing.
+    """Return a copy of a Segment whose file was closed, with the file open for reading and writing.
 
     Raises OSError, also if the file has become shorter.
     """

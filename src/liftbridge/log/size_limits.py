@@ -33,8 +33,8 @@ from liftbridge.util.durable_files import write_all
 
 # A segment up to this size is not worth shortening.
 SMALL_SEGMENT_BYTES = 64 << 10
-# Shortening leaves this share of a limit, as the removal of a normal segment does. Otherwise every further
-# message would cause another copy.
+# Shortening a segment shrinks the log to this fraction of its retention limit, as removing a normal segment
+# does. If it shrank only to the limit, every further message would cause another copy.
 _KEPT_FRACTION = 1 - 1 / SEGMENTS_PER_LIMIT
 
 
@@ -63,7 +63,7 @@ def is_oversized(options: LogOptions, segment: Segment | SealedSegment) -> bool:
 
 
 def count_excess(options: LogOptions, segments: SegmentSnapshot) -> int:
-    """Return how many leading sealed segments do not fit into the limits together with the later ones."""
+    """Return how many of the oldest sealed segments must be removed to meet the size limits."""
     if not (options.retention_max_bytes or options.retention_max_messages):
         return 0
     size, count = amounts(segments.active)
@@ -88,7 +88,7 @@ def first_to_keep(options: LogOptions, segment: Segment, later: Sequence[Segment
         position = segment.end - (options.retention_max_bytes * _KEPT_FRACTION - later_size)
         first += bisect_left(offsets, position, key=lambda offset: segment.boundary(offset)[0])
     if options.retention_max_messages:
-        # Compaction leaves fewer messages than offsets.
+        # A compacted segment has fewer messages than offsets, so scale the count to an offset range.
         share = (options.retention_max_messages * _KEPT_FRACTION - later_count) / max(segment.count, 1)
         first = max(first, offsets.stop - ceil(share * len(offsets)))
     return min(first, offsets.stop if later_count else offsets.stop - 1)
@@ -122,4 +122,8 @@ def copy_end(log: LogState, old: Segment, position: int, base_offset: int) -> tu
 
 def _verify(new: Segment, end: int, path: Path) -> None:
     if (reason := new.scan(end)) or new.end != end:
-        raise OSError(errno.EIO, f"it does not read back as it was written ({reason or new})", str(path))
+        raise OSError(
+            errno.EIO,
+            f"the shortened segment does not read back as it was written ({reason or new})",
+            str(path),
+        )

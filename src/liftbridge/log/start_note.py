@@ -12,7 +12,7 @@ There are two notes, because one fault may destroy a note together with the firs
     8  i64  start offset
    16  u32  CRC-32C of everything before
 
-Invariant: both may be lost. Then the log starts with its first file.
+Invariant: losing both notes is harmless. The log then starts with its first file.
 """
 
 from __future__ import annotations
@@ -77,8 +77,9 @@ def write_number(path: Path, magic: bytes, number: int) -> None:
 def note_start(directory: Path, offset: int) -> None:
     """Store durably that the log begins at an offset. Blocks.
 
-    If that fails, both notes are deleted. Retention has to continue on a full disk, and with an old note, the
-    files that it deletes would count as lost. Raises OSError if the notes cannot be deleted either.
+    If that fails, both start offset files are deleted. Retention must continue even on a full disk, and with
+    an outdated start offset, the segments that it deletes would count as lost. Raises OSError if the files
+    cannot be deleted either.
     """
     try:
         for name in NOTES:

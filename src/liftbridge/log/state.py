@@ -40,18 +40,24 @@ class SegmentSnapshot:
         return self.sealed[0].base_offset if self.sealed else self.active.base_offset
 
     def before(self, sealed: SealedSegment) -> PrecedingBatch:
-        """Return the end of the segment before a sealed one."""
+        """Return the last batch of the segment that precedes `sealed`."""
         at = self.sealed.index(sealed)
         return self.sealed[at - 1].behind if at else PrecedingBatch()
 
     def stored_until(self, sealed: SealedSegment) -> int:
-        """Return a time (ns) by which a segment was complete: the earliest creation of a later one."""
+        """Return the latest time (ns) at which a segment can have been written.
+
+        That is the earliest creation time of any later segment.
+        """
         later = bisect_right(self.sealed, sealed.base_offset, key=lambda segment: segment.base_offset)
         created = (each.created for each in self.sealed[later:])
         return min(map(machine_clock.corrected, (self.active.created, *created)))
 
     def holder(self, offset: int) -> SealedSegment | None:
-        """Return the sealed segment with this offset, which is not below `start`; None for the active one."""
+        """Return the sealed segment containing `offset`, or None if the active segment contains it.
+
+        `offset` must not be below `start`.
+        """
         if offset >= self.active.base_offset:
             return None
         return self.sealed[bisect_right(self.sealed, offset, key=lambda segment: segment.base_offset) - 1]
@@ -66,7 +72,7 @@ class LogState(LogTail):
         erased: the offsets whose records no subscriber may get, ascending. The files may still have them.
         replacements: the number of truncations and repairs so far.
         failed: why the log accepts no more changes, or None.
-        read_only: the error of the file system since it is read-only, or None.
+        read_only: the write error that showed the file system to be read-only, or None.
         lock: held during each change. Only a truncation waits for the disk while it holds the lock.
     """
 

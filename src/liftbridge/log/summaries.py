@@ -13,15 +13,15 @@ too, except for its last chunk. `native/log/summary.h` has their contents.
    18        body: the summary; in an encrypted segment it is encoded like a batch, with the same key
   end   16s  XXH3-128 of the identity of the chunk, and of everything before
 
-The index file cannot hold them: released versions treat a longer index file as damaged.
+Summaries are not kept in the index file, because released versions treat a longer index file as damaged.
 
 Invariants:
 
 - A summary never decides what data exists. An invalid summary is rebuilt, so the file needs no sync and is
   always safe to delete.
-- A slot is valid only for the batches that it was built from. Released versions truncate and replace
-  segments, and leave the file. The identity has the header of the batch after the chunk, whose CRC covers the
-  CRCs before.
+- A slot is valid only for the batches that it was built from. This must be checked, because released versions
+  truncate and replace segments without deleting the summary file. A chunk's identity therefore includes the
+  header of the next batch, whose CRC depends on the CRCs of all earlier batches.
 - A file does not outlive its segment, and no write to it follows `Log.close`.
 """
 
@@ -94,16 +94,16 @@ class ChunkSummaries:
     def __init__(self, state: LogState, opening: threading.Lock) -> None:
         self._state = state
         self._opening = opening
-        self._making = threading.Lock()  # searches at the same place share the work
+        self._making = threading.Lock()  # keeps concurrent searches from building a summary twice
 
     def forecast(
         self, segment: Segment, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
     ) -> MatchForecast:
         """Return a forecast for the first offsets of `wanted`, or with `reverse` for its last ones.
 
-        Those offsets must be in `segment`. At most one summary is built. A chunk without a summary is
-        admitted, so that the following read reports any damage or disk error. With
-        `nowait`, may raise BlockingIOError.
+        Those offsets must be in `segment`. At most one summary is built. A chunk without a summary counts as
+        a possible match, so that the following read reports any damage or disk error. With `nowait`, may
+        raise BlockingIOError.
         """
         low, high = max(wanted.start, segment.base_offset), min(wanted.stop, segment.next_offset)
         if low >= high or segment.holes or not segment.count or segment.fileno() < 0:
@@ -114,7 +114,7 @@ class ChunkSummaries:
             found, is_worthwhile = None, self._is_worthwhile(segment, chunk)
             if is_worthwhile:
                 if nowait:
-                    raise BlockingIOError(f"the summary of {segment.path} is in a file")
+                    raise BlockingIOError(f"the summary of {segment.path} has to be read from disk")
                 found = self._admitted(segment, chunk, only, may_make=not attempt)
             if found is None and attempt:
                 break
@@ -126,7 +126,7 @@ class ChunkSummaries:
         return MatchForecast.of(known, pairs)
 
     def _is_worthwhile(self, segment: Segment, chunk: _SegmentChunk) -> bool:
-        """Return whether a chunk is complete, and large enough."""
+        """Return whether a chunk is complete, and large enough to be worth summarizing."""
         is_sealed = segment.base_offset < self._state.segments.active.base_offset
         is_complete = is_sealed or (chunk.number + 1) * CHUNK_BYTES <= chunk.stop < segment.end
         return is_complete and chunk.stop - chunk.position >= SMALLEST_CHUNK_BYTES

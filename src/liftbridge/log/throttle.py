@@ -51,7 +51,7 @@ class Throttle:
         if delay > 0:
             self._wait(delay)
         if self._stopped.is_set():
-            raise CleaningStoppedError("cleaning was stopped; the next run begins where this one did")
+            raise CleaningStoppedError("cleaning was stopped; the next run will redo the unfinished work")
 
     def _debit(self, count: int) -> float:
         with self._lock:

@@ -109,7 +109,10 @@ class Truncation:
     def _cut(
         self, sealed: SealedSegment, before: PrecedingBatch, position: int, following: int, *, lost: bool
     ) -> SealedSegment:
-        """Truncate a segment at a position, the offset `following`. `before` precedes the segment."""
+        """Truncate a segment at byte `position`, so that it ends at the offset `following`.
+
+        `before` is the last batch of the previous segment.
+        """
         open_segments.forget(sealed)
         index_path(sealed.path).unlink(missing_ok=True)
         sync_directory(self.log.directory)

@@ -16,7 +16,7 @@ def time_as_text(nanoseconds: int) -> str:
     try:
         moment = datetime.fromtimestamp(seconds, timezone.utc)
     except (ValueError, OverflowError, OSError):
-        return str(nanoseconds)  # a clock that was never set
+        return str(nanoseconds)  # out of range, as from a badly set clock
     return f"{moment:%Y-%m-%dT%H:%M:%S}.{rest // 1_000_000:03}Z"
 
 

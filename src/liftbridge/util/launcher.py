@@ -3,7 +3,8 @@
 The pytest fixture, the benchmark and `liftbridge dev --nodes` use it. The server reports its addresses over
 systemd's notification protocol (`broker/obs/notify.py`), so nothing depends on the text of its log.
 
-Only the standard library is imported, because the fixture loads the client while the server starts.
+Only the standard library is imported, so that the pytest fixture can start the server at once and import the
+client in the meantime.
 """
 
 from __future__ import annotations
@@ -69,7 +70,7 @@ class Readiness:
                         return ready
             return None
         finally:
-            self._directory.cleanup()  # the server is connected, and a killed parent must leave no files
+            self._directory.cleanup()  # remove the socket path now, so that no file is left if we are killed
 
     async def wait_async(self, poll: Callable[[], int | None], seconds: float) -> ReadyNotification | None:
         """Like `wait`, for Trio. It can be cancelled."""

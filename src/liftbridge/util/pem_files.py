@@ -90,7 +90,7 @@ def _names(block: str) -> tuple[bytes, bytes]:
 
 
 def _elements(der: bytes, count: int) -> Iterator[bytes]:
-    """Yield the contents of the first elements of DER. Raises ValueError if there are fewer."""
+    """Yield the contents of the first `count` DER elements. Raises ValueError if there are fewer."""
     for _ in range(count):
         _tag, size = der[:2]
         begin = 2

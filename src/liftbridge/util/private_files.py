@@ -21,7 +21,7 @@ _NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 def open_private(path: Path, replaced: Path | None = None) -> BinaryIO:
-    """Create or truncate a file for its owner only. The group may read it if it may read `replaced`.
+    """Create or truncate a file for its owner only. It is group-readable only if `replaced` is.
 
     The file is opened for reading and writing. Raises OSError, including when another process is writing it.
     """
@@ -40,7 +40,7 @@ def open_private(path: Path, replaced: Path | None = None) -> BinaryIO:
         except BaseException:
             file.close()
             raise
-        file.close()  # the process that was writing it has renamed or deleted it
+        file.close()  # the previous lock holder renamed or deleted the file, so open the path again
 
 
 def _lock(descriptor: int) -> None:

@@ -1,8 +1,8 @@
 """Starts child processes that do not get the terminal's Ctrl-C, and that exit when this process dies.
 
-Children get their own process group, but not their own session. Linux divides CPU time between sessions
-first. A message passes through several of these processes, so with one session each they would wait longer
-for each other, for seconds on a busy machine.
+Children get their own process group, but not their own session, because Linux divides CPU time between
+sessions first. A message passes through several of these processes. With one session each, they would wait
+longer for each other, up to seconds on a busy machine.
 
 Tests: tests/cli/servers/test_cli_dev.py.
 """
@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any
 
-# Options of subprocess.Popen. Python 3.10 cannot make a group without a session.
+# Popen options for a new process group. Python 3.10 can create one only by starting a new session.
 OWN_GROUP: dict[str, Any] = (
     {"process_group": 0} if sys.version_info >= (3, 11) else {"start_new_session": True}
 )

@@ -39,7 +39,7 @@ def _directories(memberships: Path, groups: Path) -> Iterator[Path]:
 
 
 def _quota(directory: Path) -> float:
-    """Return the quota of a group in processors; infinite without one."""
+    """Return a cgroup's CPU quota as a number of processors, or infinity if it has no quota."""
     for names in (["cpu.max"], ["cpu.cfs_quota_us", "cpu.cfs_period_us"]):
         try:
             quota, period = " ".join((directory / name).read_text() for name in names).split()

@@ -6,8 +6,8 @@ well: they cancel the tasks, and `async with` blocks clean up. SIGTERM therefore
 the current SIGINT handler.
 
 Invariants:
-- Only the first signal counts. `timeout` of coreutils sends it to the process and to its group, and the
-  second one would interrupt the cleanup. SIGINT can still interrupt it.
+- Only the first SIGTERM counts. The `timeout` command sends it both to the process and to its group, and the
+  second one would interrupt the cleanup. SIGINT can still interrupt the cleanup.
 - A program that ignores SIGINT, as the background commands of a shell script do, continues to ignore it.
 
 Tests: tests/client/test_client_termination.py, tests/cli/consumers/test_cli_group_reading.py.
@@ -50,7 +50,7 @@ def received() -> int | None:
 
 
 def _interrupt(number: int, frame: FrameType | None) -> None:
-    signal.signal(number, signal.SIG_IGN)  # also applies at exit, when Python has removed its handlers
+    signal.signal(number, signal.SIG_IGN)  # ignore repeats, even during interpreter shutdown
     if _received:
         return
     _received.append(number)

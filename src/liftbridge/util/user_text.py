@@ -27,11 +27,11 @@ BYTE_ORDER_MARKS = (
     (codecs.BOM_UTF16_LE, "utf-16-le"),
     (codecs.BOM_UTF16_BE, "utf-16-be"),
 )
-_SHOWN = 40  # characters of a line
+_SHOWN = 40  # the number of characters of a line that an error message shows
 _CYRILLIC = re.compile(rb"[\xc0-\xff\xa8\xb8]+")
 _NOT_ASCII = re.compile(rb"[\x80-\xff]+")
 
-# Characters without a width, and marks for the direction of text. They come along when text is copied.
+# Zero-width characters and bidirectional marks, which often get into copied text unnoticed.
 _UNSEEN = re.compile("[\u00ad\u200b-\u200f\u202a-\u202e\u2060\u2066-\u2069\ufeff]")
 _JOINERS = "\u200c\u200d"
 _OPENING = "\"'`\u201c\u201e\u2018\u201a\u00ab\u201d\u2019"
@@ -73,7 +73,7 @@ def decode(data: bytes, *, comment: str = "", secret: bool = False) -> str:
         text = "\n".join(_decode_line(*line, comment, secret=secret) for line in enumerate(lines, 1))
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
-        raise TextError(f"line {line} has a NUL character, so this is no text; save it as UTF-8")
+        raise TextError(f"line {line} has a NUL character, so this is not a text file; save it as UTF-8")
     return text
 
 
@@ -148,7 +148,7 @@ def unwrapped(value: str) -> str:
 
 
 def path_in(value: str) -> Path:
-    """Return the path that a value names. Raises ValueError for the home of an unknown user.
+    """Return the path that a value names. Raises ValueError for `~user` with an unknown user.
 
     A file that has exactly this name takes precedence, because released versions treated `~` and quotes as
     part of the name. Accented names match in both Unicode normalization forms.

@@ -16,8 +16,8 @@ DEAD_LETTER_HEADER = "Liftbridge-Dead-"
 
 # The Python and Go clients store the positions of consumer groups under ids with this prefix.
 GROUP_CURSORS = "__group:"
-# The stored position of a group that starts at the oldest message, whatever its members request. -1 would
-# mean that it has no position.
+# The position stored for a group that must start at the oldest message, whatever its members request. It is
+# not -1, because that means that the group has no position.
 FROM_OLDEST = -2
 # The cursors with this prefix count the partitions that a group has started to consume.
 BEGUN_CURSORS = "__group-begun:"

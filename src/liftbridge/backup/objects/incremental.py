@@ -1,16 +1,17 @@
 """Reads streams for a backup in object storage, and uploads the messages that the previous backup lacks.
 
-Usually a partition has only grown. The old objects are then reused, except those that retention or a purge
-has emptied, and reading starts after them. Comparing the last message of the old objects is enough to confirm
-this case.
+Usually a partition has only grown. The previous backup's objects are then reused, except those whose messages
+were all removed by retention or a purge, and reading starts after them. To confirm this case, it is enough to
+compare the last message in those objects with the partition.
 
 Otherwise the whole partition is read and compared with the old objects, and those that differ are sent again:
-- It is compacted. A tombstone may have come and gone, and the old objects would bring its key back.
-- Messages were erased in it.
-- It has lost its newest messages, and others may have their offsets.
-- An old object is missing in the storage.
+- The partition is compacted. A tombstone may have been written and compacted away since the last backup, and
+  the old objects would bring its key back.
+- Messages were erased in the partition.
+- The partition has lost its newest messages, and other messages may have reused their offsets.
+- An old object is missing from the storage.
 
-If messages have expired, the same is done from the first object that has one of them.
+If messages have expired, the comparison starts at the first object that contains an expired one.
 
 Invariants:
 - Objects of another stream with the same name are never used.
@@ -45,7 +46,7 @@ from liftbridge.broker.stream_state.messages import checksum_of, expiry_of, offs
 from liftbridge.proto import api_pb2, backup_pb2
 
 OBJECT_BYTES = 16 << 20
-"""The target size of an object before compression. An object ends with the block that reaches it."""
+"""The target size of an object before compression. The block that reaches this size is the last one."""
 MAX_CONCURRENT_UPLOADS = 4
 
 
@@ -88,7 +89,10 @@ class ObjectUploader:
 
 
 class _ObjectSplitter:
-    """A splitter of a partition's messages into objects. It keeps old boundaries, to reuse equal objects."""
+    """A splitter of a partition's messages into objects.
+
+    It cuts where the previous backup did, so that unchanged objects can be reused.
+    """
 
     def __init__(
         self,
@@ -122,7 +126,8 @@ class _ObjectSplitter:
                 await self.cut()
                 self._old.popleft()
             messages = messages[count:]
-            # Block boundaries differ from the last backup's, so an unchanged object could fill up early.
+            # Allow twice the size while following the previous backup's objects. Block boundaries differ
+            # between backups, so an unchanged object could otherwise be cut before its old end.
             if self._size >= OBJECT_BYTES * (2 if self._old else 1):
                 await self.cut()
 
@@ -152,7 +157,7 @@ class _ObjectSplitter:
         self._begin()
         if self._old and _content(self._old[0]) == _content(new):
             self._partition.objects.append(self._old[0])
-            self._partition.objects[-1].expires = new.expires  # older manifests do not have it
+            self._partition.objects[-1].expires = new.expires  # manifests of older versions lack this field
         else:
             self._partition.objects.append(new)
             await self._uploads.start(self._partition.objects[-1], blocks)
@@ -275,12 +280,13 @@ class IncrementalBackup(StreamExporter):
         parsed = api_pb2.Message.FromString(message)
         if parsed.offset == last.last_offset:
             return zlib.crc32(stored_form(message)) == last.last_checksum
-        # The last message has expired, or was erased or compacted. Replacements of lost ones would be newer.
+        # The last backed-up message has expired, or was erased or compacted, so we got an earlier one. If the
+        # log had been truncated and rewritten, that message would be newer than the backup.
         return parsed.timestamp <= last.newest_time
 
     async def _message_at(self, name: str, number: int, offset: int) -> bytes | None:
         """Return the message at an offset, or else the nearest one before it."""
-        for stop in (offset, None):  # try a stop first, or the server sends needless messages
+        for stop in (offset, None):  # without a stop offset, the server sends needless messages
             try:
                 async with self._client.subscribe(
                     name, number, start=offset, stop=stop, reverse=True, resume=True, keep_paused=True

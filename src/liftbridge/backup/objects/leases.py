@@ -26,7 +26,7 @@ from liftbridge.backup.objects.store import ObjectStore, StoreError
 FOLDER = "leases"
 RENEW_SECONDS = 5.0
 LEASE_SECONDS = {"backup": 20.0, "restore": 600.0}
-"""The lifetime of each kind of lease. A backup waits this long for a killed one, but never for a restore."""
+"""The lifetime of each kind of lease. A backup waits this long for the lease of a killed backup."""
 _NAME = re.compile(rf"{FOLDER}/(backup|restore)-([0-9]+)-[0-9a-f]{{16}}")
 
 
@@ -63,7 +63,7 @@ class StorageLease:
         if self._renewing.is_alive():
             self._renewing.join(1.0)  # a late renewal would bring the lease back
         if self._renewing.ident is not None:
-            with suppress(StoreError):  # it expires
+            with suppress(StoreError):  # an undeleted lease expires by itself
                 self._store.delete([self.name], hasty=True)
 
     def others(self) -> Mapping[str, ForeignLease]:

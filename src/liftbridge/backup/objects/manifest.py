@@ -57,7 +57,7 @@ def numbers(store: ObjectStore) -> list[int]:
 
 
 def summary(store: ObjectStore, number: int) -> backup_pb2.Summary:
-    """Read the summary at the start of a manifest. Raises MissingError and BackupFileError."""
+    """Read the summary at the start of a manifest. Raises ObjectMissingError and BackupFileError."""
     name = manifest_name(number)
     data = store.get(name, _SUMMARY_BYTES)
     return next(read_blocks(io.BytesIO(data), f"{store}/{name}", _MANIFEST_MAGIC)).summary
@@ -68,8 +68,8 @@ class BackupManifest:
     """The description of one backup: everything except its messages.
 
     Attributes:
-        erased: by stream and partition, offsets that its objects may have and readers skip. It is not stored,
-            because only a manifest that was joined from two has any.
+        erased: the erased offsets, keyed by stream and partition. The objects may still contain them, and
+            readers skip them. Only a manifest merged from two backups has any, so they are not stored.
     """
 
     summary: backup_pb2.Summary = field(default_factory=backup_pb2.Summary)
@@ -82,7 +82,7 @@ class BackupManifest:
 
     @classmethod
     def load(cls, store: ObjectStore, number: int) -> BackupManifest:
-        """Download and parse a manifest. Raises MissingError and BackupFileError."""
+        """Download and parse a manifest. Raises ObjectMissingError and BackupFileError."""
         manifest, name = cls(), manifest_name(number)
         for block in read_blocks(io.BytesIO(store.get(name)), f"{store}/{name}", _MANIFEST_MAGIC):
             manifest.add(block)
@@ -135,7 +135,7 @@ def encode_messages(blocks: Iterable[backup_pb2.Block]) -> bytes:
 
 
 def decode_messages(store: ObjectStore, stored: backup_pb2.StoredObject) -> list[backup_pb2.Block]:
-    """Read the blocks of messages in an object, and check them. Raises MissingError and BackupFileError."""
+    """Download an object, verify it, and return its blocks. Raises ObjectMissingError, BackupFileError."""
     where = f"{store}/{stored.name}"
     blocks = list(read_blocks(io.BytesIO(store.get(stored.name)), where, _DATA_MAGIC))[:-1]
     checksum = 0

@@ -2,9 +2,9 @@
 
 Manifests are deleted first, so every listed backup still has its objects if pruning is interrupted.
 
-A backup that runs meanwhile is safe without a lock. Its own objects have a number above all manifests, unless
-another backup has already overtaken it. The older objects that it needs are named by the newest manifest,
-which always stays.
+A concurrent backup is safe without a lock. The objects that it uploads have a higher number than any
+manifest, so they are not deleted, unless another backup has already finished first. The older objects that it
+reuses are listed in the newest manifest, which is never deleted.
 
 A restore takes its lease and then reads the manifest. Pruning deletes the manifest and then checks the leases
 again. Either the restore finds no manifest, or its objects are kept.
@@ -42,7 +42,8 @@ def prune(store: ObjectStore, lease: StorageLease, keep: int, note: Callable[[st
             kept.add(number)
         needed = {each.name for number in kept for each in BackupManifest.load(store, number).objects()}
     except ObjectMissingError:
-        # A newer backup may need objects that only the missing manifest would have listed.
+        # A concurrent backup has pruned this manifest. That backup is newer, and may need objects that the
+        # manifests we can still read do not list.
         note(f"another backup deletes old ones in {store}, so this one does not")
         return []
     deleted = [number for number in existing if number not in kept]

@@ -125,7 +125,7 @@ class ObjectBackupReader:
         """
         manifest = self.manifest(until, leased=True)
         wanted = [
-            # A restore may need dead letters that are newer than the time.
+            # Do not cut dead-letter streams at `until`: restored queues may refer to newer dead letters.
             (each, objects_until(each.objects, None if each.stream.endswith(DEAD_LETTER_SUFFIX) else until))
             for each in manifest.all_partitions()
             if not streams or _is_or_follows(each.stream, streams)
@@ -224,12 +224,12 @@ def _joined(before: BackupManifest, after: BackupManifest, until: int) -> Backup
     """Build a manifest of the streams at `until` from an earlier (possibly empty) and a later backup."""
     joined = BackupManifest(summary=after.summary)
     deleted = {gap.stream for gap in after.gaps if gap.deleted}
-    latest = set[str]()  # the streams whose state is that of the later backup
+    latest = set[str]()  # the streams whose state is taken from the later backup
     for name in sorted({**before.streams, **after.streams}):
         old, new = before.streams.get(name), after.streams.get(name)
         if old is None:
             assert new is not None
-            # A restored stream has messages that are older than itself.
+            # Check the message times too: a restored stream has messages older than its creation time.
             firsts = (each.objects[0] for each in after.partitions.get(name, {}).values() if each.objects)
             is_later = new.created > until and all(each.first_time > until for each in firsts)
             if is_later and name.removesuffix(DEAD_LETTER_SUFFIX) not in latest:  # queues need dead letters
@@ -275,7 +275,8 @@ def _extend(joined: BackupManifest, name: str, after: BackupManifest) -> None:
         if new.erasures != old.erasures and not (
             known.forgotten <= old.erasures and new.erasures <= known.forgotten + len(known.offsets)
         ):
-            # Not all erased offsets are known. The later backup has read the partition again, and lacks them.
+            # The manifest does not list all erased offsets. The later backup has reread the partition and
+            # omits the erased messages, so use its objects instead of the earlier ones.
             _end_before(old, new.first_offset)
         last = old.objects[-1].last_offset if old.objects else -1
         old.objects.extend(each for each in new.objects if each.last_offset > last)

@@ -27,9 +27,10 @@ from liftbridge.backup.reporting import BackupError, BackupFailureKind
 
 OBJECTS_PER_PAGE = 1000
 """The maximum number of objects in one list response or one delete request."""
-# A wrong endpoint must fail fast. One that has responded before gets time for a restart or a slow network.
+# A wrong endpoint must fail fast. Once an endpoint has responded, the longer limits below apply, to allow for
+# a restart or a slow network.
 _FAIL_FAST_LIMITS = timedelta(seconds=15), {"max_retries": 2, "retry_timeout": timedelta(seconds=10)}
-# The backoff is random and may stay short, so only the time limits the retries.
+# The library's backoff is random and may stay short, so retries are limited by time and not by count.
 _RETRY_LIMITS = timedelta(minutes=5), {"max_retries": 1 << 20, "retry_timeout": timedelta(minutes=3)}
 
 _T = TypeVar("_T")
@@ -105,7 +106,7 @@ class StorageAddress:
         path = "/".join(filter(None, (found[3] or "").split("/")))
         if {".", ".."} & set(path.split("/")):
             raise StoreError(
-                "a path in object storage has no . or ..; leave them out", BackupFailureKind.USAGE
+                "a path in object storage cannot contain . or ..; leave them out", BackupFailureKind.USAGE
             )
         return cls(found[1], found[2], path, None if found[4] is None else int(found[4]))
 
@@ -131,7 +132,7 @@ class ObjectStore:
             name: text for name, text in os.environ.items() if name.startswith(self._provider.prefix)
         }
         _check_variables(self._variables, self._provider)
-        # The last one is the most specific.
+        # If several endpoint variables are set, the last one in `endpoints` wins as the most specific.
         self._endpoint = next(filter(None, map(self._variables.get, self._provider.endpoints[::-1])), "")
         self._hasty, self._patient = self._open(*_FAIL_FAST_LIMITS), self._open(*_RETRY_LIMITS)
         self._answered = False
@@ -158,14 +159,14 @@ class ObjectStore:
         return self._call("use", lambda: from_url(url, client_options=options, retry_config=retries))
 
     def put(self, name: str, data: bytes, *, new: bool = False) -> None:
-        """Write an object. With `new`, raises TakenError if it exists."""
+        """Write an object. With `new`, raises ObjectExistsError if it exists."""
         mode = "create" if new else "overwrite"
         self._request(f"write {name} to", lambda at: at.put(name, data, mode=mode, use_multipart=False))
         with self._lock:
             self.sent += len(data)
 
     def get(self, name: str, most: int | None = None) -> bytes:
-        """Read an object, or its first bytes. Raises MissingError."""
+        """Read an object, or its first bytes. Raises ObjectMissingError."""
         options = {} if most is None else {"range": (0, most)}
         return self._request(f"read {name} from", lambda at: bytes(at.get(name, options=options).bytes()))
 
@@ -206,7 +207,7 @@ class ObjectStore:
         except _StorageBusyError:
             if hasty or at is self._patient:
                 raise
-            result = self._call(doing, lambda: request(self._patient))  # the endpoint is right
+            result = self._call(doing, lambda: request(self._patient))  # the endpoint is right, just busy
         self._answered = True
         return result
 
@@ -242,7 +243,7 @@ class ObjectStore:
         if _WRONG_REGION.search(text):
             region = _tag("Region", text) or "that of the bucket"
             return f"the bucket is in another region; set AWS_REGION to {region}", BackupFailureKind.USAGE
-        if "(code: AccessDenied)" in text:  # of one object in a deletion that was answered with 200
+        if "(code: AccessDenied)" in text:  # a bulk delete reports per-object errors with status 200
             return (
                 f"{endpoint} answers AccessDenied; allow that in the bucket's policy",
                 BackupFailureKind.DENIED,
@@ -354,13 +355,13 @@ def _tag(name: str, text: str) -> str:
 def _check_variables(variables: Mapping[str, str], provider: _StorageProvider) -> None:
     """Reject variables that would make the library panic or print them. Raises StoreError."""
     for name, text in variables.items():
-        # The key of a service account is a whole document.
+        # Skip the key of a service account: it is a JSON document, with spaces and quotes.
         in_requests = re.search(r"KEY|TOKEN|REGION|ENDPOINT|URL", name) and "SERVICE_ACCOUNT" not in name
         if in_requests and not name.endswith("_FILE") and not re.fullmatch(r"[!#-&(-~]*", text):
             text = f"{name} has a blank, a quote, a line end or another character that it cannot have"
             raise StoreError(f"{text}; set it again", BackupFailureKind.USAGE)
         if name in provider.endpoints and not _is_endpoint(text):
-            text = f"{name} is no endpoint; write https://HOST or http://HOST:PORT, without credentials"
+            text = f"{name} is no endpoint URL; write https://HOST or http://HOST:PORT, without credentials"
             raise StoreError(text, BackupFailureKind.USAGE)
 
 

@@ -60,9 +60,7 @@ async def back_up(
     """
     address = StorageAddress.of(url)
     if address.number is not None:
-        raise BackupError(
-            f"a backup gets the next number by itself; write -o {address}", BackupFailureKind.USAGE
-        )
+        raise BackupError(f"backups are numbered automatically; write -o {address}", BackupFailureKind.USAGE)
     store = ObjectStore(address)
     lease = StorageLease(store, "backup", time.time_ns())
     try:
@@ -80,7 +78,7 @@ async def back_up(
 
 
 async def _wait_for_others(store: ObjectStore, lease: StorageLease, reporter: BackupReporter) -> None:
-    """Wait until earlier backups finish or expire. Raises BackupError if one renews its lease."""
+    """Wait for the leases of earlier backups to end. Raises BackupError if one is still running."""
     first: dict[str, float] = {}
     while True:
         earlier = {
@@ -144,7 +142,8 @@ class BackupAttempt:
         self.messages, self.saved = uploads.messages, backup.saved
         self._summarize(backup.manifest, complete=fault is None)
         await _blocking(self._commit, backup.manifest)
-        # No other attempt at this backup or the previous one can succeed now, so their objects are garbage.
+        # Earlier attempts with this backup's number or the previous one can no longer succeed, so their
+        # objects are garbage unless a manifest lists them.
         named = {each.name for manifest in (base, backup.manifest) for each in manifest.objects()}
         decided = base.summary.number, summary.number
         self._left = [name for name in listed if backup_of(name) in decided and name not in named]
@@ -169,10 +168,12 @@ class BackupAttempt:
         if not base.summary.number:
             return
         where = f"{self.store}#{base.summary.number}"
-        # After a disaster, a timer would replace the backups with those of an empty cluster.
+        # If the cluster was lost and recreated empty, scheduled backups with `--keep` would otherwise replace
+        # the good backups with empty ones.
         if base.summary.cluster_id != (await self._client.cluster.status()).cluster_id and not self._full:
             raise BackupError(
-                f"{where} is of another cluster; choose another path, or give --full once to go on there",
+                f"{where} is a backup of another cluster; choose another path, or give --full once to keep "
+                "using this one",
                 BackupFailureKind.EXISTS,
             )
         covered = {*names, *(name + DEAD_LETTER_SUFFIX for name in names)}
@@ -205,7 +206,8 @@ class BackupAttempt:
             if manifests.summary(store, number).run != self.summary.run:
                 raise self._overtaken() from None
         if max(manifests.numbers(store), default=0) > number and not self._has_successor():
-            # The number was free only because `--keep` has deleted its manifest, and these objects with it.
+            # A newer backup exists that is not based on ours. Our number was free only because its `--keep`
+            # had deleted the manifest with that number, and it has deleted our objects too.
             store.delete([manifest_name(number)])
             raise self._overtaken()
 
@@ -230,5 +232,5 @@ class BackupAttempt:
             if keep is not None:
                 text = f"{store}#{number} is made, but --keep has failed: {error}"
                 raise BackupError(text, error.failure) from None
-            self._reporter.note(f"what earlier backups have left behind stays: {error}")
+            self._reporter.note(f"the leftovers of earlier backups could not be deleted: {error}")
         return []

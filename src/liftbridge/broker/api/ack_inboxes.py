@@ -1,9 +1,10 @@
 """Validates the ack inboxes that clients choose.
 
-The server publishes the ack to that NATS subject with its own permissions, and the ack contains text from the
-client. An inbox therefore must not be one of the servers' own subjects. With authorization, it must not be
-the subject of a stream either, because the client could then write to a stream without permission. Without
-authorization, every client may publish everywhere, and recording acks in a stream is legitimate.
+The server publishes each ack to the inbox, a NATS subject, with its own permissions, and the ack contains
+text from the client. An inbox therefore must not be one of the servers' own subjects. With authorization, it
+must not be the subject of a stream either, because the client could then write to a stream without
+permission. Without authorization, every client may publish everywhere, and recording acks in a stream is
+legitimate.
 
 Tests: tests/system/server/test_server_rights.py.
 """

@@ -54,7 +54,7 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, inv
 # How long a call waits for new leaders. This is shorter than the client's timeout; the change itself
 # continues in the background.
 LEADER_CHANGE_TIMEOUT = 5.0
-# How long a call then waits for the new leaders to accept messages.
+# How long a call waits for newly elected leaders to accept messages.
 READY_TIMEOUT = 2.0
 RETRY_DELAY = 0.1
 # The maximum number of leader changes in one operation.
@@ -135,7 +135,7 @@ class ClusterAdmin:
         return placed_by_hand(state, moves)
 
     def _possible_changes(self, wanted: Mapping[PartitionKey, str]) -> list[LeaderChange]:
-        """Return those of the wanted leader changes that are still pending and can be made now."""
+        """Return the wanted leader changes that are still pending and can be made now."""
         found = []
         for where, leader in wanted.items():
             partition = self._partition(where)
@@ -146,8 +146,8 @@ class ClusterAdmin:
     async def _change_leaders(self, changes: Sequence[LeaderChange]) -> None:
         """Transfer the leadership of the partitions that have a live leader.
 
-        The others have to wait for the controller, which compares the logs of their replicas before an
-        election, because a disk may have lost messages.
+        Leaderless partitions have to wait for the controller. It compares the logs of their replicas before
+        an election, because a disk may have lost messages.
         """
         led = []
         for change in changes:

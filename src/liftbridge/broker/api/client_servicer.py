@@ -190,7 +190,7 @@ class ApiServicer(PublishServicer):
             raise status
         response = api_pb2.FetchPartitionMetadataResponse()
         describe_partition(response.metadata, partition)
-        # The response message has no fields for these values.
+        # The response message has no fields for these values, so they are sent as trailing metadata.
         request.trailing = (
             ("liftbridge-written-offset", str(partition.data.written_offset)),
             ("liftbridge-synced-offset", str(partition.data.synced_offset)),
@@ -237,7 +237,7 @@ class ApiServicer(PublishServicer):
             if consumer.groupId and partition.state is not ReplicaState.LEADING:
                 raise rpc_error(
                     StatusCode.INVALID_ARGUMENT,
-                    "a consumer of a group reads from the leader; not readISRReplica",
+                    "a consumer of a group reads from the leader, and cannot use readISRReplica",
                 )
             if consumer.groupId:
                 self._groups.fences.check(partition, consumer)
@@ -355,8 +355,8 @@ class ApiServicer(PublishServicer):
     async def FetchConsumerGroupAssignments(
         self, input_message: api_pb2.FetchConsumerGroupAssignmentsRequest, request: Request
     ) -> api_pb2.FetchConsumerGroupAssignmentsResponse | MessageFrames:
-        # Do not wait for a successor: members must notice a dead coordinator, because their reports trigger
-        # its replacement.
+        # Fail at once if the coordinator is down, instead of waiting for a new one. It is replaced only after
+        # members have noticed the failure and reported it.
         local = partial(self._assignments, input_message)
         return await self.forwarder.unary(request, input_message, local, waits=False)
 

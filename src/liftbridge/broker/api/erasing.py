@@ -45,7 +45,7 @@ PLAN_ERASURE = "streams.plan_erasure"
 ERASURE_STATE = "streams.erasure_state"
 # How long a call waits for the replicas to finish erasing. A client repeats the call to wait longer.
 ERASE_TIMEOUT = 2.0
-# The additional time that the response of a replica may take.
+# Extra time for a replica's response to arrive, on top of the time that it waits for its erasure.
 RESPONSE_TIMEOUT = 2.0
 
 _logger = logging.getLogger("liftbridge.cleaner")
@@ -175,8 +175,8 @@ class EraseHandler:
     ) -> EraseMessages:
         """Build the erasure operation.
 
-        If the list of erasures in the metadata would grow too long, the operation also says how many of them
-        all replicas have completed, so that the metadata can drop those.
+        The metadata lists recent erasures. If that list would grow too long, the operation also carries the
+        number of erasures that all replicas have completed, so that these can be dropped from the list.
         """
         states = {}
         if model.erasures.offsets and len(model.erasures.offsets) + len(offsets) > KEPT:
@@ -262,7 +262,7 @@ class EraseHandler:
 
 
 def _empty_offsets(log: Log, offsets: Sequence[int]) -> list[int]:
-    """Return those offsets at which a log has no message. Damaged ranges count as not empty. Blocks."""
+    """Return the offsets at which a log has no message. Damaged ranges count as not empty. Blocks."""
 
     def has(offset: int) -> bool:
         try:

@@ -102,8 +102,8 @@ class GroupAdmin:
             entry = response.positions.add(stream=where[0], partition=where[1])
             if where in before:
                 entry.before = max(before[where], -1)
-            # If the bounds are unknown, so is the offset of the oldest message, but FROM_OLDEST does not
-            # need it.
+            # Only a reset to the earliest offset gets here with unknown bounds. It is then stored as
+            # FROM_OLDEST, which needs no offset.
             entry.after = await self._target(request, where, bounds.get(where, OffsetRange(0, 0))) - 1
         if not request.dry_run:
             positions = {

@@ -2,8 +2,8 @@
 
 Each server reports the positions that are stored in the partitions of `__cursors` that it leads. Exactly one
 server of a cluster therefore reports a group's lag in a given partition, whether or not the group has
-members. A partition without a position has no cursor; it is reported by the server that would store the
-cursor, if that server has another cursor of the group in the same stream.
+members. A partition in which the group has no position yet is reported by the server that would store its
+cursor, provided that this server holds another cursor of the group in the same stream.
 
 A scrape must not wait for other servers, so a background task refreshes the values. Idle partitions of
 `__cursors` are paused, and the task must not keep resuming them. Since positions cannot change during a
@@ -47,7 +47,7 @@ class GroupLag:
 
 
 class GroupLagMonitor:
-    """The task that keeps `current`, the lag of groups whose cursors this server leads, up to date."""
+    """The task that refreshes `current`: the lag of the groups whose cursors this server stores."""
 
     def __init__(
         self, broker: str, state: ClusterState, listing: CursorListing, offsets: PartitionOffsets

@@ -62,7 +62,8 @@ class GroupStartWriter:
         self._missing_cursors = missing_cursors
         self._listing = listing
         self._offsets = offsets
-        # By group and stream name: the stream's UUID, and how many of its partitions have a stored start.
+        # Keyed by group and stream name: the stream's UUID, and how many of its partitions have a stored
+        # start.
         self._begun: defaultdict[str, dict[str, tuple[uuid.UUID, int]]] = defaultdict(dict)
         self._storing: dict[str, trio.Lock] = {}
 
@@ -77,7 +78,7 @@ class GroupStartWriter:
                 if new := self._incomplete_streams(group, names):  # another request may have stored them
                     await self._store(group, new, start)
         except (MetadataError, RpcFailedError) as error:
-            # The client stores the start of each partition when it reads it.
+            # As a fallback, the client stores a partition's start position when it first reads it.
             _logger.warning("the start of group %s is not stored yet: %s", group, error)
         finally:
             if not lock.statistics().tasks_waiting and not lock.locked():
@@ -110,7 +111,8 @@ class GroupStartWriter:
         }
         missing: dict[StreamPartition, api_pb2.GroupStart] = {}
         for stream in streams:
-            # A group without any position was deleted, and starts afresh.
+            # If the group has no position in the stream, its positions were deleted. Ignore the stored
+            # partition count then, so that the group starts afresh.
             count = counts.get((stream.name, 0), 0) if stream.name in read else 0
             async for partition in in_slices(stream.partitions):
                 where = stream.name, partition.id

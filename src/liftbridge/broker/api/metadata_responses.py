@@ -37,7 +37,7 @@ from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 # How many partitions are checked before yielding to other tasks. This takes about 1 ms if few have changed.
 PARTITIONS_PER_SLICE = 512
 
-# Full responses are shared for at most this many different addresses of this server.
+# The maximum number of shared full responses. There is one per advertised address and client network.
 MAX_SHARED_RESPONSES = 16
 
 # Field numbers of FetchMetadataResponse, of StreamMetadata, and of the entries of a map.
@@ -67,8 +67,8 @@ class MetadataResponseBuilder:
         self._known: dict[str, _EncodedStream] = {}
         self._encoding = trio.Lock()
         self._external = ExternalAddresses(own.external)
-        # The key is this server's address and the client's network, which determine the addresses in
-        # a response.
+        # Keyed by this server's advertised address and the client's network, which together determine the
+        # addresses in a response.
         self._everything: dict[tuple[Address, int], CoalescedCall[MessageFrames]] = {}
 
     async def of_cluster(self, request: api_pb2.FetchMetadataRequest, authority: str = "") -> MessageFrames:
@@ -210,8 +210,8 @@ class _EncodedStream:
                 mirrorSource=stream.mirror.source, mirrorStream=stream.mirror.stream
             )
             self._head += copied.SerializeToString()
-        # By partition id: the values that were last encoded, the encoding of the fields that come from the
-        # cluster metadata, and the complete encoded entry.
+        # Indexed by partition id: the values that were last encoded, the encoding of the fields that come
+        # from the cluster metadata, and the complete encoded entry.
         self._seen: list[object] = []
         self._models: list[tuple[PartitionModel, bytes]] = []
         self._partitions: list[bytes] = []

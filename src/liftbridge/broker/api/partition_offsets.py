@@ -148,7 +148,7 @@ class PartitionOffsets:
                 try:
                     raw = await self._ask(leader, COUNT, query)
                 except NoResponseError:
-                    return  # the leader is too old to count, or has just died
+                    return  # the leader's version cannot count, or it has just died
                 counts = internal_pb2.CursorPage.FromString(raw).cursors
                 for position, each in zip(part, counts, strict=True):
                     if each.offset >= 0:
@@ -229,7 +229,7 @@ class PartitionOffsets:
 
 
 def _range(partition: Partition, position: int) -> tuple[Log, int, int] | None:
-    """Return the log and the range of committed offsets after a position, or None unless it is led here."""
+    """Return the log and the committed offset range after a position, or None if not the leader."""
     if partition.state is not ReplicaState.LEADING or not partition.data.is_open:
         return None
     return (

@@ -2,7 +2,7 @@
 
 All three pass their requests to the publish pipeline (native/wire/publish.pxi), which validates, sends and
 answers them. This normally happens inline while the socket is read, without waking a task. If a request has
-to wait for something (an `PublishObstacle`), the pipeline stops before it; the call's task then waits here
+to wait for something (a `PublishObstacle`), the pipeline stops before it; the call's task then waits here
 and feeds the request again.
 
 Invariant: the task of a call and the reader of its socket never publish at the same time.
@@ -52,7 +52,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 
 # How long PublishAsync waits for acks when too many are outstanding, and after the client's last message.
 ACK_TIMEOUT = 5.0
-# The wait for the last acks during shutdown, which closes all calls after one second.
+# How long to wait for outstanding acks during shutdown, which closes all calls after one second.
 SHUTDOWN_ACK_TIMEOUT = 0.8
 # The response to a publish without an ack, with its length prefix.
 NO_ACK = message_frame(api_pb2.PublishResponse().SerializeToString())
@@ -103,8 +103,8 @@ class _InlinePublishCallback:
 class _CachedPermissions(NamedTuple):
     """The permissions and quota meter that the inline calls on one connection share.
 
-    They are valid for calls with the same `metadata`, while the route table has this `version`, and
-    `until` a time.
+    They stay valid for calls with the same `metadata`, as long as the route table has this `version` and the
+    time `until` has not passed.
     """
 
     template: PublishCall[None]
@@ -176,7 +176,7 @@ class PublishServicer(api_grpc.APIServicer):
             try:
                 frames = frames[await self._publisher.feed(call, frames, failure) :]
             finally:
-                call.owner.answers.set()  # refused requests have responses too
+                call.owner.answers.set()  # send the error responses of refused requests
             failure = None
             if call.obstacle is PublishObstacle.NO_OBSTACLE:
                 continue
@@ -235,7 +235,7 @@ class PublishServicer(api_grpc.APIServicer):
         return True
 
     def _open_inline(self, owner: Owner, rpc: InlineCall) -> PublishCall[Owner] | None:
-        """Open a pipeline call, or return None if the guard must first identify the client."""
+        """Open a pipeline call, or return None if the client must be authenticated first."""
         authorizer, version = self._authorizer, self._publisher.routes.version
         if authorizer is None and self._quotas.publishing is None:
             return self._publisher.open(owner, unary=True)
@@ -364,12 +364,12 @@ class PublishServicer(api_grpc.APIServicer):
     def _failure(self, answer: bytes, stream: str) -> RpcFailedError:
         """Convert an error response of the pipeline to the status of a unary call.
 
-        The stream name is added only here, because released clients would misinterpret some names in the
-        errors of `PublishAsync`.
+        The stream name is added only for unary calls. Released clients match on the error text of
+        `PublishAsync`, and a stream name in that text could cause a false match.
         """
         error = api_pb2.PublishResponse.FromString(answer[PREFIX_SIZE:]).asyncError
         status, text = _STATUS_OF_ERROR.get(error.code, StatusCode.UNKNOWN), error.message
-        if text == ACKS_LOST:  # its reason, OUTCOME_UNKNOWN, is shared by errors that keep the status UNKNOWN
+        if text == ACKS_LOST:  # match the text, because other errors share its reason, OUTCOME_UNKNOWN
             status = StatusCode.DEADLINE_EXCEEDED  # clients already handle acks that time out
         elif error.code == _Error.NOT_FOUND:
             if not stream:

@@ -31,7 +31,8 @@ from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 MAX_GROUP_BYTES = 255
 MAX_WORKER_BYTES = 128
 MAX_CREDIT = 10_000
-# The limit for each list of jobs in a request. Twice as many lost jobs may wait for a worker to read them.
+# The maximum length of each list of jobs in a request. A worker's call fails if it has more than twice as
+# many unread notices of lost jobs.
 MAX_OFFSETS = 50_000
 MIN_LEASE_MS, MAX_LEASE_MS = 1000, 3_600_000
 MAX_DELIVER = 1_000_000
@@ -169,7 +170,7 @@ async def _receive(
 
 
 def _take(queue: RunningQueue, sender: WorkResponseSender, data: bytes | bytearray | memoryview) -> int:
-    """Handle a buffer of complete requests, and return the number of bytes consumed, which is all."""
+    """Handle a buffer of complete requests, and return its length, since all of it is consumed."""
     try:
         _handle(queue, sender, _decode(data))
     except RpcFailedError as error:

@@ -12,8 +12,8 @@ A killed client leaves an unfinished stream, which the next restore replaces. Th
 mark such a stream: all its partitions have been read-only since the exact nanosecond of its creation. A
 restore ends when a partition becomes writable.
 
-The client chooses a restore id, from which the stream's UUID is derived. A restore that was replaced but is
-still running therefore cannot write to the stream of its successor.
+The client chooses a restore id, from which the stream's UUID is derived. If a second restore replaces the
+stream while the first is still running, the first therefore cannot write to the new stream.
 
 Invariants:
 - Messages are restored only into a read-only partition, at or after the end of its log.
@@ -73,7 +73,8 @@ from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 # How long the creation of a stream waits for the leaders.
 LEADER_TIMEOUT = 10.0
-# How many times a restore creates its stream, if messages arrive before the stream is read-only.
+# How many times a restore tries to create its stream. It starts over if a message arrives before the stream
+# has become read-only.
 CREATE_ATTEMPTS = 5
 
 _logger = logging.getLogger(__name__)
@@ -320,7 +321,7 @@ def stream_ids(restore_id: bytes) -> list[uuid.UUID]:
     if not restore_id:
         return [uuid.uuid4() for _ in range(CREATE_ATTEMPTS)]
     if len(restore_id) != 16:
-        raise invalid(f"the id of a restore has 16 bytes, not {len(restore_id)}")
+        raise invalid(f"the id of a restore must have 16 bytes, not {len(restore_id)}")
     return [uuid.uuid5(uuid.UUID(bytes=restore_id), str(attempt)) for attempt in range(CREATE_ATTEMPTS)]
 
 

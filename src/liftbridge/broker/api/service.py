@@ -198,8 +198,8 @@ class ApiService(Service):
         await self._metadata.cluster.transfer_leadership(
             self._partitions.transfer.transfer_all, self._partitions.readiness.wait
         )
-        # A removed server has no leadership left to transfer, but may still hold messages for the next leader
-        # of its last one.
+        # A server that was removed from the cluster leads nothing any more, but may still hold messages that
+        # it must hand to the new leaders of its former partitions.
         await self._services[ReplicationService].held_messages.wait_all_taken()
         with trio.move_on_after(HEALTH_NOTIFY_TIMEOUT):
             await health.wait_notified()

@@ -20,7 +20,7 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import internal_pb2, queue_state_pb2
 
-# Shorter than the timeout of a client's call, so that the client learns the reason.
+# The timeout for listing queues. It is shorter than a client's timeout, so the client sees our error.
 LIST_TIMEOUT = 4.0
 
 

@@ -124,8 +124,9 @@ class StreamAdmin:
     async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStream]) -> None:
         """Make the leaders subscribe to their private subjects before an edit turns `nats-plain` on.
 
-        Storing "off" makes them subscribe (`partitions/plain_subjects.py`). A stored "off" does not prove
-        that they have done so, because an earlier request may have failed after storing it.
+        Explicitly storing `nats_plain=False` makes the leaders subscribe (`partitions/plain_subjects.py`).
+        Finding that value already stored does not prove that they have done so, because an earlier request
+        may have failed after storing it.
         """
         await self._controller.refresh()
         state = self._controller.state
@@ -150,7 +151,7 @@ class StreamAdmin:
     async def _unconfirmed_leaders(self, stream: Stream) -> list[str]:
         """Wait until the leaders of a stream confirm their NATS subscriptions, and return those that do not.
 
-        `Readiness.wait` would not do, because it skips leaders that are unreachable. Paused and leaderless
+        `Readiness.wait` is not enough, because it skips unreachable leaders. Paused and leaderless
         partitions need no confirmation: their next leader starts with the current metadata.
         """
         state, confirmed = self._controller.state, set[str]()

@@ -38,7 +38,7 @@ from liftbridge.util.words import BEGUN_CURSORS, GROUP_CURSORS
 MAX_POSITIONS = 20_000
 # How long the leader of a partition of `__cursors` may take to return all its pages.
 CURSORS_TIMEOUT = 2.5
-# The timeout for describing the work queues. It exceeds their own timeout of three seconds per partition.
+# The timeout for describing all work queues. It exceeds `QueueAdmin`'s three seconds per partition.
 QUEUES_TIMEOUT = 4.0
 
 _Response = cluster_pb2.DescribeReadersResponse
@@ -53,7 +53,7 @@ class _CursorPositions:
     count: int = 0
 
     def add(self, cursor: internal_pb2.Cursor) -> bool:
-        """Add a cursor if it is of the kind that is collected here. Returns False if the limit is reached."""
+        """Add a cursor if it is of the collected kind. Returns False once `MAX_POSITIONS` is reached."""
         if cursor.offset == NO_POSITION or cursor.cursor_id.startswith(GROUP_CURSORS) != self.of_groups:
             return True
         if cursor.cursor_id.startswith(BEGUN_CURSORS):

@@ -5,9 +5,9 @@ history. The copier therefore makes each Subscribe call itself. Once the call is
 server which stream it is reading, and compares the two histories (`history.py`). Any leader change in the
 source ends the call.
 
-A subscription does not report that its last offsets have no messages, for example because they have
-expired. A copier that is behind therefore sets a stop offset. When the source reaches it, the mirror
-continues after it.
+A subscription gives no signal when the last offsets of a partition have no messages, for example because they
+have expired. A copier that is behind therefore sets a stop offset. When the source reports that it has
+reached the stop offset, the mirror continues after that offset.
 
 Invariants:
 - Only messages that the source has committed are copied, and only into the history to which they belong.
@@ -50,7 +50,8 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import Backoff
 
 FIRST_BACKOFF, MAX_BACKOFF = 0.05, 2.0
-# A failure is reported as a problem only after this long, so that an election in the source is not.
+# A failure is reported as a problem only after this long, so that a leader election in the source cluster
+# raises no alert.
 PROBLEM_DELAY = 5.0
 # After this long without a message, the copier checks whether its subscription has stalled.
 IDLE_TIMEOUT = 3.0
@@ -86,7 +87,7 @@ class MessageCopier:
         self._sources, self._creation = sources, creation
         self._failing_since: float | None = None
         self._backoff = Backoff(FIRST_BACKOFF, MAX_BACKOFF)
-        self._caught_up = False  # the last subscription has reached its stop, so the next one needs none
+        self._caught_up = False  # the last subscription reached its stop offset, so the next needs none
 
     async def run(self) -> None:
         """Copy until the leadership ends, or the mirror stops or diverges."""
@@ -162,7 +163,7 @@ class MessageCopier:
         there, following = metadata.stream.partitions[self._number], target.next_offset
         closed = there.paused or (there.readonly and not metadata.stream.mirrorSource)
         if closed and target.progress.copying and end_of(there) == following:
-            # A subscription would end at once, or keep the source from pausing.
+            # Do not subscribe: the subscription would end at once, or keep the source partition from pausing.
             await self._note_source_metadata(source, metadata)
             await trio.sleep(METADATA_POLL_INTERVAL)
             source.router.forget(source.name)
@@ -288,7 +289,10 @@ class MessageCopier:
         await self._target.skip_to(offset, removed=removed)
 
     async def _keep_confirmation(self, reading: _SourceSubscription) -> None:
-        """Record that an unclean election lost nothing, before retention removes the evidence."""
+        """Record that the source's unclean election lost none of the mirror's messages.
+
+        The comparison cannot be repeated later, because retention may remove the compared message.
+        """
         if reading.unclean_epoch and reading.history.confirmed:
             await self._target.keep(SourceCheck(self._number, reading.unclean_epoch))
             reading.unclean_epoch = 0

@@ -107,8 +107,8 @@ class MirrorCreator:
             source=source.name, warnings=self._warnings(wanted.name, exported), dry_run=request.dry_run
         )
         stream = self._controller.state.streams.get(wanted.name)
-        # The mirror of a dead-letter stream may already have been created automatically, just after
-        # its parent.
+        # The mirror of a dead-letter stream may exist already, because it is created automatically soon after
+        # the mirror of its parent stream.
         if not (_copies(stream, wanted.mirror) and has_server_subject(wanted.name, wanted.subjects[0])):
             self._check(wanted)
             if request.dry_run:
@@ -160,7 +160,7 @@ class MirrorCreator:
         if self._controller.state.in_effect(FOLLOWING_LEVEL):
             own = {*overrides.given(), *([OWN_SUBJECTS] if own_subject else [])}
             followed = Followed(subjects, frozenset(own), all_state=description.has_all_state)
-        # A temporary outage must not reduce the replication factor for good.
+        # Count servers that are down too, so that an outage does not permanently reduce the replica count.
         servers = self._controller.planned_brokers
         return _MirrorDefinition(
             name,

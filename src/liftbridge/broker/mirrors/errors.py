@@ -1,7 +1,7 @@
-"""Converts errors into problems, each with a cause and advice, that explain why a mirror is not copying.
+"""Converts errors into problem reports that explain why a mirror is not copying, and what to do.
 
-Invariant: the problem of a mirror always marks its partition as able to store and be read. A different leader
-would not help, and readers need the copy most when the source is gone.
+Invariant: a mirror's problem report never marks its partition as failed for writes or reads. Electing another
+leader would not help, and readers need the copy most when the source is gone.
 
 Tests: tests/system/server/test_server_mirrors.py.
 """

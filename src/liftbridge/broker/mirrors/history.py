@@ -43,14 +43,15 @@ class HistoryComparison:
     def check_end(self, source_next: int) -> None:
         """Compare the end offsets of both logs, before any message arrives. Raises SourceDivergedError.
 
-        Without an unclean election, a shorter source log proves nothing, because it may be that of
-        a deposed leader.
+        Without an unclean election, a shorter source log does not prove divergence, because the response may
+        come from a deposed leader.
         """
         if self._doubtful and not self.confirmed:
             if 0 < source_next < self._next_offset:
                 lost = f"{source_next} to {self._next_offset - 1}"
                 raise SourceDivergedError(f"has lost the offsets {lost} in an unclean election")
-            # If the anchor is not the mirror's last offset, the source may have different messages after it.
+            # If the mirror's log ends with a gap after its last message, the source may have new messages in
+            # that gap, so comparing the last message proves nothing.
             if self._anchor is None or self._start + 1 < self._next_offset or source_next == 0:
                 self._continue_without_anchor()
 
@@ -68,8 +69,7 @@ class HistoryComparison:
         self.confirmed = True
 
     def check_gap(self, following: int) -> None:
-        """Handle the report that the source has no more messages below `following`. Raises
-        SourceDivergedError."""
+        """Handle a gap in the source that ends at offset `following`. Raises SourceDivergedError."""
         if not self.confirmed and following > self._start:
             self._continue_without_anchor()
 

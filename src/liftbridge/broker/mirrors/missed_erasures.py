@@ -32,7 +32,7 @@ async def absent_ranges(
     subscription = client.subscribe(
         stream, partition, start=0, stop=end - 1, resume=True, keep_paused=True, on_gap=removed.append
     )
-    with suppress(lc.InvalidArgumentError):  # everything up to the end was removed
+    with suppress(lc.InvalidArgumentError):  # the source has removed the whole range
         async with subscription as messages:
             while batch := await messages.encoded_batch():
                 is_dense = offset_of(batch[-1]) - expected == len(batch) - 1

@@ -49,7 +49,7 @@ COPY_STATE = "mirrors.copy-state"
 # How long each step waits for the leaders, and how often it polls them.
 LEADERS_TIMEOUT = 10.0
 POLL_INTERVAL = 0.1
-# The timeout for the final copy of the consumer state without `catch_up`, when the source may be gone.
+# The timeout for the final copy of the consumer state. It is short, because the source may be gone.
 LAST_STATE_TIMEOUT = 5.0
 
 _STILL_COPIES = "is still a mirror, and goes on copying"
@@ -64,7 +64,7 @@ _logger = logging.getLogger("liftbridge.mirrors")
 
 
 class MirrorPromoter:
-    """The handler of `PromoteMirror`. `state_copier_of` finds the state copier of a partition 0."""
+    """The handler of `PromoteMirror`. `state_copier_of` looks up a mirror's running state copier."""
 
     def __init__(
         self,

@@ -150,7 +150,7 @@ class MirrorService(Service):
                         stopped_since = min(stopped_since, trio.current_time())
                 await trio.sleep(PARTITION_POLL_INTERVAL)
         del self._tasks[key]
-        self._changed.set()  # the leadership may already have returned
+        self._changed.set()  # this server may have become the leader again meanwhile
 
     def _leading(self, key: PartitionKey) -> Partition | None:
         """Return a partition if this server currently leads it as a mirror."""
@@ -170,7 +170,7 @@ class MirrorService(Service):
                     await MessageCopier(target, self._sources, self.creation).run()
                     nursery.cancel_scope.cancel()
         except Exception as error:
-            # No response from another cluster may crash this server.
+            # Catch everything: a bad response from the source cluster must not crash this server.
             _logger.exception("mirror %s has failed", partition)
             if self._leading(key) is partition:
                 report(

@@ -43,10 +43,10 @@ from liftbridge.util.file_watch import FileState, state_of
 
 # How often a mirror polls the source for its end offset.
 METADATA_POLL_INTERVAL = 1.0
-# This is long because a response may queue behind messages on a slow connection. PINGs detect a dead
-# connection much sooner.
+# The timeout for requests to a source. It is long because a response may queue behind messages on a slow
+# connection. HTTP/2 PINGs detect a dead connection much sooner.
 RESPONSE_TIMEOUT = 120.0
-# How often an idle mirror verifies the source's leader with another server there, and the timeout for that.
+# How often an idle mirror asks a second source server for the current leader, and that request's timeout.
 LEADER_CHECK_INTERVAL = 10.0
 LEADER_CHECK_TIMEOUT = 2.0
 OPTIONS = Options(timeout=5.0, connect_timeout=3.0, keepalive_interval=5.0, stream_window=2 << 20)
@@ -202,7 +202,7 @@ class SourceMetadata:
 
 
 def end_of(partition: api_pb2.PartitionMetadata) -> int:
-    """Return the next offset of a partition. For an empty one, it follows the high watermark."""
+    """Return the next offset of a partition, which for an empty one is the high watermark plus one."""
     return max(partition.newestOffset, partition.highWatermark) + 1
 
 
@@ -229,8 +229,7 @@ class SourceStream:
             raise source_error(self.source.name, self.name, error) from error
 
     async def metadata(self, connection: Connection, number: int, since: float) -> SourceMetadata:
-        """Return metadata from a partition's leader, reusing a response that was requested at
-        or after `since`.
+        """Return metadata from a partition's leader, cached if it was requested at or after `since`.
 
         The connection may lead to another server, which forwards the call. Raises RpcError, or MirrorError if
         the stream was replaced by another one of the same name.

@@ -56,10 +56,11 @@ POLL_INTERVAL = 2.0
 MAX_POLL_RATE = 20
 # How long a poll waits for the dead-letter mirror to catch up, and how often it checks.
 LETTERS_TIMEOUT, LETTERS_POLL_INTERVAL = 5.0, 0.05
-# Failing polls are reported as a problem only after this long, so that an election on either side is not.
+# Failing polls are reported as a problem only after this long, so that a leader election in either cluster
+# raises no alert.
 PROBLEM_DELAY = 10.0
-# How often the time of the copied state is stored in the metadata: while the state changes, and while it
-# is idle.
+# How often the timestamp of the last copied consumer state is saved in the metadata. The first interval
+# applies while that state is changing, and the second while it is idle.
 STORE_INTERVAL, IDLE_STORE_INTERVAL = 30.0, 600.0
 
 _logger = logging.getLogger("liftbridge.mirrors")
@@ -97,7 +98,7 @@ class MirrorStateCopier:
         self._target, self._services = target, services
         self._controller = services.controller
         self._polling = trio.Lock()
-        # None means that the mirror's own state must be read first
+        # The state imported so far. None means that it must first be read from this cluster.
         self._imported: dict[ItemKey, State] | None = None
         self._failing_since = math.inf
         self._store_at = trio.current_time() + IDLE_STORE_INTERVAL
@@ -137,7 +138,7 @@ class MirrorStateCopier:
         self._failing_since = min(self._failing_since, now)
         if error.problem.cause is ProblemCause.MIRROR_REFUSED:
             self.failure = error = _permanent(error.problem.reason, error.problem.advice)
-        # The copier reports a source that is unreachable or gone.
+        # An unreachable or deleted source is reported by the message copier, so do not report it twice.
         is_own = error.problem.cause is ProblemCause.MIRROR_STATE_STALE
         self._report(error.problem if is_own and now >= self._failing_since + PROBLEM_DELAY else None)
         if (followed := self._target.mirror().followed) is not None:
@@ -199,7 +200,7 @@ class MirrorStateCopier:
             ours = in_effect(stream, self._target.partition.settings).given()
             own = {name for name, value in ours.items() if value != wanted.get(name)}
             if stream.settings.encryption is None:
-                own.discard("encryption")  # nobody has chosen plain text
+                own.discard("encryption")  # the operator did not turn encryption off explicitly
             followed = Followed(own=frozenset(own if stream.subject == subjects[0] else {*own, OWN_SUBJECTS}))
         return replace(followed, subjects=subjects, all_state=description.has_all_state)
 
@@ -222,7 +223,7 @@ class MirrorStateCopier:
         *,
         with_letters: bool,
     ) -> tuple[int, bool]:
-        """Import changed state. Returns the state's time, and whether no partition was skipped."""
+        """Import changed state. Return the time up to which it is current, and whether it is complete."""
         stream, mirror = self._stream(), self._target.mirror()
         known = {n: end.committed for n, end in ends.items() if not mirror.check_of(n).divergence}
         partitions = range(definition_of(exported.description).partitions)
@@ -292,7 +293,7 @@ class MirrorStateCopier:
         await stores.erase(self._stream(), number, offsets, only_stored=True)
 
     async def _record(self, settings: StreamSettings, followed: Followed) -> None:
-        """Store the settings and `followed` in the metadata if they have changed or the state time is due."""
+        """Store the settings and `followed` in the metadata if they changed or a periodic update is due."""
         stream, before, state_ns = (
             self._stream(),
             self._target.mirror().followed,

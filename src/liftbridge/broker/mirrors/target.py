@@ -79,7 +79,7 @@ class MirrorWriter:
             self._uncommitted = 0
 
     async def store(self, messages: Sequence[api_pb2.Message], size: int) -> None:
-        """Append those messages that the log does not have yet. `size` is the total size of all, in bytes."""
+        """Append the messages that the log does not have yet. `size` is the byte size of `messages`."""
         if messages and messages[-1].offset >= self.next_offset:
             await self._begin_at(messages[0].offset)
             append_copies(self._leading, self._data.log, messages)
@@ -90,7 +90,7 @@ class MirrorWriter:
     async def skip_to(self, offset: int, *, removed: bool) -> None:
         """Advance the log to an offset before which the source has no more messages.
 
-        `removed` is true if retention or a purge has removed them, which is reported as a loss.
+        `removed` is true if retention or a purge removed the skipped messages, which is reported as a loss.
         """
         await self._begin_at(offset)
         first = self.next_offset

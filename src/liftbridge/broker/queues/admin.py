@@ -46,7 +46,7 @@ _PURGES = {
     pb.PurgeQueueRequest.QUEUE: PartitionRequest.DELETE,
     pb.PurgeQueueRequest.LOST: PartitionRequest.FORGET_LOST,
 }
-# Requests that have nothing to do in a partition where the queue has no state yet.
+# Requests that are no-ops in a partition where the queue has no stored state yet.
 _NEED_NO_STATE = (
     PartitionRequest.RETRY,
     PartitionRequest.PURGE_DEAD,
@@ -254,7 +254,8 @@ class QueueAdmin:
             raise rpc_error(StatusCode.UNIMPLEMENTED, f"this server does not know request {kind} for queues")
         key = name.stream, name.partition, name.group
         if kind in _NEW_FORMATS and self._leaders.state.stream(name.stream).mirror is not None:
-            # Loading the copied queue would stop its updates from the source.
+            # A loaded queue stops receiving state from the mirror's source, so refuse these changes unless a
+            # worker has already taken the queue over in this cluster.
             if (queue := await self._queues.get(key, create=False)) is None:
                 text = (
                     f"stream {name.stream!r} is a mirror, and this queue follows its source; change it "
@@ -280,8 +281,8 @@ class QueueAdmin:
     async def _list_dead(self, name: Name, request: pb.ListDeadJobsRequest) -> pb.ListDeadJobsResponse:
         partition, state, queue = await self._state(name)
         if queue is not None and queue.core.state.jobs.dying:
-            # These jobs already count as dead. If their dead letters cannot be stored, list the
-            # others anyway.
+            # Dying jobs already count as dead, so store their dead letters first. If that fails, list the
+            # other dead jobs anyway.
             with trio.move_on_after(DESCRIBE_TIMEOUT), suppress(RpcFailedError, MetadataError):
                 async with queue.dead_jobs.settled():
                     pass

@@ -4,8 +4,8 @@ A response is normally sent inline, in the read cycle that caused it. The call's
 worker's flow-control window is full. Until then the worker gets no more jobs, and status updates
 (confirmations and lost jobs) accumulate in its `WorkerCall`.
 
-Jobs never wait for a read quota, because their leases are running. Instead, a worker that has exceeded its
-quota gets no further jobs for a while, but still gets status updates.
+Jobs are never held back for a read quota once they are assigned, because their leases are already running.
+Instead, a worker that has exceeded its quota gets no further jobs for a while, but still gets status updates.
 
 Tests: tests/system/server/test_server_queues.py.
 """
@@ -72,8 +72,8 @@ class WorkResponseSender:
     def send_status(self, *, leased: bool) -> bool:
         """Send a status update. Returns False if it had to be buffered.
 
-        `leased` is whether this server holds the leader lease. Only then does the update let the worker keep
-        starting the jobs in its reserve.
+        `leased` is whether this server holds the leader lease. Only then does the update allow the worker to
+        keep starting the jobs that it has prefetched.
         """
         return self._send(self._encode_status((), leased), awaited=False)
 
@@ -81,7 +81,7 @@ class WorkResponseSender:
         """Send the encoded field `jobs`. Returns False if it had to be buffered. Requires the leader lease.
 
         Arguments:
-            with_news: whether to include a status update that is due anyway.
+            with_status: whether to include a status update that is due anyway.
             awaited: whether the worker is idle, in which case the jobs are flushed without waiting for the
                 end of the read cycle.
         """

@@ -66,7 +66,7 @@ async def _state_of(queue: RunningQueue, offset: int) -> pb.JobState:
 
 
 async def _unpack(queue: RunningQueue, offset: int) -> None:
-    """Load all delayed jobs from the span that contains an offset, if there is such a span."""
+    """If `offset` lies in a summarized span of delayed jobs, load those jobs from the log."""
     spans = queue.core.state.spans
     while (span := spans.containing(offset)) is not None:
         frames, following = await queue.read(span.first, span.end)

@@ -7,7 +7,7 @@ has no state of its own: it is one of the queue's dead letters within a range of
 Invariants:
 - The lock is held while dead letters are stored, and while jobs that were found by their dead
   letters are changed.
-- A dead letter never stands in for an erased message.
+- A job whose message was erased is never rebuilt from its dead letter.
 
 Tests: tests/system/server/test_server_queues.py, tests/system/server/test_server_queue_commands.py.
 """
@@ -174,10 +174,10 @@ class DeadJobManager:
         return jobs, next(iter(wanted[len(answer.offsets) :]), None)
 
     def _erased(self, offsets: Sequence[int], missing_below: int) -> set[int]:
-        """Return those jobs that were erased, or may have been.
+        """Return the job offsets that were erased, or may have been.
 
-        The metadata forgets old erasures. Once it has, any job below `missing_below` may have been erased,
-        because those jobs are known to have no message.
+        The metadata lists only recent erasures. The jobs below `missing_below` are known to have no message,
+        so once older erasures were dropped from that list, any of those jobs may have been erased.
         """
         erasures = self._partition.model.erasures
         doubtful = min(erasures.end, missing_below) if erasures.forgotten else 0

@@ -4,9 +4,9 @@ The first dead letter creates the stream. Its subject is in the cluster's namesp
 records, whatever its wildcards. An existing stream of that name is used as it is, except that it does not
 inherit a default retention that would remove dead letters before their jobs.
 
-A queue's leader can die after storing a dead letter but before recording that. Each pending job therefore has
-an offset from which its dead letter may already exist, and the leader of the dead-letter stream searches from
-there before it appends.
+A queue's leader can die after storing a dead letter but before recording that in the queue's state. Each
+pending job therefore records the lowest offset at which its dead letter may already exist. The leader of the
+dead-letter stream searches from that offset before it appends.
 
 Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
 """
@@ -101,7 +101,8 @@ def _origin(letter: api_pb2.Message) -> int:
 def _longer_retention(config: Config, of: Stream, dead: Stream) -> dict[str, int]:
     """Return the settings that a dead-letter stream needs to retain dead letters as long as their jobs.
 
-    It holds the dead letters of all partitions and groups, so no size limit would be safe. 0 means no limit.
+    The dead-letter stream holds the dead letters of all partitions and groups, so no size limit would be
+    safe. 0 means no limit.
     """
     job, letter = (in_effect(each, partition_settings(config, each)) for each in (of, dead))
     needed = {name: 0 for name in ("retention_max_bytes", "retention_max_messages") if getattr(letter, name)}
@@ -112,7 +113,7 @@ def _longer_retention(config: Config, of: Stream, dead: Stream) -> dict[str, int
 
 
 async def extend_retention(config: Config, controller: Controller, name: str, *, edited: bool) -> None:
-    """Extend the retention of a stream's dead-letter stream to match its own. Raises MetadataError.
+    """Extend the retention of a dead-letter stream to that of its parent. Raises MetadataError.
 
     A limit that is set explicitly on the dead-letter stream is an operator's choice and is kept, unless the
     server created that stream and the retention of the jobs has just been `edited`.
@@ -140,8 +141,8 @@ class DeadLetterStore:
     def __init__(self, config: Config, leaders: PartitionLeaderClient) -> None:
         self._config = config
         self._leaders = leaders
-        # No stream records this subject, so a republished copy of a dead letter is not mistaken for a
-        # real one.
+        # Dead letters are stored under this subject. No stream subscribes to it, so a copy that a client
+        # republishes is not mistaken for a real dead letter.
         self._subject = f"{leaders.controller.namespace}.dead".encode()
         self._locks: dict[bytes, trio.Lock] = {}
         leaders.serve(LETTERS, pb.LettersRequest, self._answer)
@@ -212,7 +213,7 @@ class DeadLetterStore:
         while since < letters.until and len(found) < most:
             request.since, request.until = since, letters.until
             answer = await self.ask(stream, request)
-            # Version 0.3 returns only the first two columns.
+            # Servers of version 0.3 fill only `offsets` and `jobs`.
             columns = answer.offsets, answer.jobs, answer.reasons, answer.deliveries, answer.timestamps
             found += (
                 queue_pb2.DeadJob(

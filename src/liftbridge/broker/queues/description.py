@@ -55,8 +55,8 @@ async def describe(state: QueueState, partition: Partition, limit: str = "") -> 
     if data.is_open:
         end = data.high_watermark + 1
     unread, wall = max(state.next, start), time.time_ns()
-    # A span of delayed jobs is read only when a worker has room, so the number of due jobs in it is
-    # an estimate.
+    # Delayed jobs are summarized in spans of offsets, which are read only when a worker can take more jobs.
+    # The number of due jobs in a span is therefore an estimate.
     overdue = {
         span.first: span.count if span.latest <= wall else 1 for span in state.spans if span.earliest <= wall
     }

@@ -1,6 +1,6 @@
-"""Sends the polls with which the leader of one partition isolates a worker in all other partitions.
+"""Sends isolation polls, which keep a worker free of other jobs while it runs a job suspected of crashes.
 
-`core/queues/isolation.py` has the rules. Each server gets one poll for all the partitions that it leads.
+See `core/queues/isolation.py` for the rules. Each server gets one poll for all the partitions that it leads.
 
 Tests: tests/client/queues/test_client_queue_isolation.py.
 """
@@ -39,8 +39,8 @@ class IsolationPoller:
         stream = state.streams.get(name.stream)
         by_leader: defaultdict[str, list[int]] = defaultdict(list)
         for model in () if stream is None else stream.partitions:
-            # Skip partitions whose leader cannot respond, or no crashing job could ever be shown to have
-            # run alone.
+            # Skip partitions that have no leader, or whose leader's version does not support these polls.
+            # Waiting for them would mean that no suspect job is ever confirmed to have run alone.
             leader = state.brokers.get(model.leader)
             if model.id != name.partition and leader and leader.feature_level >= FORMAT_LEVEL:
                 by_leader[model.leader].append(model.id)

@@ -107,7 +107,8 @@ class PartitionLeaderClient:
         self, where: tuple[str, int], kind: str, request: Message, answer_type: type[Answer]
     ) -> Answer:
         leader = self.state.partition(*where).leader
-        # A stopping server may still lead after the metadata has dropped it.
+        # Try the local handler if there is no leader: a server that is shutting down may still lead the
+        # partition after the metadata has stopped naming it.
         if not leader or leader == self.controller.broker:
             answer = await self._handlers[kind](request)
             assert isinstance(answer, answer_type), f"{kind} has another answer"
@@ -197,4 +198,4 @@ async def scan(
             raise rpc_error(StatusCode.INTERNAL, f"{partition} cannot be read: {error}") from error
         for message in messages_in(frames):
             yield message
-        limit = min(limit, partition.data.written_offset + 1)  # a former leader truncates its log
+        limit = min(limit, partition.data.written_offset + 1)  # the log may have been truncated meanwhile

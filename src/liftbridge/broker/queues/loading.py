@@ -1,4 +1,4 @@
-"""Runs slow loads in background tasks, at most one per key.
+"""Runs slow load operations, such as reading a queue's state, in background tasks, at most one per key.
 
 A load can take longer than its caller is willing to wait. If it were cancelled with the caller, every attempt
 would start over and none would finish.

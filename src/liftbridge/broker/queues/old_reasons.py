@@ -25,7 +25,7 @@ class LegacyFailureReasons:
     """The records in one partition of `__cursors` in which version 0.3 stored failure reasons of jobs."""
 
     def __init__(self) -> None:
-        # By stream and partition, then by job offset: the offset and key of each record.
+        # Keyed by stream and partition, then by job offset: the offset and key of each record.
         self._records: defaultdict[tuple[str, int], dict[int, list[tuple[int, bytes]]]] = defaultdict(dict)
 
     def note(self, record: api_pb2.Message) -> None:

@@ -71,7 +71,8 @@ class QueueManager:
         self._tasks = tasks
         self._running: dict[QueueKey, RunningQueue] = {}
         self._loads = BackgroundLoader(tasks)
-        self._names: dict[int, Sequence[pb.Name]] = {}  # the last listing of each partition of `__cursors`
+        # The queue names last read from each `__cursors` partition.
+        self._names: dict[int, Sequence[pb.Name]] = {}
         self._described: dict[QueueKey, queue_pb2.QueuePartition] = {}
         self._stopping = False
         self.leaders.controller.subscribe(self._note)
@@ -146,9 +147,9 @@ class QueueManager:
     async def _may_load(self, partition: Partition, fence: pb.Fence, *, create: bool) -> bool:
         """Return whether a queue may be loaded now.
 
-        A loaded queue accepts no more state from a restore or from the source of a mirror. The copied queue
-        of a mirror is therefore loaded only for a worker or an operator, and that of an unfinished restore
-        not at all.
+        Once a queue is loaded, it accepts no more state from a restore or from a mirror's source. A queue
+        that was copied into a mirror is therefore loaded only when a worker or an operator needs it. A queue
+        of a stream that is still being restored is not loaded at all.
         """
         stream = self.leaders.state.stream(partition.stream.name)
         if create and is_unfinished(stream):
@@ -160,7 +161,7 @@ class QueueManager:
         return HEAD in answer.parts and not is_copy(answer.parts)
 
     async def _is_paused(self, added: Partition, group: str) -> bool:
-        """Return whether a queue is paused in partition 0, which a newly added partition inherits."""
+        """Return whether a queue is paused in partition 0. A newly added partition inherits that state."""
         fence = fence_of(added, group)
         fence.name.partition = 0
         parts = (await self.store.ask(Request(kind=Request.READ, fence=fence))).parts
@@ -187,7 +188,8 @@ class QueueManager:
                 with suppress(RpcFailedError):  # workers send their results to the next leader
                     await queue.stored()
             for queue in running:
-                # The next leader stores the dead letters, but without their failure reasons.
+                # Store pending dead letters now. The next leader could too, but would lack the failure
+                # reasons.
                 with suppress(RpcFailedError, MetadataError):
                     async with queue.dead_jobs.settled():
                         await queue.stored()

@@ -54,8 +54,8 @@ from liftbridge.protocol.reasons import Reason
 TICK_INTERVAL = 0.25
 # The delay before storing changes that nobody waits for, such as job starts and `unhurried` results.
 LAZY_WRITE_DELAY = 0.05
-# The interval between polls of the other partitions during an isolation trial. Several fit into the
-# shortest lease.
+# The interval between polls of the other partitions while a suspect job runs in isolation. It is short enough
+# for several polls within the shortest lease.
 ISOLATION_POLL_INTERVAL = 0.2
 READS_PER_STEP = 4
 
@@ -294,8 +294,8 @@ class RunningQueue:
                 except DeadLettersUnavailableError as error:
                     core.postpone(error.offsets, time.time_ns() + int(RETRY_DELAY * SECOND))
                 else:
-                    # A retried job that became ready during the read may exist only as a dead letter. Read
-                    # again, or it would be mistaken for removed.
+                    # A dead job may have been retried during the read, and its message may survive only as a
+                    # dead letter. Repeat the read in that case, or the job would be counted as removed.
                     late = set(self._with_letters(self._due(wanted[0], following))).difference(redeliveries)
                     if self.runs and self._leased and not late:
                         self._deliver(wanted[0], following, frames)
@@ -357,7 +357,7 @@ class RunningQueue:
             state, wall = self.core.state, time.time_ns()
             due = state.jobs.next_due
             self._tick_at = wall + TICK_INTERVAL * SECOND if state.workers else math.inf
-            if due is not None:  # the wall clock may jump meanwhile
+            if due is not None:  # wake at least every 10 s, in case the wall clock jumps
                 self._tick_at = min(self._tick_at, due, wall + 10 * SECOND)
             with trio.move_on_after(max(0.001, (self._tick_at - wall) / SECOND)):
                 await self._to_tick.wait()
@@ -403,7 +403,7 @@ class RunningQueue:
     # -- isolation ---------------------------------------------------------------------------------------
 
     async def _poll(self) -> None:
-        """Report local isolation trials to the other partitions. A final, empty poll releases the workers."""
+        """Tell the other partitions which workers run suspect jobs here. An empty poll frees them."""
         isolation = self.core.isolation
         while True:
             with trio.move_on_after(ISOLATION_POLL_INTERVAL if self._polled else math.inf):

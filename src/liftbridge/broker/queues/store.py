@@ -108,8 +108,8 @@ class QueueStore:
         """Return the queues that exist, and the records that remove those of deleted streams."""
         answer, records, state = Answer(), [], self._leaders.state
         for fence in table.fences(stream):
-            # The epoch is an index in the metadata log. Until this server has applied it, the stream may be
-            # new rather than deleted.
+            # The epoch is an index in the metadata log. If this server has not applied that index yet, an
+            # unknown stream may be a new one rather than a deleted one.
             if state.applied_index < fence.epoch or state.stream_by_id(uuid.UUID(bytes=fence.stream_id)):
                 answer.names.append(fence.name)
             else:
@@ -127,7 +127,7 @@ class QueueStore:
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])
             reasons.note(message)
-        # Raises if the leadership ended, in which case the log may have changed.
+        # Check again that we still lead. If not, the log may have changed during the scan, and this raises.
         await committed(partition, leading)
         self._tables[partition.model.id] = leading, table
         self._old_reasons[partition.model.id] = reasons
