@@ -135,7 +135,7 @@ def _parse_file(raw: bytes) -> SavedContexts:
         raise ValueError("the file must be a JSON object with only `current` and the object `contexts`")
     contexts = {name: _parse_context(name, entry) for name, entry in entries.items()}
     current = document.get("current")
-    if current is not None and current not in contexts:
+    if current is not None and not (isinstance(current, str) and current in contexts):
         raise ValueError(f"`current` names {current!r}, which is not a saved context")
     return SavedContexts(current, contexts)
 

@@ -82,7 +82,7 @@ class PrecedingBatch:
         return cls(segment.last_timestamp, segment.last_epoch, segment.last_crc)
 
 
-@dataclass(eq=False, slots=True)
+@dataclass(eq=False)  # without slots, because the scrubber keeps weak references
 class SealedSegment:
     """A segment that is never written again.
 

@@ -1,1 +1,1 @@
-"""Small utilities that know nothing about streams and import no other package of liftbridge."""
+"""Small utilities that import no other package of liftbridge."""

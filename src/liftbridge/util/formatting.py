@@ -1,6 +1,6 @@
 """Formats times, durations and counts for people, in the forms that the commands also accept.
 
-Tests: tests/cli/test_cli_values.py.
+Tests: tests/admin/test_admin_values.py.
 """
 
 from __future__ import annotations

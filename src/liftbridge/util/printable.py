@@ -4,7 +4,7 @@
 bidirectional marks, and zero-width characters. Text therefore cannot forge a log line, control a terminal, or
 pass for other text. `hide_users` masks the credentials in URLs.
 
-Tests: tests/cli/test_cli_values.py, tests/broker/config/test_config_values.py.
+Tests: tests/admin/test_admin_values.py, tests/broker/config/test_config_values.py.
 """
 
 from __future__ import annotations

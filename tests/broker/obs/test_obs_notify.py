@@ -84,8 +84,8 @@ def test_each_phase_is_reported_to_the_service_manager(manager, notifier):
     reasons = ["waiting for NATS"]
     notifier.reasons = lambda: reasons
     lifecycle = Lifecycle(notifier.enter)
-    notifier.read_cycle()
-    notifier.read_cycle()
+    notifier.send_periodic()
+    notifier.send_periodic()
     assert manager.heard() == [
         {"WATCHDOG": "1", "EXTEND_TIMEOUT_USEC": "60000000", "STATUS": "waiting for NATS"},
         {"WATCHDOG": "1", "EXTEND_TIMEOUT_USEC": "60000000"},
@@ -99,23 +99,23 @@ def test_each_phase_is_reported_to_the_service_manager(manager, notifier):
     assert reloading["RELOADING"] == "1" and int(reloading["MONOTONIC_USEC"]) > 0
     lifecycle.enter(ServerPhase.STOPPING)
     lifecycle.enter(ServerPhase.SERVING)  # the reload ends too late
-    notifier.read_cycle()
+    notifier.send_periodic()
     assert manager.heard() == [{"STOPPING": "1", "STATUS": "stopping"}, {"WATCHDOG": "1"}]
 
 
 def test_service_manager_that_does_not_read_delays_nothing(manager, notifier):
     for _ in range(1000):
-        notifier.read_cycle()
+        notifier.send_periodic()
     notifier.enter(ServerPhase.SERVING)
     seen = manager.heard()
     assert 0 < len(seen) < 1000
-    notifier.read_cycle()
+    notifier.send_periodic()
     assert [each["READY"] for each in manager.heard() if "READY" in each] == ["1"]
 
 
 def test_line_breaks_in_a_status_are_escaped(manager, notifier):
     notifier.reasons = lambda: ["no route\nMAINPID=1"]
-    notifier.read_cycle()
+    notifier.send_periodic()
     assert manager.heard()[0]["STATUS"] == r"no route\nMAINPID=1"
 
 
@@ -132,7 +132,7 @@ def test_line_breaks_in_a_status_are_escaped(manager, notifier):
 def test_only_the_watched_process_sends_watchdog_messages(manager, environment, variables, watched):
     environment = {"NOTIFY_SOCKET": environment["NOTIFY_SOCKET"], "OTHER": "1", **variables}
     with contextlib.closing(notify.from_environment(environment)) as notifier:
-        notifier.read_cycle()
+        notifier.send_periodic()
     assert environment == {"OTHER": "1"}, "a child process would find them"
     assert ("WATCHDOG" in manager.heard()[0]) == watched
 

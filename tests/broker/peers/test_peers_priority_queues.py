@@ -83,5 +83,5 @@ def test_endless_message_ends_the_link():
     piece = b"\x01" + bytes(link_limits.MAX_PIECE)
     for _ in range(link_limits.MAX_REQUEST_BYTES // link_limits.MAX_PIECE):
         assert incoming.add(piece) is None
-    with pytest.raises(LinkError, match="QUESTIONS has more than"):
+    with pytest.raises(LinkError, match="REQUESTS has more than"):
         incoming.add(piece)

@@ -21,10 +21,9 @@ OPTIONAL = {
     "background.py": {"trio"},
     "spans.py": {"opentelemetry"},
     "taskiq.py": {"taskiq"},
+    "_client.py": {"typing_extensions"},
     "client.py": {"typing_extensions"},
-    "sync_client.py": {"typing_extensions"},
-    "table_core.py": {"liftbridge.native._table"},
-    "table_call.py": {"liftbridge.tables"},
+    "compiled.py": {"liftbridge.native"},
 }
 
 PROGRAM = """
@@ -92,8 +91,8 @@ def test_client_imports_only_its_own_files_and_dependencies():
             if top != "liftbridge":
                 needed = top not in declared and top not in sys.stdlib_module_names and top
             else:
-                own = not rest or rest[0] in ("client", "proto", "__version__")
-                needed = not own and BACKEND["PACKAGE"] / f"{rest[0]}.py" not in FILES and f"{top}.{rest[0]}"
+                own = not rest or rest[0] in ("client", "__version__", *BACKEND["SHARED"])
+                needed = not own and f"{top}.{rest[0]}"
             if needed:
                 foreign.setdefault(file.name, set()).add(needed)
     assert foreign == OPTIONAL

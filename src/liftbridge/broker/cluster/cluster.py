@@ -540,7 +540,10 @@ class Cluster:
     def _is_removed(self, controller: Controller) -> bool:
         core = controller.consensus.core
         record = controller.state.brokers.get(controller.broker)
-        removed = record is not None and record.state is BrokerState.REMOVED
+        # A server that rejoins under its old id first replays the removal of its earlier Raft node.
+        removed = (
+            record is not None and record.state is BrokerState.REMOVED and record.node_id == core.node_id
+        )
         # While this server is still a voter, the others may need it for a majority.
         return core.removed or (removed and core.node_id not in core.members.voters)
 

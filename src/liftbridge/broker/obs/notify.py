@@ -81,7 +81,7 @@ class SystemdNotifier:
         pause = NOTIFY_INTERVAL if self._watchdog is None else min(NOTIFY_INTERVAL, self._watchdog / 3)
         try:
             while True:
-                self.read_cycle()
+                self.send_periodic()
                 await trio.sleep(pause)
         finally:
             self.close()
@@ -90,7 +90,7 @@ class SystemdNotifier:
         """Close the socket. `run` calls this when it exits."""
         self._manager.close()
 
-    def read_cycle(self) -> None:
+    def send_periodic(self) -> None:
         """Send the periodic messages, unless earlier ones are still queued."""
         self._flush()
         lines = [] if self._watchdog is None else ["WATCHDOG=1"]

@@ -39,11 +39,11 @@ class _SenderQueue:
 @dataclass(slots=True)
 class _BucketWaiters:
     """The calls that are waiting for one token bucket. Senders take turns through the
-    FIFO lock `read_cycle`."""
+    FIFO lock `turn`."""
 
     delayed_at: float
     lines: dict[str, _SenderQueue] = field(default_factory=dict)
-    read_cycle: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
+    turn: trio.StrictFIFOLock = field(default_factory=trio.StrictFIFOLock)
 
     def is_slowed(self, now: float) -> bool:
         return bool(self.lines) or now - self.delayed_at < RECENT_SECONDS
@@ -95,7 +95,7 @@ class Quota(QuotaBuckets):
         bucket.waiting += 1
         self.delays += 1
         try:
-            async with line.lock, queue.read_cycle:
+            async with line.lock, queue.turn:
                 # Check again after each sleep, because the previous call may have charged more
                 # in the meantime.
                 while trio.current_time() < bucket.spent_until:  # noqa: ASYNC110

@@ -8,7 +8,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TypeAlias
 
 from liftbridge.admin.connection import (
     DEFAULT_SERVER,
@@ -25,9 +25,6 @@ from liftbridge.admin.values import seconds
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument, integer
 from liftbridge.util.user_text import composition_hint
-
-if TYPE_CHECKING:
-    pass
 
 _METADATA_INTERVAL = 5.0  # seconds; short, so that `subscribe --all-partitions` notices new partitions
 

@@ -17,7 +17,7 @@ from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, Exit
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.logs import LOG_DIRECTORIES
-from liftbridge.admin.values import check_text
+from liftbridge.admin.values import MAX_OFFSET, check_text
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import add_connection, add_connection_settings, add_json, run
@@ -92,7 +92,11 @@ def parser() -> argparse.ArgumentParser:
         "stream", metavar="STREAM", type=argument(check_text), help="the stream to publish to"
     )
     restore.add_argument(
-        "--offset", type=integer(0), default=0, metavar="N", help="start at this offset in each partition"
+        "--offset",
+        type=integer(0, MAX_OFFSET),
+        default=0,
+        metavar="N",
+        help="start at this offset in each partition",
     )
     add_connection(restore)
     restore.set_defaults(run=partial(_run, "restore"))

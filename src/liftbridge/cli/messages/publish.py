@@ -177,7 +177,8 @@ def _publish(options: argparse.Namespace) -> int:
 
 def _check(options: argparse.Namespace) -> None:
     for name in ("partition", "partitioner", "expected_offset", "at_least_once"):
-        if getattr(options, name) and not options.stream:
+        given = options.expected_offset is not None if name == "expected_offset" else getattr(options, name)
+        if given and not options.stream:
             flag = "--" + name.replace("_", "-")
             raise CommandError(f"{flag} goes with --stream: a subject has no partitions", Exit.USAGE)
     wrong = ""

@@ -137,7 +137,7 @@ async def _subscribe_as_member(options: argparse.Namespace, client: lc.Client, o
 def _start_of_group(options: argparse.Namespace) -> StartPosition:
     """Return the start position for partitions in which the group has no position. Raises CommandError."""
     for name in _NOT_WITH_GROUP:
-        if getattr(options, name):
+        if options.stop is not None if name == "stop" else getattr(options, name):
             flag = {"stop": "--to"}.get(name, f"--{name.replace('_', '-')}")
             text = f"{flag} cannot be used with --group: the group decides what this member reads"
             raise CommandError(text, Exit.USAGE)

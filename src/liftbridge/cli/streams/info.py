@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import argparse
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.formatting import more_subjects, plain, size_text
@@ -20,9 +19,6 @@ from liftbridge.cli.streams.readers import show_summary
 from liftbridge.cli.streams.settings import settings_document, shown_settings
 from liftbridge.cli.transfer.mirror import mirror_document, mirror_lines
 from liftbridge.util.formatting import time_as_text
-
-if TYPE_CHECKING:
-    pass
 
 
 async def show(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
