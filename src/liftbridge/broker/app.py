@@ -3,11 +3,12 @@
 The services start in the order of `SERVICES` and stop in reverse order. Each manages its own components and
 reports its state (`services.py`).
 
-The HTTP endpoint starts before anything that may have to wait. A server that waits for NATS or for a cluster
-is healthy and reports what it waits for.
+The HTTP endpoint starts before anything that may have to wait. A server that is waiting for NATS or for a
+cluster therefore passes health checks and reports what it waits for.
 
 During a shutdown, gRPC clients first get UNAVAILABLE. Then the partitions sync their messages and send the
-acks, and finally the NATS connections close. A second signal exits at once, which the logs survive.
+acks, and finally the NATS connections close. A second signal makes the process exit immediately, which does
+not damage the logs.
 
 Tests: tests/system/server/test_server_lifecycle.py.
 """
@@ -77,11 +78,11 @@ class Server:
         embedded_host: the address of an embedded NATS server without a configuration file. None means all
             interfaces.
         embedded_port: its port. None means 4222, and 0 means any free port.
-        observe: returns the task that observes the server.
-        lifecycle: follows the phases of the server, for a service manager.
+        observe: returns the monitoring task, which serves metrics and health checks.
+        lifecycle: tracks the server's phase, which is reported to a service manager such as systemd.
 
     Attributes:
-        parts: the services, available while the server runs.
+        services: the services, available while the server runs.
     """
 
     services: ServiceRegistry
@@ -125,7 +126,9 @@ class Server:
         ControllerStartError, BootstrapError, EmbeddedNatsError, InternalStreamError.
         """
         if self._config.keyring is not None:
-            logger.info("the master key of encryption is %08x", self._config.keyring.active.id)
+            logger.info(
+                "the active master key for encryption has the id %08x", self._config.keyring.active.id
+            )
         starting = self._starting
         assert starting is not None, "a server can run only once"
         await self._access.read()
@@ -161,7 +164,7 @@ class Server:
 
     @asynccontextmanager
     async def _observed(self, services: ServiceRegistry) -> AsyncIterator[ServiceRegistry]:
-        """Start the observer before any service that may have to wait."""
+        """Start the monitoring task first, so that it responds while services wait for NATS or a cluster."""
         self.services = services
         async with background() as tasks:
             if self._observe is not None:
@@ -169,7 +172,7 @@ class Server:
                     await tasks.start(self._observe(services))
                 except OSError as error:
                     listen = self._config.http.listen
-                    assert listen is not None, "otherwise there is no observer"
+                    assert listen is not None, "the monitoring task opens a port only if http.listen is set"
                     raise cannot_listen(error, listen.host, listen.port, "the key http.listen") from error
             tasks.start_soon(services.log_waits)
             yield services
@@ -217,5 +220,5 @@ async def _watch_signals(signals: AsyncIterator[int], server: Server) -> None:
             os._exit(128 + number)
         else:
             stopping = True
-            logger.info("%s: stopping; repeat the signal to end at once", signal.Signals(number).name)
+            logger.info("%s: stopping; repeat the signal to exit immediately", signal.Signals(number).name)
             server.stop()

@@ -28,7 +28,7 @@ _FOLLOWS = {
 
 
 class Lifecycle:
-    """The current phase. `changed` is called with each new one."""
+    """The tracker of a server's lifecycle phase. It calls `changed` with each new phase."""
 
     def __init__(self, changed: Callable[[ServerPhase], None] | None = None) -> None:
         self.phase = ServerPhase.STARTING

@@ -4,8 +4,8 @@
 show the partition's `Problem`, so they cannot contradict each other.
 
 No problem requires a restart unless its advice says so. A state that a user has requested is not a problem: a
-paused or read-only partition has none. Damaged offsets are a problem, although everything else can be stored
-and read, and so is a mirror that does not copy.
+paused or read-only partition has none. Damaged offsets count as a problem even if the rest of the log works.
+So does a mirror that has stopped copying.
 
 `FAULTS` in `tests/broker/partition_faults.py` lists the known faults, what clients see during each, and what
 ends it. Add a row there for a new fault.
@@ -33,7 +33,7 @@ class ProblemCause(enum.Enum):
 
     NATS_DOWN = "nats_down"  # no connection to NATS
     NATS_REFUSED = "nats_refused"  # NATS refuses the subscription
-    DISK_FULL = "disk_full"  # less free than streams.disk.min.free, or the file system is full
+    DISK_FULL = "disk_full"  # less free space than streams.disk.min.free, or the file system is full
     KEY_MISSING = "key_missing"  # the log is encrypted with a master key that this server does not have
     LOG_UNREADABLE = "log_unreadable"  # the log cannot be opened now
     LOG_DAMAGED = "log_damaged"  # the log lacks messages that it once had
@@ -75,15 +75,15 @@ class Problem:
 
 
 class ProblemSource(enum.Enum):
-    """The sources of the problems of a partition with a usable log. Each has at most one at a time."""
+    """The components that can report a problem of an open partition. Each reports one at a time."""
 
-    SUBSCRIPTION = "subscription"  # NATS does not deliver
+    SUBSCRIPTION = "subscription"  # NATS does not deliver the partition's messages
     MORE_SUBJECTS = "more subjects"  # NATS delivers the first subject, but not all others
     WRITES = "writes"  # the log can be read, but not written
     DAMAGE = "damage"  # some offsets are damaged
     DIFFERENCE = "difference"  # replicas have different messages
     METADATA = "metadata"  # too few replicas in sync, or no leader
-    IDS = "ids"  # not all ids of messages are known
+    IDS = "ids"  # some message ids needed for deduplication are unknown
     MIRROR = "mirror"  # a mirror does not copy
     MIRROR_STATE = "mirror state"  # a mirror does not copy consumer state or settings
 
@@ -95,7 +95,7 @@ _BY_ERRNO = {
     errno.ENFILE: ProblemCause.TOO_MANY_FILES,
 }
 
-# Most errors have their own advice, or the server recovers by itself.
+# Other causes need no entry: their error text includes advice, or the server recovers by itself.
 _ADVICE = {
     ProblemCause.DISK_FULL: "free some space",
     ProblemCause.TOO_MANY_FILES: "raise the limit of open files (ulimit -n)",
@@ -140,7 +140,7 @@ def log_problem(
     cause = cause_of(error, otherwise)
     advice = _ADVICE.get(cause, "")
     if cause is ProblemCause.DISK_FULL and _lacks_inodes(error):
-        reason += ". The file system has room for bytes, but for no more files: its inodes are used up"
+        reason += ". The file system has free space but no free inodes, so no file can be created"
         advice = "delete streams or other files, or use a file system with more inodes"
     # If no file can be opened for writing, none can be opened for reading either.
     return Problem(cause, reason, advice, reads=reads and cause is not ProblemCause.TOO_MANY_FILES)
@@ -150,15 +150,15 @@ def leaderless_problem(stream: Stream, model: PartitionModel) -> Problem:
     """Return the problem of a leaderless partition, whose complete replicas are down or have lost data."""
     awaited = model.elr or model.last_known
     if awaited:
-        reason = "nobody leads it: no server with all of its messages is up"
+        reason = "nobody leads the partition: no server that has all of its messages is running"
         advice = (
             f"start {' or '.join(awaited)}, or if it is gone for good, run `liftbridge cluster remove "
             f"{awaited[0]}`"
         )
     else:
         reason = (
-            "nobody leads it: the servers that had all of its messages have lost them; replicas are on "
-            f"{', '.join(model.replicas)}"
+            "nobody leads the partition: the servers that had all of its messages have lost them; replicas "
+            f"are on {', '.join(model.replicas)}"
         )
         advice = (
             "restore the data directory of one of them, or accept the loss with `liftbridge cluster elect "
@@ -175,8 +175,8 @@ def metadata_problem(stream: Stream, model: PartitionModel) -> Problem | None:
     if len(model.isr) < needed:
         return Problem(
             ProblemCause.TOO_FEW_IN_SYNC,
-            f"{len(model.isr)} of {len(model.replicas)} replicas are in sync, and messages are committed "
-            f"when {needed} are",
+            f"{len(model.isr)} of {len(model.replicas)} replicas are in sync, but {needed} are needed to "
+            "commit messages",
             stores=True,
         )
     return None

@@ -1,10 +1,10 @@
-"""The base class of the server's services, and the registry that holds the state of the whole server.
+"""The base class of the server's services, and the registry of the services that have started.
 
 `app.py` lists the services in startup order. Each finds the earlier ones in `ServiceRegistry`, registers its
 handlers for other servers' requests with the cluster, and reports what it is waiting for, its problems and
 its metrics. Reporting only reads existing counters and never delays the data path.
 
-The server does not know about HTTP. It passes `ServiceRegistry` to an observer, which runs from the start.
+The server does not know about HTTP. It passes `ServiceRegistry` to a monitoring task, which starts first.
 """
 
 from __future__ import annotations
@@ -102,10 +102,10 @@ AnyPart = TypeVar("AnyPart", bound=Service)
 
 
 class ServiceRegistry:
-    """The registry of a server's started services. Index it by class: `services[Storage]`.
+    """The registry of a server's started services. Index it by class: `services[StorageService]`.
 
     Attributes:
-        turn: the read cycle shared by the readers of all connections.
+        read_cycle: the read cycle shared by the readers of all connections.
         serving: whether the server accepts requests of clients.
     """
 
@@ -170,4 +170,4 @@ class ServiceRegistry:
 
 
 Observe = Callable[[ServiceRegistry], Callable[..., Awaitable[None]]]
-"""Returns a task that observes the services. The task raises OSError if it cannot start."""
+"""A factory for the task that monitors the services. The task raises OSError if it cannot start."""

@@ -15,7 +15,7 @@ import trio
 
 T = TypeVar("T")
 
-# The number of partitions in a slice, which takes a few milliseconds.
+# How many partitions are processed before yielding to the event loop. This takes a few milliseconds.
 PARTITIONS_PER_SLICE = 32
 # The number of log lines about partitions in a period. Further lines have the level DEBUG.
 LINES_PER_PERIOD = 32
@@ -62,5 +62,5 @@ class TaskPacer:
 
     async def wait(self) -> None:
         """Wait until this task may continue."""
-        await self._slots.acquire()  # a checkpoint, so the slot is taken until the next iteration
+        await self._slots.acquire()  # a checkpoint, so the slot stays taken until the loop's next iteration
         self._slots.release()

@@ -1,7 +1,8 @@
 """The timeouts with which servers detect each other's failures, derived from `clustering.session.timeout`.
 
-Servers do not agree on the setting: it differs while an operator changes it, and released servers do not have
-it. It therefore changes only how long a server waits for others, never what others can expect from it.
+The setting can differ between servers: an operator changes it on one server at a time, and released servers
+do not have it. It therefore changes only how long a server waits for others, never what others can expect
+from it.
 
 Invariants:
 - Heartbeats have the same intervals on every server, so they are frequent enough for every receiver.
@@ -26,9 +27,9 @@ class Timeouts:
 
     Attributes:
         session: the controller fences a broker that has sent no heartbeat for this time.
-        heartbeat_interval: between two heartbeats to the controller.
-        lease: how long a leader may act after sending a heartbeat that the controller has confirmed. The
-            difference to the shortest session is the tolerance for clock drift.
+        heartbeat_interval: the time between two heartbeats to the controller.
+        lease: how long a leader may act after sending a heartbeat that the controller has confirmed. It is
+            shorter than the minimum session timeout, to allow for clock drift.
     """
 
     session: float = MIN_SESSION_SECONDS
@@ -37,12 +38,12 @@ class Timeouts:
 
     @property
     def heartbeat_response(self) -> float:
-        """After this time without a response, a broker sends its heartbeat to the current controller."""
+        """How long a broker waits for the controller's response to a heartbeat."""
         return self.session / 3
 
     @property
     def handover_response(self) -> float:
-        """How long a new leader waits for each response from its predecessor, which holds messages for it."""
+        """How long a new partition leader waits for the old one to return the messages that it buffered."""
         return self.session / 3
 
     @property
@@ -52,7 +53,7 @@ class Timeouts:
 
     @property
     def handover_expiry(self) -> float:
-        """How long the old leader holds messages. Its successor may have to open many logs before it asks."""
+        """How long the old leader buffers messages for its successor, which may first open many logs."""
         return self.session * 10 / 3
 
     @property
@@ -62,5 +63,5 @@ class Timeouts:
 
     @property
     def election(self) -> float:
-        """The Raft election timeout. An election starts after a random one to two times this much silence."""
+        """The Raft election timeout. Each node waits a random time between this value and twice as long."""
         return self.session / 6

@@ -113,14 +113,14 @@ class AccessControlService(Service):
             new = await trio.to_thread.run_sync(self.certificates.read_again)
         except ConfigError as error:
             self.certificates.refusal = str(error)
-            logger.error("the certificate stays as it was: %s", error)  # noqa: TRY400  # not a defect of ours
+            logger.error("reload failed, so the certificate stays as it was: %s", error)  # noqa: TRY400
             return
         assert context is not None, "TLS is on"
         assert to_peers is not None, "TLS is on"
         use_server_tls(context)
         use_peer_tls(to_peers)
         self.certificates.use(new)
-        described = new.get("tls.cert", "its dates are not known")
+        described = new.get("tls.cert", "its validity period is unknown")
         logger.info("new connections get the certificate of %s: %s", tls.cert, described)
 
     def problems(self) -> Iterable[ServerProblem]:

@@ -25,7 +25,7 @@ logger = logging.getLogger("liftbridge.audit")
 
 PERIOD_SECONDS = 1.0
 PER_CLIENT = 10
-# How many clients are counted separately in one period, and how many are named in its summary.
+# How many clients have their suppressed lines counted separately, and how many the summary line names.
 MAX_COUNTED = 1000
 MAX_NAMED = 5
 

@@ -103,7 +103,7 @@ class Authorizer:
 
     @property
     def idle_rules(self) -> Sequence[str]:
-        """A sentence for each line of the policy in force that can never apply."""
+        """A warning for each line of the current policy that can never match a request."""
         return self._policy.idle
 
     def _use(self, policy: Policy) -> None:
@@ -142,12 +142,14 @@ class Authorizer:
             more = f" (and {len(loaded.idle) - 1} more lines)" if len(loaded.idle) > 1 else ""
             raise AuthzFileError(f"{loaded.idle[0]}{more}; correct or remove it")
         if not loaded.rules and self._policy.rules:
-            raise AuthzFileError(f"{self._files[1]} has no rules; if that is right, restart the server")
+            raise AuthzFileError(
+                f"{self._files[1]} has no rules; if that is intended, restart the server to apply it"
+            )
 
     def _refuse(self, what: str, error: Exception) -> None:
         self.refused[what] = str(error)
         verb = "stay as they were" if what == "tokens" else "stays as it was"
-        logger.error("the %s %s: %s", what, verb, error)
+        logger.error("reload failed, so the %s %s: %s", what, verb, error)
 
     async def _reload_tokens(self) -> None:
         if self._tokens is None:
@@ -194,7 +196,7 @@ class Authorizer:
         return None
 
     def _identify(self, context: CallContext, action: str, resource: str) -> str:
-        """Return the name of a caller. Raises RpcFailedError UNAUTHENTICATED, and Undecided."""
+        """Return the name of a caller. Raises RpcFailedError UNAUTHENTICATED, and GuardNotReady."""
         if self._tokens is None:
             return identity_of(context)
         try:
@@ -222,7 +224,7 @@ class Authorizer:
         `message` is the request, or None for a stream of requests. `end` aborts the call if it later loses
         its permission. Returns a function to call when the call ends, or None.
 
-        Raises RpcFailedError with PERMISSION_DENIED or UNAUTHENTICATED, or Undecided if a password has to
+        Raises RpcFailedError with PERMISSION_DENIED or UNAUTHENTICATED, or GuardNotReady if a password has to
         be verified first.
         """
         if context.method.startswith(HEALTH):
@@ -293,7 +295,7 @@ class Authorizer:
     def _is_unchecked(self, client: str, subject: str) -> bool:
         """Return whether a client may record a subject only because the policy never mentions that action.
 
-        A client that may create a stream named after the subject is not worth a warning.
+        Returns False if the client may create a stream named after the subject, since that needs no warning.
         """
         return not self._subjects_checked and not self._policy.allows(client, subject, CREATE_STREAM)
 
@@ -331,7 +333,7 @@ class Authorizer:
         self.audit.denied_messages(self.client_of(context), count, context.peer)
 
     def note_inbox(self, context: CallContext, inbox: str) -> None:
-        """Log that a call was refused because a stream records its ack inbox."""
+        """Log that a publish was refused because its ack inbox is a subject that a stream records."""
         self.audit.denied(self.client_of(context), "ackInbox", inbox, context.peer)
 
 

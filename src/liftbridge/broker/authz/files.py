@@ -70,7 +70,7 @@ def read_model(path: Path) -> CasbinModel:
     request = _fields(path, request_line, request_text)
     if len(request) != 3:
         raise AuthzFileError(
-            f"{path} line {request_line}: a request has three fields, client, resource, action, not "
+            f"{path} line {request_line}: a request has three fields (client, resource, action), not "
             f"{len(request)}; write r = sub, obj, act"
         )
     rule = _fields(path, rule_line, rule_text)
@@ -84,7 +84,8 @@ def read_model(path: Path) -> CasbinModel:
         line, text = found[name]
         if "".join(text.split()) != "_,_":
             raise AuthzFileError(
-                f"{path} line {line}: this server has no domains for roles; write {name} = _, _"
+                f"{path} line {line}: this server supports no domains in role definitions; write {name} = "
+                "_, _"
             )
     return CasbinModel(path, request, rule, roles, effect, matcher, matcher_line)
 
@@ -129,12 +130,13 @@ def _definitions(path: Path) -> dict[str, tuple[int, str]]:
         name, equals, text = (part.strip() for part in line.partition("="))
         if not equals or not section or not text:
             raise AuthzFileError(
-                f"{path} line {start}: neither a [section] nor name = definition in a section"
+                f"{path} line {start}: this is neither a [section] header nor a name = definition line "
+                "inside a section"
             )
         letter = _SECTIONS[section]
         if name != letter and not (letter == "g" and re.fullmatch(r"g[2-9]", name)):
             raise AuthzFileError(
-                f"{path} line {start}: on this server, [{section}] defines {letter}, not {name}"
+                f"{path} line {start}: the section [{section}] only defines {letter}, not {name}"
             )
         if name in found:
             raise AuthzFileError(f"{path} line {start}: {name} is defined a second time")
@@ -180,12 +182,15 @@ def read_rules(path: Path, model: CasbinModel) -> PolicyRules:
         elif kind in links:
             values = _without_empty_end(values, 2)
             if len(values) != 2:
-                raise AuthzFileError(f"{where}: {kind} has a member and a role, not {len(values)} fields")
+                raise AuthzFileError(
+                    f"{where}: a {kind} line needs 2 fields (member, role), not {len(values)}"
+                )
             links[kind].append((number, values[0], values[1]))
         else:
             known = ", ".join(["p", *model.roles])
             raise AuthzFileError(
-                f"{where}: {kind!r} is nothing that the model {model.path} defines; it has {known}"
+                f"{where}: the line type {kind!r} is nothing that the model {model.path} defines; use one "
+                f"of {known}"
             )
     return PolicyRules(tuple(rules), links)
 

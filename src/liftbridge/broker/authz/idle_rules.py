@@ -1,7 +1,7 @@
 """Finds the lines of a policy that can never apply, such as a rule with an action that does not exist.
 
-Such a line is a mistake, and the most dangerous one is a rule that should deny something. The expression of
-the model decides: a line is idle if the expression is false for all requests that clients can make.
+Such a line is a mistake, and the most dangerous one is a rule that should deny something. A line is called
+idle if, under the Casbin model, it matches none of the requests that clients can make.
 
 Invariant: a line that applies to some request is never reported.
 """
@@ -34,7 +34,7 @@ _RESOURCES = {check.action: _resource_of(check) for rpc in RPCS.values() for che
 
 
 def idle_lines(model: CasbinModel, rules: PolicyRules, matcher: Matcher) -> Iterator[tuple[int, str]]:
-    """Yield the line and the reason of each rule and role that can never apply."""
+    """Yield the line number of each rule or role assignment that can never apply, and the reason."""
     act = model.rule.index(model.request[2]) if model.request[2] in model.rule else -1
     obj = model.rule.index(model.request[1]) if model.request[1] in model.rule else -1
     eft = model.rule.index("eft") if "eft" in model.rule else -1

@@ -95,7 +95,9 @@ class _ExpressionParser:
         for found in _TOKEN.finditer(text.strip()):
             kind, token = found.lastgroup or "", found[found.lastgroup or 0]
             if kind == "bad":
-                raise MatcherError(f"{token!r} is not known; use == != in && || ! ( ) , and texts in quotes")
+                raise MatcherError(
+                    f"the character {token!r} is not known; use == != in && || ! ( ) , and quoted strings"
+                )
             self._tokens.append((kind, token))
         self._position = 0
         self._depth = 0
@@ -104,7 +106,9 @@ class _ExpressionParser:
     def whole(self) -> _ExpressionNode:
         node = self._truth(self._either(), "the expression")
         if self._position < len(self._tokens):
-            raise MatcherError(f"{self._tokens[self._position][1]!r} is more than one expression")
+            raise MatcherError(
+                f"unexpected {self._tokens[self._position][1]!r}: the matcher has more than one expression"
+            )
         return node
 
     def _peek(self) -> tuple[str, str]:
@@ -128,13 +132,13 @@ class _ExpressionParser:
     @staticmethod
     def _truth(node: _ExpressionNode, where: str) -> _ExpressionNode:
         if node.is_text:
-            raise MatcherError(f"{where} is the text {node.source}, but has to be true or false")
+            raise MatcherError(f"{where} is the text {node.source}, but must be a boolean expression")
         return node
 
     @staticmethod
     def _text(node: _ExpressionNode, where: str) -> _ExpressionNode:
         if not node.is_text:
-            raise MatcherError(f"{where} takes texts, and {node.source} is not one")
+            raise MatcherError(f"{where} takes texts as arguments, but {node.source} is a boolean")
         return node
 
     def _either(self) -> _ExpressionNode:
@@ -195,7 +199,7 @@ class _ExpressionParser:
             self._depth += 1
             if self._depth > _MAX_DEPTH:
                 raise MatcherError("the expression is nested too deep")
-            node = self._truth(self._single(), "what ! negates")
+            node = self._truth(self._single(), "the operand of !")
             self._depth -= 1
             return _ExpressionNode(_not(node.value), partial.negated(node.partial), False, "!")
         if (kind, token) == ("op", "("):
@@ -207,7 +211,7 @@ class _ExpressionParser:
             return _ExpressionNode(constant, constant, True, token, constant=token[1:-1])
         if kind == "name":
             return self._name(token)
-        raise MatcherError(f"{token} stands where a value is expected")
+        raise MatcherError(f"syntax error in the matcher: {token} stands where a value is expected")
 
     def _name(self, name: str) -> _ExpressionNode:
         if name in ("true", "false"):
@@ -242,7 +246,7 @@ class _ExpressionParser:
         return _ExpressionNode(_called(function, first.value, second.value), partials, False, f"{name}(...)")
 
     def _check_pattern(self, name: str, function: Function, pattern: _ExpressionNode) -> None:
-        """Allow patterns only from the files, since a client could choose one that matches slowly."""
+        """Allow only patterns from the model or policy file. A client could supply a very slow regex."""
         if pattern.rule_field >= 0:
             self.patterns.add((function, pattern.rule_field))
         elif pattern.constant is not None:
@@ -251,7 +255,9 @@ class _ExpressionParser:
             except re.error as error:
                 raise MatcherError(f"{pattern.source} is no regular expression: {error}") from None
         else:
-            raise MatcherError(f"the pattern of {name} is its second text, a field of p or a text in quotes")
+            raise MatcherError(
+                f"the pattern of {name} (its second argument) must be a field of p or a quoted string"
+            )
 
 
 def _literal(left: _ExpressionNode, right: _ExpressionNode) -> tuple[tuple[int, int], ...]:

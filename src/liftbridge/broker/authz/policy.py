@@ -1,9 +1,8 @@
-"""Decides requests with a model and its rules.
+"""Allows or denies requests according to a Casbin model and the rules of a policy file.
 
 Invariants:
 - A `Policy` never changes. A reload creates a new one, without cached decisions.
-- If no rule matches, the effect of the model decides. With an effect that needs a rule, nothing is allowed
-  without one.
+- If no rule matches, the request is denied, unless the model's effect is to allow whatever no rule denies.
 - Names that look the same compare equal, because both sides are normalized to NFC.
 - A decision never fails, because all parts of the files are checked when they are read.
 - The cost of a request is bounded. Rules are found by their literal fields, names that are longer than any
@@ -38,7 +37,7 @@ _WHOLE_NUMBER = re.compile(r"[+-]?[0-9]{1,18}")
 
 
 class RoleHierarchy:
-    """The roles of each member, including those of its roles."""
+    """The roles of each member, including the roles that it inherits through other roles."""
 
     def __init__(self, links: Iterable[tuple[str, str]]) -> None:
         self._direct: dict[str, set[str]] = {}
@@ -103,7 +102,7 @@ class Policy:
             f"{name} line {line} can never apply: {reason}"
             for line, reason in idle_lines(model, rules, self._matcher)
         )
-        """A sentence for each line that can never apply."""
+        """A warning for each line of the policy file that can never match a request."""
         self._literal_request = tuple(pair[0] for pair in self._matcher.literal)
         literal_rule = tuple(pair[1] for pair in self._matcher.literal)
         self._index: dict[tuple[str, ...], list[tuple[str, ...]]] = {}

@@ -26,14 +26,15 @@ CLUSTER = "/liftbridge.cluster.Cluster/"
 QUEUE = "/liftbridge.queue.Queue/"
 
 
-# Cache the getter of each field, since every call needs one.
+# Cache the `attrgetter` of each request field, since every call reads such a field.
 _reader = lru_cache(attrgetter)
 
 
 @dataclass(frozen=True)
 class Permission:
-    """An action that a call needs permission for, on the resource in its request's `field` or
-    a fixed `resource`.
+    """An action that a call needs permission for, and the resource that the action applies to.
+
+    The resource is the value of the request's `field`, or else the fixed `resource`.
 
     Attributes:
         groups: whether it is checked only with `tls.client.authz.groups.enabled`. The original server does
@@ -54,7 +55,7 @@ class Permission:
     def resources_of(self, message: Any) -> Sequence[str]:
         """Return the resources on which a request needs the action."""
         if self.subjects:
-            # The handler refuses a request with more subjects, so the rest need no check.
+            # The handler refuses a request with more than MAX_SUBJECTS, so further ones need no check.
             return list(islice(dict.fromkeys(_reader(self.field)(message)), MAX_SUBJECTS + 1))
         if self.only_with and not _reader(self.only_with)(message):
             return ()
@@ -113,7 +114,7 @@ API_RPCS = {
     "DeleteStream": RpcRule((Permission("DeleteStream", field="name"),)),
     "PauseStream": RpcRule((Permission("PauseStream", field="name"),)),
     "SetStreamReadonly": RpcRule((Permission("SetStreamReadonly", field="name"),)),
-    # Subscribing as a group member can end the subscription of another member.
+    # A group subscription also needs the group's permission, since it can end another member's subscription.
     "Subscribe": RpcRule(
         (
             Permission("Subscribe", field="stream"),
@@ -164,7 +165,7 @@ CLUSTER_RPCS["ExplainMessage"] = RpcRule(
         Permission("Subscribe", field="stream", only_with="resume"),
     )
 )
-# These two have no actions of their own, so that policies written before they existed still allow a restore.
+# PlanRestore and RestoreState reuse existing actions, so that older policies still allow a restore.
 CLUSTER_RPCS["PlanRestore"] = RpcRule(
     (
         Permission("BeginRestore", resource="*"),
@@ -184,7 +185,8 @@ CLUSTER_RPCS["EditStream"] = RpcRule(
         Permission(RECORD_SUBJECT, field="add_subjects", subjects=True),
     )
 )
-# The servers' login at a source can read streams that the client cannot, so each source needs a permission.
+# A mirror reads its source cluster with the servers' credentials, which may allow more than the client's. The
+# client therefore needs a permission for that source.
 CLUSTER_RPCS["CreateMirror"] = RpcRule(
     (
         Permission("CreateMirror", field="source"),
@@ -208,7 +210,7 @@ QUEUE_RPCS = {
     "DescribeQueues": RpcRule((Permission("DescribeQueues", resource="*"),)),
     "RetryDeadJobs": RpcRule((Permission("RetryDeadJobs", field="stream"),)),
     "PurgeQueue": RpcRule((Permission("PurgeQueue", field="stream"),)),
-    # Failure reasons often quote the job, so listing them needs the permission to read the stream.
+    # A dead job's failure reason often quotes its payload, so listing needs permission to read the stream.
     "ListDeadJobs": RpcRule((Permission("Subscribe", field="stream"),)),
     "RetryJob": RpcRule((Permission("RetryDeadJobs", field="stream"),)),
     "DropJob": RpcRule((Permission("PurgeQueue", field="stream"),)),

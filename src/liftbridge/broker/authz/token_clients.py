@@ -103,7 +103,7 @@ class TokenAuthenticator:
 
         Raises:
             RpcFailedError: UNAUTHENTICATED for a wrong token, RESOURCE_EXHAUSTED if too many passwords wait.
-            Undecided: a password has to be checked first.
+            GuardNotReady: a password has to be checked first.
         """
         name = self.name_of(context)
         if name != "":

@@ -32,9 +32,9 @@ from liftbridge.broker.cluster.seeding import SeedCandidate
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import BootstrapError, CreateCluster, JoinCluster
 
-# How long a server waits for announcements of a cluster with another secret.
+# How long a new server listens for announcements before it reports a cluster with a different secret.
 SEARCH_TIMEOUT = 3.0
-# An announced server counts as gone after this much silence. It may need a while to start.
+# A server's announcement is ignored once it is this old. The limit allows for a slow startup.
 ANNOUNCEMENT_EXPIRY = 60.0
 FOREIGN_CLUSTER_CHECK_INTERVAL = 10.0
 _LOOKING = "looking for an existing cluster"
@@ -111,7 +111,8 @@ def decide(
         return CreateCluster() if elected else WaitForCluster(_LOOKING)
     if not peers:
         return WaitForCluster(
-            "no cluster was found; start the first one of a new cluster with --raft-bootstrap-seed"
+            "no cluster was found; if all servers are new, start the first one of a new cluster with "
+            "--raft-bootstrap-seed"
         )
     missing = sorted(set(peers) - {own_id} - announced.keys())
     if missing:
@@ -168,7 +169,7 @@ async def find_cluster(
 
 
 def _without_claims(announced: Mapping[str, Announcement]) -> dict[str, Announcement]:
-    """Return the announcements without the clusters that seeds are only about to create."""
+    """Return the announcements, clearing the cluster id of seeds that have not created that cluster yet."""
     return {
         server_id: replace(each, cluster_id=None) if each.seeds else each
         for server_id, each in announced.items()

@@ -3,8 +3,9 @@
 A message gets the time of its leader's clock. Retention, time to live and the delays of jobs use that time on
 whichever server leads later, so a clock that is far off makes them act too early or too late.
 
-It is unknown which clock is right. A server reports its own if it differs from more than half of those that
-responded. With three or more servers only the outlier reports a problem; with two, both do.
+It is unknown which clock is right. A server reports a problem if its clock differs from the clocks of more
+than half of the servers that responded. With three or more servers only the outlier reports a problem; with
+two, both do.
 
 Invariant: a slow response cannot cause a report. Only the part of a difference that the round trip does not
 explain counts.
@@ -38,7 +39,7 @@ class ClockSkewMonitor:
 
     Arguments:
         others: returns the ids of the connected servers.
-        ask: sends a request to a server. Releases before 0.4.0 do not answer this one.
+        ask: sends a request to a server. Releases before 0.4.0 do not answer clock requests.
         clock: returns ns since the epoch.
 
     Attributes:
@@ -87,7 +88,7 @@ class ClockSkewMonitor:
 
 
 def _problem(ahead: dict[str, int]) -> ServerProblem | None:
-    """Return the problem, if any. `ahead` has this clock's minimum lead over each other server's, in ns."""
+    """Return the problem, if any. `ahead` says how many ns this clock is ahead of each server's."""
     differing = {server: ns for server, ns in ahead.items() if abs(ns) > MAX_SKEW_NS}
     if 2 * len(differing) <= len(ahead):
         return None

@@ -3,7 +3,7 @@
 The other modules of this package do the work. This one connects them, and routes requests between brokers to
 their handlers.
 
-A server that is its own cluster runs the same code without peers.
+A single-server cluster runs the same code without peers.
 
 Tests: tests/system/clustering/test_cluster.py.
 """
@@ -84,11 +84,11 @@ PROMOTION_TIMEOUT = 5.0
 TRANSFER_TIMEOUT = 5.0
 # How often the server checks whether new replicas have their files.
 INVENTORY_INTERVAL = 5.0
-# How long a server whose registration is refused waits to hear that it was removed.
+# After its registration is refused, a server waits this long to learn whether it was removed.
 REMOVAL_NOTICE_SECONDS = 5.0
 # How long servers of earlier versions need to answer a discovery request.
 OLD_VERSION_RESPONSE_TIMEOUT = 0.2
-# How long a server with data waits for its own cluster to respond if the namespace has other subscribers.
+# How long a server with data waits for its own cluster to respond before it checks for a foreign cluster.
 OWN_CLUSTER_RESPONSE_TIMEOUT = 1.0
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -193,7 +193,9 @@ class Cluster:
         if missing := sorted({*self._known.anybody()} - {*self.peers.linked}):
             return f"there is no link to {', '.join(map(self._known.described, missing))}"
         assert self._registration is not None, "run() creates it together with the sessions"
-        return self._registration.hindrance or self._sessions.hindrance or "it has not answered yet"
+        return (
+            self._registration.hindrance or self._sessions.hindrance or "the controller has not answered yet"
+        )
 
     async def open(self) -> Controller:
         """Load the metadata of this server's cluster. A server without a cluster creates or joins one first.
@@ -219,7 +221,7 @@ class Cluster:
                 await self._seeding.begin()
                 await self._start_discovery()
                 async with trio.open_nursery() as nursery:
-                    # Keep announcing the claim, however long it takes to create the cluster on disk.
+                    # Keep announcing that this seed creates the cluster, so that other seeds wait.
                     nursery.start_soon(self._repeat_announcement)
                     await self._create_or_join(self._seeding)
                     nursery.cancel_scope.cancel()
@@ -435,7 +437,7 @@ class Cluster:
         )
 
     async def _keep_inventory(self) -> None:
-        """Store which replicas have files, whenever that changes."""
+        """Keep the stored list of local replicas that have files up to date (`ReplicaInventory`)."""
         inventory, state, seen = self._inventory, self.controller.state, 0
         assert inventory is not None, "open() must be called first"
         await self.sessions.wait_active()  # before that, the replicas of this server are not known
@@ -459,7 +461,11 @@ class Cluster:
             try:
                 await trio.to_thread.run_sync(refill_known, self._data)
             except OSError as error:
-                logger.warning("the refill marker cannot be removed, so the next start refills: %s", error)
+                logger.warning(
+                    "cannot delete the file `refill`, so the next start will treat the replicas as "
+                    "incomplete: %s",
+                    error,
+                )
 
     def _log_refill(self) -> None:
         """Log which local replicas are being refilled from other servers."""
@@ -527,13 +533,14 @@ class Cluster:
             return ""
         if self._revisions.newer:
             return (
-                f"another server knows a newer revision of {self._data.path}: this is an older copy. Start "
-                "this server again, and it gets everything from the other servers"
+                f"another server knows a newer revision of {self._data.path}, so this directory is an "
+                "outdated copy. Restart this server, and it will copy the current data from the other "
+                "servers"
             )
         if self._is_removed(controller):
             return (
                 "this server was removed from its cluster, and its replicas have moved; to use it again, "
-                "give clustering.rejoin a new value, or the server an empty data directory"
+                "give clustering.rejoin a new value, or start the server with an empty data directory"
             )
         return registration.refusal
 
@@ -567,14 +574,15 @@ class Cluster:
         reason = await self.wait_removed()
         if self._rejoining.removed and self._rejoining.allowed:
             raise BootstrapError(
-                "this server was removed from its cluster while it was away; start it again to join"
+                "this server was removed from its cluster while it was down; start it again to join"
             )
         raise NotAcceptedError(reason)
 
     async def _refuse_foreign(self) -> None:
         """Raise BootstrapError if the reachable servers all belong to another cluster.
 
-        This server then has the wrong data directory. A single-server cluster is not checked.
+        That means that this server was started with the wrong data directory. A single-server cluster is not
+        checked.
         """
         own = self._data.cluster_id
         while not self.controller.consensus.alone:
@@ -594,7 +602,7 @@ class Cluster:
         leave: Callable[[], Awaitable[None]],
         ready: Callable[[Stream, Sequence[int]], Awaitable[object]],
     ) -> None:
-        """Transfer the partitions and the metadata leadership of this server to others, if there are any.
+        """Transfer this server's partition leaderships and controller role to other servers, if any.
 
         Returns when that is done or takes too long. `leave` transfers the partitions in batches, so that each
         is unavailable only briefly. Those that remain after the time limit are transferred together.

@@ -6,8 +6,8 @@ subscribed, NATS reports "no responders" at once and a starting member need not 
 consensus use direct connections, on which each server proves its identity.
 
 An announcement is therefore only a hint. With a cluster secret, a server whose announcement lacks a valid
-HMAC is called a stranger. This server never joins strangers, but does not create a second cluster in a
-namespace where they run one.
+HMAC is called a stranger. This server never joins a cluster of strangers, and does not create a second
+cluster in their namespace either.
 
 Invariants:
 - At most `MAX_SERVERS` servers and as many strangers are remembered, so NATS clients cannot exhaust memory.
@@ -36,12 +36,12 @@ logger = logging.getLogger("liftbridge.discovery")
 
 MAX_SERVERS = 1024
 MAX_LOGGED = 256  # distinct warnings about other servers
-# The minimum interval between announcements, and so the longest wait for a response on an idle system.
+# The minimum interval between announcements. A response to a discovery request may be delayed this long.
 MIN_ANNOUNCE_INTERVAL = 0.1
 # The interval at which a server repeats its discovery request while it searches for others.
 DISCOVERY_INTERVAL = 0.5
 MAX_ANNOUNCEMENT_BYTES = 1024
-PROOF_BYTES = 64  # the proof of the secret, with its tag
+PROOF_BYTES = 64  # room for the HMAC field of an announcement
 _CONTEXT = b"liftbridge announcement\0"
 
 
@@ -97,7 +97,7 @@ class Announcement:
 
 
 class AnnouncementError(ValueError):
-    """The message is not a valid announcement, or its proof is wrong.
+    """The message is not a valid announcement, or its HMAC is wrong.
 
     Attributes:
         stranger: the announcement of a server that does not know the secret. None if the message is invalid.
@@ -140,8 +140,8 @@ def decode(data: bytes, secret: bytes) -> Announcement:
     if secret and not hmac.compare_digest(proof, _proof(secret, message)):
         raise AnnouncementError(
             f"server {message.server_id} at {message.host}:{message.port} has "
-            f"{'another' if proof else 'no'} clustering.secret: give it the one of this server, or a "
-            "clustering.namespace of its own",
+            f"{'another' if proof else 'no'} clustering.secret: give it the same secret as this server, or "
+            "a separate clustering.namespace",
             announcement,
         )
     return announcement
@@ -301,15 +301,17 @@ class Discovery:
         if own is not None and other.cluster_id not in (None, own) and not other.seeds:
             self._warn(
                 f"server {other.server_id} at {other.host}:{other.port} belongs to cluster "
-                f"{other.cluster_id} and this one to {own}. If they are to be one cluster, one of them has a "
-                "wrong data directory; if not, give each cluster a clustering.namespace of its own"
+                f"{other.cluster_id} and this one to {own}. If both should be in the same cluster, one of "
+                "them has a wrong data directory; otherwise give each cluster a clustering.namespace of its "
+                "own"
             )
 
     def _note_duplicate(self, announcement: Announcement) -> None:
         if self.duplicate is None:
             logger.error(
-                "another server runs under the id of this one, %s, at %s:%d: each gets a part of the "
-                "messages. It has an earlier version and does not stop by itself: stop one of them",
+                "another server runs under the id of this one, %s, at %s:%d: each receives only some of the "
+                "messages. The other server runs an earlier version and will not stop by itself, so stop "
+                "one of the two",
                 announcement.server_id,
                 announcement.host,
                 announcement.port,

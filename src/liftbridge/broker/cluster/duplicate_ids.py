@@ -10,8 +10,8 @@ listens on a subject that contains its id.
   NATS may not have noticed that its machine lost power. After `PROBE_TIMEOUT` it counts as gone.
 - A running server repeats the request, because two servers may have missed each other: they started at the
   same time, the network was partitioned, or the first one was suspended. The one with the longer uptime
-  stays. Both must reach the same decision despite clock skew and message delays, so only the one with the
-  lower incarnation id compares the uptimes, once, and the other accepts its decision.
+  stays. Clock skew and message delays could make the two disagree about that. Therefore only the one with the
+  lower incarnation id compares the uptimes, and the other accepts its decision.
 
 With a cluster secret, only messages with a valid HMAC are trusted. Without a secret, any NATS client could
 forge them, so a running server then stops only if the other one responds at the address that it gives.
@@ -41,9 +41,9 @@ from liftbridge.util.printable import printable
 logger = logging.getLogger("liftbridge.cluster")
 
 PROBE_TIMEOUT = 1.5
-PROBE_INTERVAL = 10.0  # kept long, because a stream on the subject `>` records every check
+PROBE_INTERVAL = 10.0  # long, because a stream that subscribes to `>` stores every probe as a message
 MAX_PROBE_BYTES = 1024
-# How many decisions about other processes are remembered.
+# For how many duplicate processes this server remembers which of the two keeps running.
 MAX_REMEMBERED_DECISIONS = 64
 WARNING_INTERVAL = 30.0
 _CONTEXT = b"liftbridge server run\0"
@@ -91,7 +91,7 @@ class DuplicateIdDetector:
         self._claimed = False
         self._nobody = False
         self._other: internal_pb2.ServerRun | None = None  # the duplicate that this process must yield to
-        self._stays: dict[bytes, bool] = {}  # whether this process keeps running, by the other's incarnation
+        self._stays: dict[bytes, bool] = {}  # per duplicate's incarnation: whether this process stays
         self._wakeup = trio.Event()
         self._logged: dict[str, float] = {}  # when each text was last logged
 
@@ -137,7 +137,10 @@ class DuplicateIdDetector:
             if other is not None:
                 if self._secret or await self._is_there(other):
                     raise self._error(other)
-                self._warn("%s. It does not answer there, so both keep running", self._error(other))
+                self._warn(
+                    "%s. It does not answer there, so the duplicate is unconfirmed and both keep running",
+                    self._error(other),
+                )
             await self._ask()
 
     def on_messages(self) -> None:
@@ -154,7 +157,7 @@ class DuplicateIdDetector:
 
     def _answer(self, other: internal_pb2.ServerRun) -> None:
         """Respond to the probe of another process with this server id."""
-        # A process without the secret cannot make this server stop, but it may be a copy that should stop.
+        # If the other process lacks the cluster secret, reply that this server stays, whatever the uptimes.
         older = not self._is_proven(other) or self._decided(other)
         self._warn(
             "another server was started under the id of this one, %s, %s: one of them has to stop",
@@ -170,7 +173,7 @@ class DuplicateIdDetector:
         if not self._is_proven(other):
             self._warn(
                 "a process without the secret of this cluster claims to be server %s, %s. If it is one of "
-                "your servers, stop it, because each gets only a part of the messages",
+                "your servers, stop it, because each of the two receives only some of the messages",
                 self._server_id,
                 _where(other),
             )
@@ -190,7 +193,7 @@ class DuplicateIdDetector:
         return self._incarnation < other.incarnation
 
     def _decided(self, other: internal_pb2.ServerRun) -> bool:
-        """Whether this process has decided that it keeps running. False if the decision is the other's."""
+        """Whether this process stays and the duplicate must stop. False if the duplicate decides that."""
         if other.incarnation not in self._stays:
             if len(self._stays) >= MAX_REMEMBERED_DECISIONS:
                 del self._stays[next(iter(self._stays))]
@@ -250,9 +253,9 @@ class DuplicateIdDetector:
 def duplicate_text(server_id: str, where: str) -> str:
     """Return the error text for two servers with the same id."""
     return (
-        f"server {server_id} runs already, {where}, and this is another process under its id: each would get "
-        "a part of the messages. If this data directory is a copy, start it when that server has ended, or "
-        "with a NATS of its own; if it is not, use another --server-id with an empty directory"
+        f"server {server_id} runs already, {where}, and this process has the same id, so each would receive "
+        "only some of the messages. If this data directory is a copy, start it after that server has "
+        "stopped, or with a separate NATS; otherwise use another --server-id with an empty directory"
     )
 
 

@@ -3,8 +3,8 @@
 Every server reports what it sees, so the warning is in whichever log an operator reads, and it does not
 depend on a controller. Each problem is logged once when it begins and once when it ends.
 
-Delays are counted in polls and not in seconds, so that a process that was suspended does not blame the others
-when it resumes.
+Delays are counted in polls and not in seconds, so that a process that resumes after a suspension does not
+report the other servers as down.
 
 Tests: tests/system/clustering/test_cluster_health.py.
 """
@@ -22,9 +22,10 @@ from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
 from liftbridge.core.metadata.brokers import BrokerState
 
 POLL_INTERVAL = 1.0
-# Consecutive polls without a lease until the controller counts as lost. An election takes about one second.
+# The controller is reported as lost after this many consecutive polls in which this server has no lease. That
+# is longer than an election, which takes about one second.
 CONTROLLER_POLLS = 4
-# Consecutive polls until a fenced server counts as down. A starting server is fenced for a moment.
+# A fenced server is reported as down after this many polls, because a starting server is briefly fenced too.
 DOWN_POLLS = 2
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -65,12 +66,12 @@ class ClusterHealth(Service):
         """Detect the loss of the controller through the lease, which only a confirmed controller renews."""
         if self._controller.consensus.alone or self._cluster.lease.valid(trio.current_time()):
             if self._polls_without_lease >= CONTROLLER_POLLS:
-                logger.info("this server reaches a controller again")
+                logger.info("this server can reach a controller again")
             self._polls_without_lease = 0
             return
         voters = self._controller.consensus.core.members.voters
         if not self._services.serving and 2 * (len(self._cluster.peers.linked) + 1) > len(voters):
-            return  # a starting server has no lease yet, even if a majority is there
+            return  # a starting server has no lease yet, even if a majority is connected
         self._polls_without_lease += 1
         if self._polls_without_lease == CONTROLLER_POLLS:
             logger.warning("%s", self._no_controller())
@@ -86,7 +87,7 @@ class ClusterHealth(Service):
         )
 
     def _no_controller(self) -> ServerProblem:
-        reason = "this server cannot change metadata, because it reaches no controller with a majority"
+        reason = "this server cannot change metadata, because it can reach no controller with a majority"
         advice = "start the servers that are down, or check the network between the servers"
         if missing := self._missing_voters():
             names = ", ".join(missing)

@@ -60,8 +60,8 @@ class KnownServers:
         """Return the addresses of a server, at least one of which must be reachable.
 
         Normally this is the first address that it announces: `clustering.host` if set, otherwise the client
-        address. With `clustering.host`, the client address need not be reachable from here. The metadata does
-        not distinguish the two cases, so any address is acceptable until an announcement arrives.
+        address. Until its announcement arrives, all of its addresses in the metadata are returned, because
+        the metadata does not say which one is meant for other servers.
         """
         announced = self._discovery.announced.get(server_id)
         return self.by_server(server_id) if announced is None else announced.addresses[:1]

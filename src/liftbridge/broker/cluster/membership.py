@@ -43,21 +43,21 @@ CATCH_UP_POLL_INTERVAL = 0.05
 
 @dataclass(frozen=True)
 class AddLearner:
-    """Add a node as a learner."""
+    """The membership change that adds a node as a Raft learner."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
 class PromoteLearner:
-    """Make a learner a voter once it has the log."""
+    """The membership change that makes a learner a voter once it has caught up with the Raft log."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
 class DemoteVoter:
-    """Make a voter a learner, so that another node can vote or the number of voters is odd."""
+    """The membership change that makes a voter a learner, to free its vote or keep the voter count odd."""
 
     node: NodeId
 
@@ -91,7 +91,7 @@ def changes(
     votes = _vote_changes(
         Members(members.voters & staying, members.learners & staying), present, max_voters, own
     )
-    # A promotion may be what makes a removal possible. Demotions wait until the members are complete.
+    # Keep promotions, since a removal may need another voter first. Demote only after all adds and removals.
     return found + [each for each in votes if isinstance(each, PromoteLearner) or not found]
 
 
@@ -120,7 +120,8 @@ def _vote_changes(
     if waiting and count < limit:
         return [PromoteLearner(node) for node in waiting]
     spare = dead + [node for node in others if node in marked and node not in dead]
-    # A marked leader is about to hand over, and a learner that is not alive may be just starting.
+    # Avoid demoting a healthy voter if the count may become odd anyway: this leader is being drained or
+    # removed, or an inactive learner may be about to start.
     if not spare and own not in marked and (count > limit or not members.learners):
         spare = others[::-1]
     return [DemoteVoter(node) for node in spare]
@@ -133,7 +134,7 @@ def successors(brokers: Iterable[Broker]) -> Sequence[NodeId]:
 
 
 class RaftMembershipManager:
-    """Keeps the members up to date while this broker is the Raft leader.
+    """Keeps the Raft membership in line with the registered brokers while this broker is the Raft leader.
 
     `max_voters` is the value of `clustering.raft.max.quorum.size`.
     """
@@ -181,8 +182,8 @@ class RaftMembershipManager:
                 await self._consensus.change_members(partial(_ask_core, change=change))
             except MembershipChangeError as error:
                 self._catching_up |= error.refusal is MembershipRefusal.BEHIND
-                # Most refusals are temporary. This one needs an operator, because the change would cost the
-                # quorum.
+                # Most refusals are temporary. TOO_FEW means that the change would lose the quorum, which an
+                # operator has to resolve.
                 if error.refusal is MembershipRefusal.TOO_FEW:
                     logger.warning("%s is not possible: %s", change, error)
                 continue

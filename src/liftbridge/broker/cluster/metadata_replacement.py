@@ -22,7 +22,7 @@ from liftbridge.broker.cluster.discovery import Discovery
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import replace_journal
 
-# How long the server looks for others of its cluster. All of them may have just started.
+# How long the server looks for other members of its cluster, which may all be starting at the same time.
 SEARCH_TIMEOUT = 10.0
 REQUIRED_MEMBERS = 2
 

@@ -80,7 +80,7 @@ class NatsRouteMonitor:
 
     @property
     def broken(self) -> dict[str, str]:
-        """Why messages from other brokers do not arrive, by their ids."""
+        """The reason for each broken NATS route, keyed by the id of the broker at its far end."""
         return {broker: path.reason for broker, path in self._paths.items() if path.reason}
 
     async def answer(self, payload: bytes) -> bytes:
@@ -95,7 +95,7 @@ class NatsRouteMonitor:
         return self._publishes.server_name.encode() if sent else b""
 
     def on_messages(self) -> None:
-        """Note which messages have arrived. The connection calls this."""
+        """Wake the checks whose probes have arrived. The NATS connection calls this."""
         for subject, _, _ in self._sink.take():
             if subject in self._waiting:
                 self._waiting[subject].set()
@@ -140,7 +140,7 @@ class NatsRouteMonitor:
         now = time.time_ns()
         path = self._paths.setdefault(broker, _NatsRoute(now))
         if path.reason:
-            logger.info("NATS delivers again what is published at the NATS server of %s", broker)
+            logger.info("NATS delivers again: the route from the NATS server of %s has recovered", broker)
             self._gaps.add(DeliveryGap(path.arrived, now, path.reason))
         path.arrived, path.misses, path.reason = now, 0, ""
 

@@ -29,7 +29,7 @@ logger = logging.getLogger("liftbridge.cluster")
 
 # How long startup waits for other servers that know the latest revision of this data directory.
 REVISION_CHECK_TIMEOUT = 1.0
-# If this server was the controller when it stopped, the others may still think so for this long.
+# If this server was the controller when it stopped, the others may still report it as such for this long.
 STALE_CONTROLLER_SECONDS = 1.5
 
 Identify: TypeAlias = Callable[[str], Awaitable[ServerIdentity | None]]
@@ -66,16 +66,16 @@ async def replace_old_copy(
     if not revisions.newer:
         return
     search.reason = (
-        f"{data.path} is an older copy of itself, and the other servers have no controller without this one. "
-        f"Start the missing ones. If none is missing, delete the file {REVISION_FILE} on all servers, and "
-        "start them again"
+        f"{data.path} was restored from an outdated copy, and the other servers cannot elect a controller "
+        "without this one. Start the servers that are down. If none is down, delete the file "
+        f"{REVISION_FILE} on all servers, and start them again"
     )
     await _wait_controller(data.cluster_id, discovery, identify)
     search.reason = ""
-    reason = "its data directory is an older copy of itself"
+    reason = "its data directory was restored from an outdated copy"
     old = await trio.to_thread.run_sync(replace_journal, data, reason)
     logger.error(
-        "this server joins its cluster again, and gets everything from the other servers, because %s. The "
+        "this server rejoins its cluster and copies all data from the other servers, because %s. The "
         "old metadata is in %s",
         reason,
         old,
@@ -84,7 +84,7 @@ async def replace_old_copy(
 
 
 async def _wait_controller(cluster_id: uuid.UUID | None, discovery: Discovery, identify: Identify) -> None:
-    """Wait until the other servers have had a controller for so long that it cannot be this server."""
+    """Wait until the others report a controller for long enough to rule out this server's previous run."""
     since = None
     while True:
         if not await _others_have_controller(cluster_id, discovery, identify):

@@ -36,8 +36,8 @@ MIN_CHECK_INTERVAL = 0.2
 # The delay after a refused operation, before the next one is computed.
 RETRY_DELAY = 1.0
 
-# The default replication factor of internal streams in a larger cluster. One server may fail while another
-# one restarts.
+# The default replication factor of internal streams if there are enough servers. With three replicas, one
+# server may fail while another restarts.
 INTERNAL_REPLICATION_FACTOR = 3
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -102,7 +102,7 @@ class ReplicaReassigner:
         try:
             await self._controller.propose(operation)
         except MetadataError as error:
-            if error.text != self._refusal:  # the refusal may last for a whole upgrade
+            if error.text != self._refusal:  # log it once: it may repeat throughout an upgrade
                 self._refusal = error.text
                 logger.info("%s was refused: %s", type(operation).__name__, error.text)
             await trio.sleep(RETRY_DELAY)

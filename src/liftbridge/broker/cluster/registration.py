@@ -69,6 +69,6 @@ class Registration:
                     self.hindrance = error.text
                 else:
                     self.hindrance = ""
-                    # Do not retry early: this server may still have to apply its own record.
+                    # `epoch` stays None until the registration is applied here, so do not retry too soon.
                     backoff = Backoff(MAX_RETRY_DELAY, MAX_RETRY_DELAY)
             await trio.sleep(backoff.next_delay())

@@ -24,7 +24,8 @@ from dataclasses import dataclass
 from enum import Enum
 
 SILENCE_SECONDS = 3.0
-# How long a claim lasts before the cluster is created.
+# How long a seed announces its claim before it creates the cluster. The first delay applies if the namespace
+# has other subscribers, the second if NATS itself is clustered.
 CROWDED_SECONDS = 1.5
 NATS_CLUSTER_SECONDS = 4.0
 # The delay between attempts to be the only subscriber: RETRY_SECONDS plus RANK_SECONDS per lower seed id.
@@ -81,7 +82,7 @@ class SeedElection:
         """Return the seed's next action.
 
         Arguments:
-            sole: whether NATS reports no other subscriber; None if NATS does not report it.
+            sole: whether this seed is the only subscriber to discovery requests; None if unknown.
             rivals: the other recently announced seeds, and whether each claims the cluster.
         """
         claimants = [server_id for server_id, claims in rivals.items() if claims]

@@ -1,4 +1,4 @@
-"""Takes part in the election of the seed that creates the cluster (`seed_election.py`), through NATS."""
+"""Runs the election of the seed server that creates the cluster (`seed_election.py`) over NATS."""
 
 from __future__ import annotations
 

@@ -1,7 +1,7 @@
 """The service that loads the cluster's metadata and makes this server a member.
 
-It opens the metadata first, from which the partitions are then opened. The server participates in the cluster
-only from `join` on, when it can respond to the other servers.
+It opens the metadata first, from which the partitions are then opened. The server joins the cluster only when
+`join` is called, because only then can it respond to the other servers.
 
 Tests: tests/system/clustering/test_cluster.py, tests/system/clustering/test_stop_wait.py.
 """

@@ -60,7 +60,8 @@ HEARTBEAT = "session.heartbeat"
 FORCE = "leaders.force"
 # How often a restarted broker checks whether its in-sync replicas have been proven complete.
 PROOF_POLL_INTERVAL = 0.05
-# The maximum number of stalled leaders in a heartbeat. The rest are reported once these are replaced.
+# The maximum number of partitions with a stalled leader that one heartbeat reports. Any others are reported
+# after these partitions have new leaders.
 STALLED_PER_HEARTBEAT = 1024
 
 Positions = Callable[[Collection[PartitionKey]], Mapping[PartitionKey, LogEndPosition]]
@@ -75,9 +76,8 @@ class LocalPartitions:
     Attributes:
         positions: returns where the logs of the given replicas end.
         change_leaders: transfers partitions away from leaders that are alive.
-        stalled: returns the partitions whose leaders are stalled for the followers here, with their leader
-            epochs.
-        proven: returns whether each replica here that counts as in sync has what its leader has committed.
+        stalled: returns the followed partitions whose leaders have stalled, with their leader epochs.
+        proven: returns whether every local replica in an ISR is known to have all committed messages.
     """
 
     positions: Positions
@@ -95,7 +95,7 @@ class BrokerSessions:
     Attributes:
         leaving: whether this broker is stopping. Other brokers then lead its partitions.
         yielding: whether this broker is about to stop and still transfers its partitions itself.
-        declines: whether it declines leaderships, because its disk cannot store messages but others can.
+        declines: whether it declines leaderships, because its disk is full or failing and others' are not.
         hindrance: why the controller does not accept this broker yet. Empty when it does.
         unclean_elections: how many partitions got a leader that may lack committed messages, since the start.
     """
@@ -315,7 +315,8 @@ class BrokerSessions:
                 for each in deposed:
                     control.stalled(each.broker, now)
                     logger.warning(
-                        "%s lives, and its followers get nothing from it: others lead %d partitions",
+                        "stalled leader: %s lives, and its followers get nothing from it; moving %d of its "
+                        "partitions to other leaders",
                         each.broker,
                         len(each.replicas),
                     )

@@ -58,7 +58,7 @@ class ShutdownDelay:
                 and await self._any_peer_stays()
             ):
                 if reason != logged:
-                    logger.info("the stop waits for the other servers: %s", reason)
+                    logger.info("shutdown delayed; the stop waits for the other servers: %s", reason)
                     logged = reason
                 await trio.sleep(POLL_INTERVAL)
         if limit.cancelled_caught:
@@ -68,7 +68,7 @@ class ShutdownDelay:
         """Return why it is not safe to stop yet, or "" if it is."""
         absent = [each.id for each in self._state.brokers.values() if each.state is BrokerState.FENCED]
         if absent:
-            return f"{', '.join(sorted(absent))} {'takes' if len(absent) == 1 else 'take'} no part"
+            return f"{', '.join(sorted(absent))} {'is' if len(absent) == 1 else 'are'} down or still starting"
         paused = replicates_paused(self._state.brokers.values())
         count = 0
         async for stream in in_slices(list(self._state.streams.values())):

@@ -76,7 +76,7 @@ class StorageFailover:
             self._problem = await trio.to_thread.run_sync(
                 lack_of_room, self._path, self._min_free, bool(before)
             )
-            if not (before and self._problem):  # a brief problem is not worth a change of leaders
+            if not (before and self._problem):  # move leaders only after two failed probes in a row
                 self._sessions.declines = False
                 continue
             fit = await self._others_that_store()
@@ -92,7 +92,7 @@ class StorageFailover:
                     logger.warning("the partitions could not be handed over: %s", error.text)
 
     async def _others_that_store(self) -> Collection[str]:
-        """Return the servers that report a working disk. Released versions do not respond."""
+        """Return the servers that report a working disk. Versions before 0.4.0 do not respond."""
         found: set[str] = set()
 
         async def ask(broker: str) -> None:

@@ -2,7 +2,7 @@
 
 An upgrade is open while this release supports a higher feature level than the one in effect. Finishing it has
 two steps. First each running server is sealed: it stores the new format version, which keeps the previous
-release out of its data directory. Then `FinishUpgrade` puts the level into effect. In the other order, a
+release out of its data directory. Then `FinishUpgrade` puts the level into effect. If the level came first, a
 follower could receive data in a new format before it knows the level. The servers retry a failed second step.
 
 The metadata cannot record a hold, because the previous release has to replay the journal after a rollback. So
@@ -11,7 +11,8 @@ upgraded.
 
 Invariants:
 - Only an operator can finish an upgrade unless every server has answered that it has no hold.
-- Servers are sealed and held in the order of their ids, so the first one decides between concurrent requests.
+- Servers are sealed and held in the order of their ids, so if a hold and a finish are requested concurrently,
+  the one that reaches the first server wins.
 
 Tests: tests/cli/clusters/test_cli_upgrade.py, tests/system/clustering/test_rollback.py.
 """
@@ -46,7 +47,8 @@ UPGRADE = "cluster.upgrade"
 UPGRADE_FILE = "upgrade"
 POLL_INTERVAL = 1.0
 REQUEST_TIMEOUT = 2.0
-# An upgrade that became due while the servers were down must not finish before an operator can hold it.
+# An upgrade does not finish automatically within this time after startup. If its delay expired while the
+# servers were down, an operator can then still put it on hold.
 STARTUP_GRACE_SECONDS = 600.0
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -165,7 +167,7 @@ class UpgradeManager:
         return obstacle and f"the upgrade is not finished, and {obstacle}; see `liftbridge cluster status`"
 
     async def _prepare(self, level: int, feature: str) -> None:
-        """Store the new format version on all servers for a requested feature, unless a hold may exist."""
+        """Store the format version that `feature` needs on all servers. Fails if the upgrade may be held."""
         reports = await self._reports()
         if obstacle := self._obstacle(reports):
             raise _refusal(
@@ -201,7 +203,7 @@ class UpgradeManager:
             await trio.Path(self._data_dir / UPGRADE_FILE).unlink()
 
     async def _note_upgrade(self) -> None:
-        """When the last server has been upgraded, start the delay and adopt the hold of any other server."""
+        """Once all servers are upgraded, start the timer that finishes the upgrade, and copy any hold."""
         index = self._state.upgraded_index
         if self._outdated() or index == self._progress.index or self._format >= FEATURE_LEVEL:
             return
@@ -259,7 +261,7 @@ class UpgradeManager:
     # -- this server
 
     async def answer(self, payload: bytes) -> bytes:
-        """Carry out the request of a server, and return the report of this one."""
+        """Handle a request to hold or seal the upgrade, and return this server's upgrade status."""
         request = decode_message(UpgradeRequest, payload, "a request about an upgrade")
         try:
             async with self._lock:
@@ -278,7 +280,7 @@ class UpgradeManager:
         return UpgradeReport(held=progress.held, format_version=self._format, remaining_seconds=remaining)
 
     def _follow_level(self) -> None:
-        """Keep the format version at the level in effect, for a server that has joined or was not sealed."""
+        """Raise the data directory's format version to the cluster's feature level, if it is lower."""
         version = max(self._format, self._state.feature_level, 1)
         if version > self._attempted_format:
             self._attempted_format = version
@@ -311,12 +313,16 @@ def _read_progress(path: Path) -> _UpgradeProgress:
     except FileNotFoundError:
         return _UpgradeProgress()
     except (OSError, ValueError, KeyError, TypeError) as error:
-        logger.warning("%s cannot be read, so the upgrade is held in case it was: %s", path, error)
+        logger.warning(
+            "%s cannot be read and may have recorded a hold, so the upgrade is held: %s",
+            path,
+            error,
+        )
         return _UpgradeProgress(held=True)
 
 
 def _any_sealed(reports: Iterable[UpgradeReport]) -> bool:
-    """Whether a server has the new format version, so that finishing has begun."""
+    """Whether any server has stored the new format version, which rules out a rollback."""
     return any(report.format_version >= FEATURE_LEVEL for report in reports)
 
 

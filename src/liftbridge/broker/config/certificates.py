@@ -97,7 +97,7 @@ class CertificateMonitor:
         self.found = _read(self._own | self._nats)
 
     def read_again(self) -> Mapping[str, Certificate]:
-        """Return the certificates in the files that are reloaded. This blocks.
+        """Reread the server's certificate and CA files, except those for NATS. This blocks.
 
         Raises ConfigError rather than replace a valid certificate with an invalid one.
         """

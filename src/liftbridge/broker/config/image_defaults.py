@@ -3,8 +3,9 @@
 An image can pass settings only in environment variables, and those override the configuration file. It
 therefore uses separate variables: `LIFTBRIDGE_DEFAULT_DATA_DIR` and `LIFTBRIDGE_DEFAULT_HTTP_LISTEN`.
 
-Invariant: data in the image's directory is never abandoned without a warning. Images before 0.4.0 stored it
-there regardless of the configuration file, so a server that would otherwise start empty continues to use it.
+Invariant: data in the image's directory is never abandoned without a warning. Images before 0.4.0 ignored
+`data.dir` in the configuration file. If that directory is empty and the image's has data, the server
+therefore keeps using the image's.
 
 Tests: tests/system/deploy/test_deploy_container.py.
 """

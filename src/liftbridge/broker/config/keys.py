@@ -29,7 +29,7 @@ from liftbridge.protocol.stream_settings import SETTINGS
 from liftbridge.util.quantities import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND
 
 DEFAULT_NAMESPACE = "liftbridge-default"
-DEFAULT_DATA_ROOT = Path("/tmp/liftbridge")  # noqa: S108  # the original's place; data.dir moves it
+DEFAULT_DATA_ROOT = Path("/tmp/liftbridge")  # noqa: S108  # the original Liftbridge's default
 DEFAULT_PORT = 9292
 # The shortest timeout that may be written without a unit.
 TIMEOUT = 100 * MILLISECOND
@@ -68,7 +68,7 @@ class StreamsConfig:
     """How often retention is checked. Size and message limits are also checked when a segment is full. A
     stream that overrides the retention time but not this interval is checked at least twice in that time."""
     cleaner_workers: int = _option(values.integer(1, 256), 2)
-    """† The number of threads that check partitions. As many again compact them."""
+    """† The number of threads that apply retention. The same number of threads run compaction."""
     cleaner_max_rate: int = _option(values.size(note="; 0 means no limit"), 32 << 20)
     """† Bytes per second that compaction and erasure may read and write in total. 0 means no limit."""
     scrub_interval: int = _option(values.duration(SECOND), 168 * HOUR)
@@ -93,13 +93,13 @@ class StreamsConfig:
     """Start a new segment at this age, at least 1s. Unset or 0 means `streams.retention.max.age`. A stream
     with a shorter retention time of its own uses that time."""
     segment_preallocate_bytes: int = _option(values.size(0, INT32_MAX), 0)
-    """† The maximum bytes to preallocate ahead of a segment's data, in doubling steps. 0 preallocates only
-    for small synced writes."""
+    """† The maximum bytes to preallocate ahead of a segment's data, in doubling steps. With 0, space is
+    preallocated only for small synced writes."""
     compact_enabled: bool = _default("compact_enabled", False)
     """Keep only the newest message of each key."""
     compact_max_goroutines: int = _default("compact_max_goroutines", 10)
-    """Partitions compacted concurrently, at most `streams.cleaner.workers`. A stream's override limits its
-    own partitions."""
+    """How many partitions are compacted concurrently, at most `streams.cleaner.workers`. If a stream
+    overrides this, the limit applies to that stream's partitions."""
     compact_min_dirty_percent: int = _option(values.integer(0, 100), 50)
     """† Compact a partition when this percentage of it is new since the last compaction."""
     compact_min_lag: int = _option(values.duration(MINUTE), 0)
@@ -108,7 +108,7 @@ class StreamsConfig:
     """† Compact a partition when an uncompacted message is older than this. 0 means no limit."""
     compact_tombstones: bool = _default("compact_tombstones", False)
     """† Treat a message with a key and an empty value as a tombstone, which compaction removes after
-    `streams.compact.tombstone.retention`. Setting that key changes the default to `true`."""
+    `streams.compact.tombstone.retention`. If the retention is set, this defaults to `true`."""
     compact_tombstone_retention: int = _option(values.duration(MINUTE), 24 * HOUR)
     """† How long tombstones are kept, so that subscribers see them."""
     compact_memory_bytes: int = _option(values.size(MIN_COMPACT_MEMORY_BYTES), 128 << 20)
@@ -150,9 +150,9 @@ class ClusteringConfig:
     namespace: str = _option(cast("ValueType[str]", values.name(DEFAULT_NAMESPACE)), DEFAULT_NAMESPACE)
     """Separates clusters that share a NATS system. Allows the same characters as a server id."""
     host: str | None = _option(values.host_name(), None)
-    """† A host that only the other servers connect to. They try it first."""
+    """† This server's host for connections from other servers. They try it before the client address."""
     port: int = _option(values.integer(0, 65535), 0)
-    """† The port for the other servers, behind a port mapping. 0 means the listening port."""
+    """† The port that other servers connect to, if ports are mapped. 0 means the listening port."""
     secret: str | None = _option(values.secret(16), None, show=False)
     """The secret with which the servers of a cluster authenticate each other, at least 16 characters."""
     secret_file: Path | None = _option(values.file_path(), None)
@@ -171,7 +171,7 @@ class ClusteringConfig:
     """† Move leaderships back to their preferred servers automatically, not only on `cluster elect`. The
     controller's value applies."""
     upgrade_finish_delay: int = _option(values.duration(TIMEOUT), 24 * 60 * MINUTE)
-    """† How long after the last server was upgraded the upgrade finishes automatically."""
+    """† The delay between upgrading the last server and finishing the upgrade automatically."""
     raft_snapshot_retain: int = _option(values.integer(), 2)
     """No effect: the server keeps two snapshots, in case one is damaged."""
     raft_snapshot_threshold: int = _option(values.integer(), 8192)
@@ -210,7 +210,8 @@ class TlsConfig:
     key: Path | None = _option(values.file_path(), None)
     """The private key, in PEM format without a passphrase."""
     cert: Path | None = _option(values.file_path(), None)
-    """The certificate, in PEM format. With `tls.key` it enables TLS 1.2 or newer; one alone is an error."""
+    """The certificate, in PEM format. Setting it and `tls.key` enables TLS 1.2 or newer. Setting only one of
+    them is an error."""
     client_auth_enabled: bool = _option(values.boolean(), False)
     """Require a client certificate, or with `tls.client.authz.tokens` a certificate or a token."""
     client_auth_ca: Path | None = _option(values.file_path(), None)
@@ -337,7 +338,7 @@ class GroupsConfig:
 
 @dataclass(frozen=True)
 class QueuesConfig:
-    """`queues.*`: the limit of the state of a work queue in one partition."""
+    """`queues.*`: limits of work queues."""
 
     max_open_jobs: int = _option(values.integer(1, 1_000_000), 100_000)
     """The maximum open jobs of a work queue per partition, up to 1,000,000. Delayed jobs do not count."""
@@ -424,7 +425,7 @@ class HttpConfig:
     authz_enabled: bool = _option(values.boolean(), False)
     """† Require a token for `/metrics` and the reasons in `/readyz`. Needs `tls.client.authz.tokens`."""
     metrics_max_partitions: int = _option(values.integer(), 1000)
-    """† With more partitions than this on the server, only the sums of partition metrics are reported."""
+    """† If the server has more partitions than this, it reports totals instead of per-partition metrics."""
 
 
 @dataclass(frozen=True)
@@ -448,8 +449,8 @@ class Config:
     data_dir: Path = _option(
         cast("ValueType[Path]", values.file_path()), DEFAULT_DATA_ROOT / DEFAULT_NAMESPACE
     )
-    """The data directory, created if missing. The default ends in the namespace. Set it, because many systems
-    empty `/tmp`."""
+    """The data directory, created if missing. By default it is named after the namespace. Set this key,
+    because many systems empty `/tmp`."""
     metadata_cache_max_age: int = _option(values.duration(SECOND), 2 * MINUTE)
     """No effect: the list of servers is always current."""
     busy_polling: bool = _option(values.boolean(), True)

@@ -60,7 +60,7 @@ def load(path: str | None, flags: Mapping[str, object], environ: Mapping[str, st
 
 
 def _no_secret(key: str) -> str:
-    return f"{key} has no value, so there is none; a text that begins with # needs quotes"
+    return f"{key} has no value, so it is not set; a text that begins with # needs quotes"
 
 
 def namespace_of(path: str | None, environ: Mapping[str, str]) -> str:
@@ -140,8 +140,8 @@ def _check_combinations(config: Config) -> None:
         raise ConfigError(f"{' and '.join(used)} are different ways to log in to NATS; set one of them")
     if config.cursors.stream_replication_factor == 0:
         raise ConfigError(
-            "cursors.stream.replication.factor: 0 is not accepted; give -1 (three, when there are as many "
-            "servers) or more"
+            "cursors.stream.replication.factor: 0 is not accepted; give a positive number, or -1 for up to "
+            "three replicas"
         )
 
 
@@ -150,8 +150,8 @@ def _check_authorization(tls: TlsConfig) -> None:
         return
     if not tls.client_auth_enabled and tls.client_authz_tokens is None:
         raise ConfigError(
-            "tls.client.authz.enabled: true needs to know clients; set tls.client.auth.enabled: true, or "
-            "tls.client.authz.tokens"
+            "tls.client.authz.enabled: true requires client authentication; set tls.client.auth.enabled: "
+            "true, or tls.client.authz.tokens"
         )
     files = {
         "tls.client.authz.model": tls.client_authz_model,
@@ -159,7 +159,9 @@ def _check_authorization(tls: TlsConfig) -> None:
     }
     for key, path in files.items():
         if path is None:
-            raise ConfigError(f"tls.client.authz.enabled: true needs {key}; name the file there")
+            raise ConfigError(
+                f"tls.client.authz.enabled: true needs {key}; set that key to the path of the file"
+            )
 
 
 def _check_http(config: Config) -> None:
@@ -174,7 +176,7 @@ def _check_http(config: Config) -> None:
     if http.listen is not None and not tls.enabled and not is_loopback(http.listen.host):
         raise ConfigError(
             "http.authz.enabled: true without TLS would let tokens cross the network in plain text; set "
-            "tls.key and tls.cert, or an address of this machine as http.listen"
+            "tls.key and tls.cert, or use a loopback address for http.listen"
         )
 
 
@@ -185,7 +187,7 @@ def _check_pair(one: str, one_value: object, other: str, other_value: object) ->
 
 
 def _with_keys(config: Config, environ: Mapping[str, str]) -> Config:
-    """Load the master keys. They are not settings: their text is used verbatim and never shown."""
+    """Load the encryption master keys. Unlike settings, they are never normalized or shown in errors."""
     streams = config.streams
     try:
         keyring = Keyring.load(environ)

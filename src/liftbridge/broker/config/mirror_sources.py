@@ -48,7 +48,7 @@ def read_sources(path: Path) -> dict[str, MirrorSource]:
     for key, setting in sources.from_file(str(path)).items():
         name, _, rest = key.partition(".")
         if not _NAME.fullmatch(name):
-            text = "is no name for a source: use letters, digits, `_` and `-`, 64 at most"
+            text = "is no name that a source may have: use at most 64 letters, digits, `_` and `-`"
             raise ConfigError(f"{shown(name)} ({setting.origin}) {text}")
         if rest not in _KEYS:
             text = f"a source has a name without dots, and the keys {', '.join(_KEYS)}"
@@ -71,7 +71,9 @@ def _source(name: str, given: Mapping[str, Setting], path: Path) -> MirrorSource
     if "tls.enabled" in given:
         enabled = values.boolean().read(f"{name}.tls.enabled", given["tls.enabled"])
         if tls and not enabled:
-            raise ConfigError(f"{path}: source {name} has files for TLS, and tls.enabled: false; remove one")
+            raise ConfigError(
+                f"{path}: source {name} has both TLS files and tls.enabled: false; remove one or the other"
+            )
         tls = enabled
     return MirrorSource(name, servers, tls, ca, certificate, key, token_file)
 

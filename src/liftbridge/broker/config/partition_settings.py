@@ -70,7 +70,7 @@ def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
             if own.auto_pause_disable_if_subscribers is None
             else own.auto_pause_disable_if_subscribers
         ),
-        # A leading wildcard would also match the internal messages between the servers.
+        # A subject with a leading wildcard also matches the servers' internal messages, so exclude them.
         excluded_subjects=f"{config.clustering.namespace}." if wildcard_first else "",
         namespace=config.clustering.namespace,
         own=_own(server, own),
@@ -90,8 +90,8 @@ def has_nats_acks(config: Config, stream: Stream) -> bool:
 def stored_defaults(server: StreamsConfig) -> StreamSettings:
     """Return the defaults that are copied into a stream when it is created or a setting is reset.
 
-    They must be stored because None means off, for the sake of streams created by earlier versions.
-    `plain_subjects.py` has the reason for `nats_plain`.
+    Streams created by earlier versions lack these settings and must behave as before, so None means off. New
+    streams must therefore store the default explicitly. `plain_subjects.py` has the reason for `nats_plain`.
     """
     window = server.dedup_window // MILLISECOND
     return StreamSettings(dedup_window_ms=window, nats_plain=False, nats_zero_suffix=True)

@@ -151,8 +151,8 @@ class _YamlWalker:
         self._visited += 1
         if self._visited > MAX_VALUES:
             raise ConfigError(
-                f"{self._origin}, line {line}: more than {MAX_VALUES} values, aliases expanded; this is not "
-                "the configuration of a server"
+                f"{self._origin}, line {line}: more than {MAX_VALUES} values after expanding aliases, which "
+                "is too many for a server configuration"
             )
         if depth >= MAX_DEPTH:
             raise ConfigError(
@@ -176,8 +176,8 @@ def from_environment(
 
     A variable is named after its key in upper case, with dots or underscores. An empty value counts as unset.
     Trailing newlines, which are common in Kubernetes secrets, are removed. A variable that matches no key is
-    ignored, because it may belong to another program. So is the address that Kubernetes puts into
-    `LIFTBRIDGE_PORT` or `LIFTBRIDGE_CLUSTERING_PORT` for a service of that name.
+    ignored, because it may belong to another program. A `tcp://` address in `LIFTBRIDGE_PORT` or
+    `LIFTBRIDGE_CLUSTERING_PORT` is ignored too: Kubernetes sets such variables for its Services.
 
     Raises:
         ConfigError: both spellings of a variable are set to different values.

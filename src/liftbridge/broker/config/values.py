@@ -90,7 +90,7 @@ def shown(text: str) -> str:
 
 def _single(raw: Raw) -> str:
     if not isinstance(raw, str):
-        raise ValueError("a list")  # noqa: TRY004  # ValueError is what Kind.read turns into ConfigError
+        raise ValueError("a list")  # noqa: TRY004  # `ValueType.read` converts it to ConfigError
     return raw.strip()
 
 
@@ -161,7 +161,7 @@ def duration(shortest: int, minimum: int = 0) -> ValueType[int]:
     """
     accepts = "a duration such as 7d, 1h30m or 250ms"
     if minimum > 0:
-        accepts += ", more than nothing"
+        accepts += ", greater than 0"
 
     def parse(raw: Raw) -> int:
         text = _single(raw)
@@ -170,8 +170,8 @@ def duration(shortest: int, minimum: int = 0) -> ValueType[int]:
             raise ValueError
         if 0 < nanoseconds < shortest and text[-1].isdigit():
             raise ValueError(
-                f"without a unit it is nanoseconds, too short to be meant; write {nanoseconds}s for seconds, "
-                f"{nanoseconds}ms for milliseconds"
+                "without a unit it is nanoseconds, which is probably too short to be meant; write "
+                f"{nanoseconds}s for seconds, {nanoseconds}ms for milliseconds"
             )
         return nanoseconds
 

@@ -4,7 +4,8 @@ Quotes and spaces around a value are removed, `~` becomes the home directory, an
 `port`. Secrets, server ids and namespaces stay unchanged, because other servers may already use the exact
 same string. `suspicions` warns if one of them looks wrong.
 
-Invariant: a data directory that a released version created from the same setting is still found.
+Invariant: released versions took `data.dir` literally. If they created a directory under that literal name,
+it is still used.
 """
 
 from __future__ import annotations

@@ -4,8 +4,8 @@ The page cache survives a process crash, but not a power loss or reboot. Only th
 lost, and recovery has to know that. The file `boot` holds the kernel's id of the boot in which the logs were
 last opened.
 
-Invariant: the id is written only after every log has been opened, and thereby synced, in that boot. An
-unknown boot id counts as a reboot, which is harmless for an intact log.
+Invariant: the id is written only after every log has been opened during that boot, because opening a log
+syncs it. An unknown boot id counts as a reboot, which is harmless for an intact log.
 """
 
 from __future__ import annotations

@@ -4,12 +4,12 @@ The kernel also has a monotonic clock, which starts at boot and cannot be set. I
 advance differently within a second, the machine's clock has jumped. The server then logs a warning and
 corrects the age of messages (`log/clock.py`).
 
-The file `clock` in the data directory makes jumps visible that happen while no server runs. Within one boot,
+The file `clock` in the data directory reveals jumps that happen while no server is running. Within one boot,
 the monotonic clock still tells how much time has passed. After a reboot it does not: the machine was off, or
 its clock was set, or both. Then only the last time at which a server ran is known, which is the modification
 time of the file.
 
-Invariant: no decision uses a time that `now` has not compared with the monotonic clock.
+Invariant: every decision gets its time from `now`, which first checks the clock for a jump.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ def boot_clock() -> int:
 
 @dataclass(frozen=True)
 class _StoredClockState:
-    """The content of the file. `ahead` is the difference between the machine's clock and the boot clock."""
+    """The content of the file `clock`. `ahead` is the wall clock minus the time since boot, in ns."""
 
     boot: str
     ahead: int
@@ -90,7 +90,7 @@ class ClockWatch:
         return watch
 
     def begin(self) -> None:
-        """Continue from the state in the file. This blocks."""
+        """Load the file `clock`, and detect jumps since it was written. This blocks."""
         now, self._ahead = self._read_clocks()
         noted = _read(self._path)
         if noted is not None:
@@ -121,7 +121,7 @@ class ClockWatch:
                 await trio.to_thread.run_sync(self.note)
 
     def note(self) -> None:
-        """Update the file. This blocks. A running server detects jumps without the file."""
+        """Update the file `clock`. This blocks. Errors are only logged, as only the next start needs it."""
         current = _StoredClockState(self._boot, self._ahead, self._history)
         try:
             if not self._is_file_current(current):
@@ -131,14 +131,14 @@ class ClockWatch:
             os.utime(self._path, ns=(now, now))
         except OSError as error:
             logger.warning(
-                "%s cannot be written (%s): if the clock jumps while no server runs, retention goes by the "
-                "wrong time; make room on the disk, or the directory writable",
+                "%s cannot be written (%s): if the clock jumps while no server runs, retention will use the "
+                "wrong time; free some disk space, or make the directory writable",
                 self._path,
                 error,
             )
 
     def _is_file_current(self, current: _StoredClockState) -> bool:
-        """Whether the file is still accurate enough. Clocks are constantly adjusted by small amounts."""
+        """Whether the file `clock` needs no rewrite. Small adjustments, such as those of NTP, are ignored."""
         noted = self._noted
         if noted is None or (noted.boot, noted.history) != (current.boot, current.history):
             return False
@@ -154,14 +154,14 @@ class ClockWatch:
                 return now, now - after
 
     def _notice(self, before: int) -> None:
-        """Record a jump if the difference to the boot clock has changed from `before`."""
+        """Record a jump if the wall clock's offset from the boot clock has changed from `before`."""
         by = self._ahead - before
         if abs(by) <= CLOCK_TOLERANCE_NS:
             return
         self._learn(self._steady() + before, by)
         logger.warning(
-            "the clock of this machine was set %s by %s. Messages keep the time that they were given; "
-            "retention and time to live go by how long ago they were stored. Synchronize the clock",
+            "the clock of this machine was set %s by %s. Messages keep their timestamps; retention and time "
+            "to live use the time that has really passed since they were stored. Synchronize the clock",
             "forward" if by > 0 else "back",
             _duration(by),
         )
@@ -172,16 +172,17 @@ class ClockWatch:
         if by < -CLOCK_TOLERANCE_NS:
             self._learn(last, by)
             logger.warning(
-                "the clock of this machine was set back by %s or more while it was off. Messages keep the "
-                "time that they were given; retention and time to live go by how long ago they were stored",
+                "the clock of this machine was set back by %s or more while it was off. Messages keep their "
+                "timestamps; retention and time to live use the time that has really passed since they were "
+                "stored",
                 _duration(by),
             )
         elif by > CLOCK_TOLERANCE_NS:
             self._history = self._history.after_jump(last, by, certain=False)
             logger.log(
                 logging.WARNING if by > _LONG_PAUSE_NS else logging.INFO,
-                "by its clock, this machine was off for %s. Retention by age does not count that time, as "
-                "the clock may have been set forward meanwhile",
+                "according to its clock, this machine was off for %s. Retention by age does not count that "
+                "time, as the clock may have been set forward meanwhile",
                 _duration(by),
             )
 

@@ -2,8 +2,8 @@
 
 A server would find neither streams nor messages there, and start as if the directory were empty.
 
-Invariant: a directory with our metadata is never refused because of its other files, since earlier versions
-have taken over directories of the original.
+Invariant: a directory with our metadata is accepted even if it also has files of the original server, because
+earlier versions of this server started in such directories.
 
 Tests: tests/importing/test_importer.py.
 """
@@ -25,7 +25,7 @@ def refuse_foreign_data(path: Path) -> None:
     """Raise DataDirectoryError if a server must not open the directory, and OSError. This blocks."""
     if (path / IMPORT_FILE).exists():
         raise DataDirectoryError(
-            f"the import into {path} has not ended; run the same `liftbridge import` again, and it continues"
+            f"the import into {path} has not ended; run the same `liftbridge import` again to resume it"
         )
     metadata = path / METADATA_DIRECTORY
     if metadata.is_dir() and any(metadata.iterdir()):
@@ -51,7 +51,7 @@ def original_file(path: Path) -> Path | None:
             continue
         if any((partition / name).exists() for name in _CHECKPOINTS):
             return partition
-        # We name directories by the UUID of the stream, the original by its name.
+        # This server names a stream's directory after its UUID; the original server uses its name.
         if not _is_uuid(partition.parent.name) and any(partition.glob("*.log")):
             return partition
     return None

@@ -5,8 +5,9 @@ The format version is the feature level that a server needs to open the director
 
 Releases before 0.4.0 do not read that file. They do load the metadata snapshot with the highest index before
 they open any log, and exit if its header has an unknown version. So from format version 5 on, the directory
-also has a barrier: a snapshot header with the highest possible index. Lower levels need none, because those
-releases refuse a real snapshot with a level that they do not support (`broker/metadata/controller.py`).
+also has a barrier: a snapshot header with the highest possible index. Lower format versions need no barrier,
+because those releases refuse a real snapshot with a level that they do not support
+(`broker/metadata/controller.py`).
 
 Invariant: the format version never decreases, and is on disk before anything that needs it.
 

@@ -1,14 +1,15 @@
 """Watches the free space of the disk, and stops partitions from storing messages when it runs low.
 
-A completely full disk does more harm than refused messages. The metadata journal cannot grow, a delayed write
-fails at the sync and costs the log instead of one batch, and the cleaner has no room to work. Therefore
-`streams.disk.min.free` reserves space. Below that limit partitions refuse messages, while reads, cleaning,
-metadata and the internal streams continue. Partitions store messages again at 110% of the limit, so that they
-do not switch with every deleted segment.
+A completely full disk does more harm than refused messages. The metadata journal cannot grow, a buffered
+write may fail only at the sync, which takes the whole log offline instead of refusing one batch, and the
+cleaner has no room to work. Therefore `streams.disk.min.free` reserves space. Below that limit partitions
+refuse messages, while reads, cleaning, metadata and the internal streams continue. Partitions store messages
+again at 110% of the limit, so that they do not alternate between storing and refusing whenever a segment is
+deleted.
 
 The free space is checked every second, because other programs write to the disk too. It is also checked after
-every 16 MiB of stored messages, or after a 16th of the limit if that is less. The limit is therefore exceeded
-only slightly at any speed. A check is one system call without disk access.
+every 16 MiB of stored messages, or after a 16th of the limit if that is less. Free space therefore falls only
+slightly below the limit, however fast messages arrive. A check is one system call without disk access.
 
 Invariant: only this module sets `problem`, and it logs each change.
 
@@ -32,7 +33,7 @@ INTERVAL_SECONDS = 1.0
 # The size of a trial write. It is a little larger than a batch of messages.
 TRIAL_BYTES = 512 << 10
 STEP_BYTES = 16 << 20
-# The default limit: this many bytes, or this fraction of the file system if that is less.
+# The default of `streams.disk.min.free`: 1 GiB, or a twentieth of the file system if that is less.
 DEFAULT_FLOOR_BYTES = 1 << 30
 DEFAULT_FLOOR_PART = 20
 
@@ -72,7 +73,7 @@ class DiskSpace:
         return self.problem is not None
 
     def stored(self, size: int) -> None:
-        """Count stored bytes, and check the free space each time they add up to a step."""
+        """Count stored bytes, and check the free space after at most `STEP_BYTES` of them."""
         self._stored += size
         if self._stored >= self._step > 0:
             self.look()
@@ -107,12 +108,12 @@ class DiskSpace:
                 ProblemCause.DISK_FULL,
                 f"the disk of the server has {self.free} bytes free, less than the {self.min_free} of "
                 "streams.disk.min.free",
-                "free some space, shorten the retention, or lower the key",
+                "free some space, shorten the retention, or lower that setting",
             )
             self._logger.error(
                 "%s has %d bytes free, less than the %d of streams.disk.min.free: messages are refused "
-                "until %d are free; reads continue. Free some space, shorten the retention, or lower the "
-                "key",
+                "until %d are free; reads continue. Free some space, shorten the retention, or lower that "
+                "setting",
                 self._path,
                 self.free,
                 self.min_free,
@@ -141,7 +142,7 @@ def lack_of_room(path: Path, min_free: int | None, lacked: bool) -> str:
             return f"its disk has {_free(status)} bytes free, and streams.disk.min.free is {limit}"
         write_trial(path)
     except OSError as error:
-        return f"its disk stores nothing: {error.strerror or error}"
+        return f"its disk cannot be written: {error.strerror or error}"
     return ""
 
 

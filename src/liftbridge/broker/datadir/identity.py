@@ -236,7 +236,7 @@ def _store(path: Path, server_id: str, cluster_id: uuid.UUID | None, hook: StepH
 
 
 def _decode(path: Path, data: bytes) -> tuple[str, uuid.UUID | None]:
-    """Decode the server id and the cluster id. The file of the original has neither checksum nor cluster."""
+    """Decode the server id and the cluster id. Files of the original server lack checksum and cluster."""
     damaged = DataDirectoryError(
         f"{path} is damaged and there is no metadata from which the id of this server could be recovered; "
         "restore the data directory from a copy, or start with --server-id and the id that this server had"

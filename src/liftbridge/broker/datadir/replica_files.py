@@ -31,8 +31,8 @@ logger = logging.getLogger("liftbridge.streams")
 def held_elsewhere(partition: Partition, brokers: Mapping[str, Broker], own: str) -> bool:
     """Whether the metadata shows a complete replica of the partition on an active broker other than `own`.
 
-    An inactive broker proves nothing. It may be this server under an earlier id, or its disk may be lost. A
-    broker with the Raft node of this server proves nothing either.
+    Inactive brokers do not count: such a broker may have lost its disk, or be this server under an earlier
+    id. A broker with this server's Raft node id does not count either, because it is this server.
     """
     node = brokers[own].node_id if own in brokers else 0
     others = [brokers[each] for each in partition.isr if each != own and each in brokers]
@@ -40,7 +40,7 @@ def held_elsewhere(partition: Partition, brokers: Mapping[str, Broker], own: str
 
 
 class ReplicaFiles:
-    """The directory `root`, which holds the replicas of `broker`."""
+    """The files of the partition replicas that `broker` stores below the directory `root`."""
 
     def __init__(self, root: Path, broker: str) -> None:
         self._root = root

@@ -45,14 +45,14 @@ class ReplicaInventory:
         stored = self._read()
         if stored is None:
             stored = {replica: count for replica, count in self._held(streams).items() if count > 1}
-            if not stored:  # a new server: store an empty list, so that it does not count as lost
+            if not stored:  # a new server: create the file, since a missing one implies data loss
                 with suppress(OSError):
                     replace_file(self._file, b"")
         self._known = stored
         self.lost = {replica: count for replica, count in self._known.items() if self._is_missing(*replica)}
 
     def look(self, streams: Iterable[Stream]) -> bool:
-        """Store which replicas of `streams` have files now. Returns whether all have. Raises OSError."""
+        """Store which local replicas of `streams` have files. Returns whether all do. Raises OSError."""
         held = self._held(streams)
         found = {
             replica: count

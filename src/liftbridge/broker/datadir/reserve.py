@@ -19,7 +19,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 RESERVE_FILE = "reserve"
-# An entry takes a few hundred bytes, and a file system allocates 4 KiB or more. This suffices for thousands.
+# Enough for thousands of metadata journal entries, which take a few hundred bytes each.
 RESERVE_BYTES = 2 << 20
 STEP_BYTES = 64 << 10
 # The reserve grows only when this multiple of its size is free, so that it does not fill the disk itself.

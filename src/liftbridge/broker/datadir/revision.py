@@ -3,7 +3,8 @@
 A revision is a number that only increases. If another server remembers a higher one, this directory was
 restored from an outdated copy (`core/metadata/revision.py`).
 
-The file `revision` has a line for each known server, with its id and its revision. The first is this server.
+The file `revision` has a line for each known server, with its id and its revision. The first line is for this
+server.
 
 Invariant: a revision is on disk before it is sent to another server.
 

@@ -8,5 +8,5 @@ subscriptions when a server stops.
 """
 
 LEADER_OF = "liftbridge-leader-of"
-"""Call metadata for a `FetchMetadata` about one stream. It names a partition whose leader must respond,
-because each server knows only the offsets of its own replicas."""
+"""Call metadata for a `FetchMetadata` about one stream. It names a partition, and the call is forwarded to
+that partition's leader. This is needed because a server knows only the offsets of its own replicas."""

@@ -9,7 +9,7 @@ next leader, for as long as an election may take. After that, the call ends with
 direct connection, and the client resumes from its own position.
 
 Invariants:
-- A forwarded call is never forwarded again, and is not repeated by the server that receives it.
+- The server that receives a forwarded call neither forwards it again nor retries it.
 - Only calls that clients may repeat (`authz/rpcs.py`) are forwarded.
 - The client receives whole messages only, even if the other server dies in the middle of one.
 
@@ -152,7 +152,8 @@ class Forwarder:
     def _may_forward(self, context: CallContext, server: str) -> bool:
         if metadata_value(context, FORWARDED) is not None or len(self._state.brokers) == 1:
             return False
-        # A server of an earlier release would authorize the call by this server's certificate.
+        # An earlier release ignores the forwarded identity. Without a client token, it would authorize the
+        # call with this server's certificate instead of the client's.
         needs_certificate = self._authorizes and metadata_value(context, AUTHORIZATION) is None
         return not (server and needs_certificate) or self.upstreams.accepts_identity(server)
 
@@ -219,7 +220,7 @@ async def _relay_bidirectional(
     request: Request, first: MessageFrames, later: AsyncIterator[MessageFrames], call: Call
 ) -> None:
     await call.send(memoryview(first.data))
-    # Further requests wait for the first response, so that the call can be repeated until then.
+    # Relay later requests only after the first response. Until then, the call can be retried elsewhere.
     received = await call.receive_bytes()
     failure = None
     async with trio.open_nursery() as nursery:

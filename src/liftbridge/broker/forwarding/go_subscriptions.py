@@ -4,11 +4,11 @@ That client resubscribes after UNAVAILABLE, but if it closes the connection itse
 without notice to the application. It does so in two situations, and the affected subscriptions are therefore
 ended with UNAVAILABLE beforehand:
 
-- A server disappears from the metadata. By then its own subscriptions have moved with the leaderships, but
-  those that it forwards have not.
-- The client's `PublishAsync` call ends. A proxy that routes each call separately may have placed that
-  connection's subscriptions on any server, so all servers end the subscriptions that arrived through a shared
-  address. New ones are held until the client has replaced the connection.
+- A server disappears from the metadata. Subscriptions to the partitions that it led have moved to the new
+  leaders by then, but those that it forwards to other servers are still open.
+- The client's `PublishAsync` call ends. Behind a proxy that routes each call separately, the subscriptions of
+  that connection may be on any server. All servers therefore end the subscriptions that arrived through a
+  shared address. New subscriptions are delayed until the client has replaced the connection.
 
 go-liftbridge cannot be distinguished from other Go programs, which get the same treatment.
 
@@ -29,10 +29,10 @@ from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.net.rpc import Request, Status, StatusCode, rpc_error
 
 INTERRUPT = "forwarding.interrupt"
-# The timeout for the request to other servers, and the part of it allowed for the statuses to reach
-# the clients.
+# The timeout for asking other servers to end their Go subscriptions, and how long each server then waits for
+# the UNAVAILABLE statuses to reach its clients.
 INTERRUPT_TIMEOUT, STATUS_DELIVERY_TIME = 0.7, 0.2
-# How long new subscriptions are held. A stopping server needs up to a second to end its PublishAsync calls.
+# How long new Go subscriptions are delayed, so that a stopping server can first end its PublishAsync calls.
 HOLD_SECONDS = 2.0
 
 _STOPPING = "a server is shutting down; subscribe again"
@@ -56,7 +56,7 @@ class GoSubscriptionTracker:
 
     @asynccontextmanager
     async def serving(self, request: Request) -> AsyncIterator[None]:
-        """Track a subscription that came through a shared address, whether it is served or forwarded."""
+        """Track a Go client's subscription if it came through an address that several servers share."""
         if self._servers_dialled(request) > 1:
             while trio.current_time() < self._held_until:  # noqa: ASYNC110  # the time may be extended
                 await trio.sleep_until(self._held_until)

@@ -7,8 +7,8 @@ client is known to do its own routing and has reached this server at the server'
 - Every release of the Python client is recognized by its user agent. When it cannot reach a server, it names
   that server in the metadata `liftbridge-unreachable`, and only calls for that server are forwarded.
 - go-liftbridge has the same user agent as any Go program. It is refused only once, when it resubscribes right
-  after a leader change ended its subscription here. The status is UNAVAILABLE, which a plain generated stub
-  has just had to handle anyway.
+  after a leader change ended its subscription here. The status is UNAVAILABLE. Other Go clients can cope with
+  that, because their subscription has just ended with the same status.
 
 Tests: tests/system/clustering/test_forwarded_calls.py, tests/client/connections/test_client_one_address.py.
 """

@@ -39,8 +39,8 @@ from liftbridge.net.rpc import CallContext
 FORWARDING_LEVEL = 5
 # The flow-control window of one forwarded call, in bytes. A stalled call buffers at most twice this much.
 WINDOW = 1024 * 1024
-# The limit on open plus cancelled calls per connection. Servers close a connection on which twice this many
-# calls are cancelled in a short time, which would end the calls of all other clients.
+# The limit on open plus cancelled calls per connection. It stays below the flood limit
+# (`limits.flood.resets`), at which the other server would close the connection and end all clients' calls.
 MAX_CALLS = 1000
 # How many seconds to wait for one address of a server before also trying the next.
 NEXT_ADDRESS_DELAY = 0.25
@@ -166,7 +166,8 @@ class UpstreamPool:
         try:
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
                 await self._verify(server, connection)
-                # Fetch the key after connecting: a restart that changes it then also closes the connection.
+                # The server's forwarding key changes when it restarts. Fetch it after connecting, so that an
+                # open connection never has a stale key.
                 identifies = self.accepts_identity(server)
                 key = await self._cluster.ask_broker(server, GET_KEY, b"") if identifies else b""
                 return _UpstreamConnection(connection, key.decode())

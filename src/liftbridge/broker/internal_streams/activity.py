@@ -10,8 +10,9 @@ The leader of the stream's partition publishes the events. All servers apply all
 can continue after the last event in the stream.
 
 After a restart, publishing continues after the newest event in the stream, or after the index in the position
-file if that is greater. The stream is exact even if the server was killed between an event and its ack, but
-retention may have emptied it. The file is written whenever all events have been published.
+file if that is greater. The stream gives the exact position even if the server was killed before an ack. The
+file is needed because retention may have emptied the stream. It is written whenever all events have been
+published.
 
 Invariants:
 - An event is published after its operation is durable. It is republished only if its ack did not arrive.
@@ -181,7 +182,11 @@ class ActivityPublisher:
                 if short == event:
                     _logger.error("the event of operation %d is left out: %s", index, error)  # noqa: TRY400
                     return True
-                _logger.warning("the event of operation %d is published without its lists: %s", index, error)
+                _logger.warning(
+                    "the event of operation %d is too large, and is published without its lists: %s",
+                    index,
+                    error,
+                )
                 event = short
                 continue
             except (MessageNotStoredError, NotPartitionLeaderError, LookupError) as error:

@@ -47,7 +47,7 @@ CURSORS_SETTINGS = StreamSettings(
     auto_pause_disable_if_subscribers=True,
     optimistic_concurrency_control=False,
 )
-# Pausing a stream produces an event, which would resume this one, so auto-pause would loop forever.
+# `__activity` is never auto-paused: pausing it would publish an event to it, which would resume it again.
 ACTIVITY_SETTINGS = StreamSettings(auto_pause_time_ms=0, optimistic_concurrency_control=False)
 
 # How long startup waits for the leaders of a new internal stream.

@@ -14,8 +14,8 @@ Fetching a cursor from before the damage therefore fails until the cursor is set
 
 Invariants:
 - Every message before `next_offset` has been processed in offset order, so the last one for a key wins.
-- The value of a removed cursor is None. Memory takes precedence over cursors that are being evicted, and
-  those take precedence over the table.
+- The value of a removed cursor is None. A lookup checks memory first, then the cursors that are being
+  evicted, and then the table.
 - The event loop never waits for the disk. Worker threads read the log and use the table, and only one task at
   a time changes the index.
 """
@@ -84,11 +84,11 @@ class CursorIndex:
         return len(self._cursors)
 
     def is_of(self, partition: Partition) -> bool:
-        """Return whether the index is usable and the partition is still led with the same log."""
+        """Return whether the index is still valid: this server leads the partition and has the same log."""
         return partition.state is ReplicaState.LEADING and self.log is partition.data.log and not self._broken
 
     def keep_active(self) -> None:
-        """Postpone auto-pause. A mirror polls the cursors, and would resume them after every pause."""
+        """Postpone the partition's auto-pause. A mirror that polls cursors would resume it at once anyway."""
         self._partition.data.active_at = time.monotonic()
 
     def stored(self, log_offset: int, key: bytes, position: CursorPosition) -> None:
@@ -185,7 +185,9 @@ class CursorIndex:
 
     def _skip_damage(self, error: CorruptBatchError) -> None:
         _logger.error("%s: cursors are lost: %s", self._partition, error)
-        self.damage = f"the log of the cursors is damaged where this one may be stored; set it again: {error}"
+        self.damage = (
+            f"the log of the cursors is damaged and may have lost this cursor; set it again: {error}"
+        )
         self._cursors.clear()
         self._bytes = 0
         self.table = None

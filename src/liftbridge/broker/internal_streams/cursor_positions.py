@@ -72,7 +72,7 @@ def new_position(state: ClusterState, stream: str, offset: int) -> CursorPositio
 
 
 def is_current(state: ClusterState, stream: str, position: CursorPosition) -> bool:
-    """Return whether a position belongs to the current stream of that name or, without one, to the next."""
+    """Return whether a position is still valid. Deleting its stream makes it invalid."""
     if not position.stream_id:
         return position.after_deletion >= state.deletion_of(stream)
     found = state.streams.get(stream)

@@ -76,7 +76,7 @@ class CursorTable:
     def page(
         self, prefix: bytes, wanted: Callable[[bytes], bool], after: bytes, most: int
     ) -> dict[bytes, CursorPosition]:
-        """Return up to `most` wanted cursors with `prefix` after a key. Raises CursorTableError."""
+        """Return up to `most` cursors whose keys sort after `after`, start with `prefix` and are `wanted`."""
         query = (
             "SELECT key, offset, stream, deletion, copied FROM cursors WHERE key >= ? AND key > ? AND key < "
             "? ORDER BY key"

@@ -152,7 +152,7 @@ class CursorStore:
         position = new_position(self._state, stream, offset)._replace(copied=copied)
         value = encode(stream, partition, cursor_id, position)
         stored_at = await self._store(cursors, number, key, value, self._leading)
-        # This only saves a read: the index catches up with the log before every fetch.
+        # Updating the index here only saves a log read, since it catches up before every fetch anyway.
         leader, index = self._partitions.find(CURSORS_STREAM, number), self._indexes.get(number)
         if leader is not None and index is not None and index.is_of(leader):
             index.stored(stored_at, key, position)
@@ -184,7 +184,7 @@ class CursorStore:
             await self._store(cursors, number, key, value, self._partitions.receiving)
 
     async def put_all(self, cursor_id: str, positions: Mapping[tuple[str, int], int]) -> None:
-        """Store one cursor in many partitions with `put`. Raises the first error at the end."""
+        """Store a cursor's position for each given partition. Tries all, then raises the first error."""
         await finish_all(partial(self.put, *where, cursor_id, at) for where, at in positions.items())
 
     async def store_missing(
@@ -215,7 +215,7 @@ class CursorStore:
             return
         await self._refresh_metadata()
         if created is not None and created != self._created(name):
-            text = f"the stream {shown(name)} that the position is in was deleted"
+            text = f"the position belongs to a stream {shown(name)} that was deleted"
             raise rpc_error(StatusCode.NOT_FOUND, text)
 
     async def _check_member(self, group_id: str, instance: str) -> None:
@@ -229,8 +229,8 @@ class CursorStore:
         await self._refresh_metadata()
         if not self._may_store(group_id, instance):
             text = (
-                f"this run of the consumer is no member of group {shown(group_id)} any more; another run may "
-                "have taken its place, or it was silent for too long"
+                f"this consumer instance is no longer a member of group {shown(group_id)}; another instance "
+                "may have replaced it, or it was silent for too long"
             )
             raise rpc_error(StatusCode.ABORTED, text)
 
@@ -248,7 +248,7 @@ class CursorStore:
         try:
             await self._refresh.ask()
         except MetadataError as error:
-            text = f"another server may lead the cursors now: {error.text}"
+            text = f"cannot confirm that this server still leads the cursor's partition: {error.text}"
             raise rpc_error(StatusCode.UNAVAILABLE, text) from error
 
     async def read(self, number: int, use: Callable[[CursorIndex], Awaitable[T]]) -> T:

@@ -42,7 +42,7 @@ class CursorInitializer:
     async def store(
         self, cursor_id: str, positions: Mapping[StreamPartition, int], *, copied: bool = False
     ) -> None:
-        """Run `CursorStore.store_missing` on the responsible leaders, and raise its first error."""
+        """Run `CursorStore.store_missing` on the leader of each cursor. Raises the first error."""
         cursors = self._state.stream(CURSORS_STREAM)
         by_leader: defaultdict[str, dict[StreamPartition, int]] = defaultdict(dict)
         for where, offset in positions.items():
@@ -75,7 +75,7 @@ class CursorInitializer:
                     if copied:  # all servers of a cluster with mirrors support the request
                         raise rpc_error(
                             StatusCode.UNAVAILABLE,
-                            f"{leader or 'nobody'} leads the cursors, and does not answer",
+                            f"the leader of the cursors' partition ({leader or 'none'}) does not answer",
                         ) from error
                     await self._cursors.put_all(cursor_id, positions)
                     return

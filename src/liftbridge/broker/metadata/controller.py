@@ -7,7 +7,7 @@ operations, then builds the operation from its own copy of the metadata and forw
 (`controller_client.py`), which checks it again. Subscribers on each broker are called for every applied
 operation.
 
-`Controller.change` implements these steps and has the only retry loop, for changes of controller.
+`Controller.change` implements these steps and has the only retry loop, which handles a change of controller.
 
 Invariants:
 - An operation that the controller refuses never reaches the journal. The refusal is based on current
@@ -19,7 +19,7 @@ Invariants:
 - After a journal error, it is unknown whether the last operation is on disk. No more operations are accepted
   until a restart, but the metadata stays readable.
 
-A server that is its own cluster is the only Raft member, and always the controller.
+In a single-server cluster, the server is the only Raft member, and always the controller.
 """
 
 from __future__ import annotations
@@ -92,9 +92,9 @@ OUTCOME_UNKNOWN_TEXT = (
 )
 # How long a request waits for a controller.
 CONTROLLER_TIMEOUT = 5.0
-# The delay between two attempts if the controller does not change.
+# How long a failed request waits before it is retried. A change of controller ends the wait early.
 RETRY_DELAY = 0.1
-# How many results of applied operations are kept for the brokers that forwarded them.
+# How many results of applied operations are kept, so that a broker can look up one that it forwarded.
 OUTCOMES_KEPT = 4096
 
 Subscriber = Callable[[int, Operation, Outcome], None]
@@ -248,14 +248,14 @@ class Controller:
         return outcome
 
     async def change(self, decide: Decide | None, *, seconds: float | None = None) -> Outcome | None:
-        """Commit the operation that `decide` returns for the current metadata, or return None if it does.
+        """Commit the operation that `decide` returns for the current metadata, unless it returns None.
 
         No other operation of this server is committed between the decision and the commit.
 
         `decide` sees all operations that were committed before this call. It is not called again after it has
         returned an operation. Errors that it raises are passed on. Otherwise this returns and raises as
-        `propose` does. An operation that `ClusterState.permits` does not allow finishes the upgrade first, as
-        `require_level` does.
+        `propose` does. If the operation needs a feature level that is not in effect yet, the upgrade is
+        finished first (`require_level`).
 
         Arguments:
             decide: None commits nothing, and only makes `state` current.
@@ -633,7 +633,7 @@ class Controller:
 
         def deletion(state: ClusterState) -> DeleteStream:
             operation = DeleteStream(name, state.stream(name).stream_id, request, noted=True)
-            # Older brokers in the cluster do not know `noted`.
+            # Omit the field `noted` while the cluster has older brokers that do not support it.
             return operation if state.permits(operation) else replace(operation, noted=False)
 
         return _stream(await self.change(deletion))
@@ -747,8 +747,8 @@ class _MetadataStateMachine:
     def needs_snapshot(self) -> bool:
         """Whether the current feature level has yet to be stored in a snapshot.
 
-        An older release that finds the level there exits before it opens a log. From EXPLICIT_UPGRADE_LEVEL
-        on, `datadir/format_version.py` serves that purpose.
+        Such a snapshot makes an older release exit before it opens any log. From EXPLICIT_UPGRADE_LEVEL on,
+        the format version keeps older releases out instead (`datadir/format_version.py`).
         """
         return self._snapshot_level < self.state.feature_level < EXPLICIT_UPGRADE_LEVEL
 
@@ -766,8 +766,8 @@ class _MetadataStateMachine:
             raise ControllerStartError(f"{path} cannot be used: {error}") from error
         if self.state.applied_index > snapshot.meta.index:
             raise ControllerStartError(
-                f"{path} holds the state of index {self.state.applied_index}; restore the directory from a "
-                "copy"
+                f"{path} holds the state of index {self.state.applied_index}, which does not match its "
+                "name; restore the directory from a copy"
             )
         self._complete_after = self.state.applied_index
         self._snapshot_level = self.state.feature_level

@@ -6,9 +6,9 @@ effects of their requests. A refusal is returned as an error code and a message.
 new broker that does not know the controller yet; any broker forwards it.
 
 If no response arrives, the operation may have been committed, so a broker retries it only if a second
-execution is harmless. That holds for idempotent operations. It also holds for unique operations whose second
-execution is refused, because the applied operations then show whether the first one succeeded. All client
-operations on streams are of one of these two kinds.
+execution is harmless. That holds for idempotent operations. It also holds for operations with a unique id.
+Their second execution is refused, and the broker then checks in the applied operations whether the first one
+succeeded. All client operations on streams are of one of these two kinds.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ PROPOSE = "metadata.propose"
 READ = "metadata.read"
 REGISTER = "metadata.register"
 
-# A broker is registered once for each incarnation, however often it asks.
+# The operations that are safe to retry. A repeated RegisterBroker from the same process has no effect.
 _REPEATABLE = (
     CreateStream,
     DeleteStream,

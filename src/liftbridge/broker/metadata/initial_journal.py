@@ -63,8 +63,9 @@ def create_initial_journal(data: DataDirectory, decision: CreateCluster | JoinCl
     if data.cluster_id is not None and not joins_again:
         raise BootstrapError(
             f"{data.path / METADATA_DIRECTORY} holds no metadata, but this server belongs to cluster "
-            f"{data.cluster_id}; restore the directory from a copy. If there is none, keep it, start this "
-            "server with another --data-dir, and have `liftbridge log restore` publish what its logs hold"
+            f"{data.cluster_id}; restore the directory from a copy. If there is no copy, keep the "
+            "directory, start this server with another --data-dir, and republish the old messages with "
+            "`liftbridge log restore`"
         )
     node_id = secrets.randbelow(2**64 - 1) + 1
     entries = []
@@ -73,7 +74,7 @@ def create_initial_journal(data: DataDirectory, decision: CreateCluster | JoinCl
         logger.info("creating cluster %s in %s", cluster_id, data.path)
         members = encode_members(Members(voters=frozenset({node_id})))
         entries.append(Entry(1, 1, EntryKind.MEMBERS, members))
-        # A new cluster has no earlier release to go back to.
+        # A new cluster cannot be rolled back, so it starts at the current feature level.
         entries.append(Entry(2, 1, EntryKind.COMMAND, FinishUpgrade(FEATURE_LEVEL).encode()))
     else:
         cluster_id = decision.cluster_id
@@ -121,7 +122,7 @@ def finish_replacement(data: DataDirectory) -> None:
 
 
 def expected_refill(data: DataDirectory) -> str:
-    """Return why the local replicas may be incomplete without the cluster knowing it yet, or ""."""
+    """Return the reason in the `refill` marker, which flags the local replicas as incomplete, or ""."""
     try:
         return (data.path / REFILL_FILE).read_text(errors="replace") or "its data directory was replaced"
     except FileNotFoundError:

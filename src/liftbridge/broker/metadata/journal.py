@@ -212,7 +212,8 @@ class Journal:
             assert self.base < entries[0].index <= self.last_index + 1, (entries[0].index, self.last_index)
         assert hard_state is None or hard_state.term >= self._hard_state.term, (hard_state, self._hard_state)
         for payload in list(_payloads(hard_state, entries)):
-            # Each record is synced separately. A record without its predecessor would look like damage.
+            # Sync each record separately. If a crash kept a later record but lost an earlier one, recovery
+            # would report corruption.
             self._write(encode_record(self._sequence + 1, payload))
             self._sequence += 1
         if hard_state is not None:
@@ -276,7 +277,7 @@ class Journal:
             text = f"no snapshot of the metadata could be written in {self.directory}: {error}"
             if contiguous:
                 raise JournalError(text) from error
-            # The new journal follows a missing snapshot, so later entries would be lost with it.
+            # The new journal is unusable without this snapshot, so entries appended to it would be lost.
             raise self._fail("be started after a snapshot", error) from error
         self._delete_before(self._snapshot_index)
         self._snapshot_index = index
@@ -293,8 +294,8 @@ class Journal:
         try:
             replace_file(path, data, lambda step: self._hook(f"journal {step}"))
         except OSError as error:
-            # If the new file exists and the old one still grows, the next start would find entries that
-            # contradict the newer journal.
+            # If the new file was created despite the error, the old one must not be appended to. Otherwise
+            # the next start would find two journals that contradict each other.
             if path.exists():
                 raise self._fail("be rotated", error) from error
             raise JournalError(f"no new journal could be created in {self.directory}: {error}") from error
@@ -379,9 +380,9 @@ class Journal:
 def _payloads(hard_state: HardState | None, entries: Sequence[Entry]) -> Iterator[bytes]:
     """Yield the payloads of records: one record, or several if it would be too large.
 
-    After a crash within a large write, recovery finds the complete records before the cut. That equals a
-    write of fewer entries, because the first record has the hard state. Raises JournalError for an entry that
-    is too large.
+    After a crash within a large write, recovery finds only the first few records. That is safe: the first
+    record has the hard state, so the result is the same as if fewer entries had been written. Raises
+    JournalError for an entry that is too large.
     """
     group: list[Entry] = []
     size = 0

@@ -58,7 +58,7 @@ _JOURNAL_MAGIC = b"LBJOURNL"
 _SNAPSHOT_MAGIC = b"LBSNAPSH"
 _RECORD_MAGIC = b"\xa7LBR"
 _CRC = struct.Struct("<I")
-_START = struct.Struct("<8sI16s")  # of both headers, in all versions
+_START = struct.Struct("<8sI16s")  # the start of journal and snapshot headers in all versions
 _JOURNAL_HEADER = struct.Struct("<8sI16sQQQ")
 _SNAPSHOT_HEADER = struct.Struct("<8sI16sQQIQ")
 _RECORD_HEADER = struct.Struct("<4sIQ")
@@ -67,7 +67,7 @@ _ITEM = struct.Struct("<BQQI")
 _VOTE = struct.Struct("<Q")
 _FILLER = b"\xff"
 
-# Stored numbers, which never change. They are independent of the numbers that the Raft core uses.
+# The item kinds as stored on disk. These numbers never change, even if the Raft core's enum does.
 _HARD_STATE = 1
 _KINDS = {2: EntryKind.EMPTY, 3: EntryKind.COMMAND, 4: EntryKind.MEMBERS}
 _NUMBERS = {kind: number for number, kind in _KINDS.items()}
@@ -125,7 +125,9 @@ class JournalHeader:
             raise JournalDamagedError(path, 0, "the checksum of its header is wrong")
         _, _, cluster, node_id, stored_base, base_term = _JOURNAL_HEADER.unpack_from(data)
         if stored_base != base:
-            raise JournalDamagedError(path, 0, f"it is the journal that follows index {stored_base}")
+            raise JournalDamagedError(
+                path, 0, f"its header says that it is the journal that follows index {stored_base}"
+            )
         return cls(uuid.UUID(bytes=cluster), node_id, base, base_term)
 
 
@@ -154,7 +156,9 @@ def decode_snapshot(path: Path, data: bytes, index: int) -> tuple[Snapshot, uuid
     if crc32c(body, crc32c(data[:size])) != _CRC.unpack_from(data, size)[0]:
         raise JournalDamagedError(path, 0, "its checksum is wrong")
     if (stored_index, members_bytes + state_bytes) != (index, len(body)):
-        raise JournalDamagedError(path, 0, f"it is the snapshot of index {stored_index}")
+        raise JournalDamagedError(
+            path, 0, f"its header (index {stored_index}) does not match its name or size"
+        )
     try:
         members = decode_members(body[:members_bytes])
     except MembersError as error:

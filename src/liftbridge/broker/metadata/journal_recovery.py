@@ -9,8 +9,8 @@ Invariants:
 - A crash can leave one incomplete record at the end of the latest journal (`journal_format.is_unfinished`),
   but never the first one, which exists as soon as the file does. Any other invalid record is damage. Start-up
   then fails and names the position. No data is dropped silently.
-- If a journal follows an entry that neither a snapshot nor an earlier journal contains, it was created for a
-  snapshot from the leader that was never completed. It is removed if nothing was stored in it.
+- A crash while installing a snapshot from the leader can leave a journal without its snapshot: no snapshot or
+  earlier journal contains its base entry. Such a journal is removed if nothing was appended to it.
 """
 
 from __future__ import annotations
@@ -146,7 +146,10 @@ class JournalRecovery:
         """Add the item of a record. Raises ValueError if no valid node could have written it."""
         if isinstance(item, HardState):
             if item.term < self.hard_state.term:
-                raise ValueError(f"it goes back from term {self.hard_state.term} to {item.term}")
+                raise ValueError(
+                    f"it goes back from term {self.hard_state.term} to {item.term}, but Raft terms never "
+                    "decrease"
+                )
             self.hard_state = item
             return
         if not base < item.index <= self.last_index + 1:
@@ -162,8 +165,8 @@ class JournalRecovery:
             self.cluster_id = cluster_id
         elif self.cluster_id != cluster_id:
             raise JournalError(
-                f"{path} belongs to cluster {cluster_id}, other files beside it to {self.cluster_id}; "
-                "restore the directory from a copy"
+                f"{path} belongs to cluster {cluster_id}, but other files in its directory belong to "
+                f"{self.cluster_id}; restore the directory from a copy"
             )
         if node_id is None:
             return
@@ -171,12 +174,12 @@ class JournalRecovery:
             self.node_id = node_id
         elif self.node_id != node_id:
             raise JournalError(
-                f"{path} was written by node {node_id:x}, other files beside it by {self.node_id:x}; restore "
-                "the directory from a copy"
+                f"{path} was written by node {node_id:x}, but other files in its directory by "
+                f"{self.node_id:x}; restore the directory from a copy"
             )
 
     def _remove_unfinished(self, path: Path, data: bytes, *, newest: bool) -> None:
-        """Remove a journal without its snapshot, if none of its content was acknowledged."""
+        """Remove a journal whose snapshot was never stored. Fails if records were appended to it."""
         first = parse_record(data, SECTOR, 1)[0]
         if not newest or (first is not None and len(data) > SECTOR + record_bytes(first)):
             raise JournalIncompleteError(
@@ -184,7 +187,9 @@ class JournalRecovery:
                 f"{self.last_index} of term {self.term_at(self.last_index)}; restore the directory from a "
                 "copy"
             )
-        logger.warning("%s: created for a snapshot that never arrived whole; removed", path)
+        logger.warning(
+            "%s was removed, because the snapshot that it follows was never completely stored", path
+        )
         path.unlink()
         sync_directory(self.directory)
 

@@ -56,12 +56,14 @@ logger = logging.getLogger("liftbridge.metadata")
 TICK_SECONDS = 0.05
 # A node without other members ticks this many times slower, and notices a new member that much later.
 IDLE_TICK_FACTOR = 10
-# Event loop iterations until a message is on the wire: this task's, the link's and the connection's.
+# The event loop iterations needed to send a Raft message: one each for this task, the link and the
+# connection.
 PASSES_TO_SEND = 3
 # How long a leadership transfer to one voter may take.
 TRANSFER_TIMEOUT = 1.0
-# A snapshot is due when replaying the entries since the last one would take longer than both REPLAY_SECONDS
-# and REPLAY_TO_SNAPSHOT snapshots. Snapshots therefore add at most a fifth to the cost of metadata changes.
+# A snapshot is due when replaying the entries since the last one would take longer than REPLAY_SECONDS, and
+# also REPLAY_TO_SNAPSHOT times as long as taking a snapshot. Snapshots therefore add at most a fifth to the
+# cost of metadata changes.
 REPLAY_SECONDS = 0.5
 REPLAY_TO_SNAPSHOT = 5
 # The maximum number of uncommitted proposals, and of unanswered reads.
@@ -94,7 +96,7 @@ class MembershipChangeError(Exception):
 
 @dataclass(frozen=True)
 class RaftRole:
-    """The Raft status of this node. `leads` is true once it is the leader and has applied earlier terms."""
+    """The Raft status of this node. `leads` means that it is the leader and has applied all older entries."""
 
     term: int
     leader: NodeId | None
@@ -144,7 +146,7 @@ class RaftNode:
         self._replay_before = 0.0  # the replay time at the last snapshot
         self._snapshot_seconds = 0.0  # the duration of the last snapshot
         self._lock = trio.Lock()
-        self._queue: list[Ready] = []  # waits for the journal
+        self._queue: list[Ready] = []  # work from the core that is not in the journal yet
         self._wakeup = trio.Event()
         self._waiting: dict[int, _RaftWaiter] = {}  # callers that wait for an entry, by its index
         self._pending_reads: dict[object, _RaftWaiter] = {}  # callers that wait for the answer to a read
@@ -189,7 +191,7 @@ class RaftNode:
         """Return an index that covers everything committed before this call, for linearizable reads.
 
         Raises TooManyWaitersError. Raises NotLeadingError when this node is not the leader, loses leadership,
-        or cannot store what a leader has to store.
+        or cannot write to its journal.
         """
         if len(self._pending_reads) >= MAX_WAITING:
             raise TooManyWaitersError(f"{MAX_WAITING} requests to the controller are waiting already")
@@ -202,7 +204,7 @@ class RaftNode:
                 await self.drain()
             index = await waiter.wait()
         except (JournalError, NotLeadingError) as error:
-            raise NotLeadingError from error  # a read leaves nothing that may still take effect
+            raise NotLeadingError from error  # `begun` is False, since a read changes nothing
         finally:
             self._pending_reads.pop(question, None)
         assert isinstance(index, int)
@@ -328,8 +330,9 @@ class RaftNode:
     async def _finish(self, ready: Ready) -> None:
         """Continue with a `Ready` after its data was stored.
 
-        One entry may change thousands of partitions and take long to apply. Other tasks therefore run between
-        two entries, and the other nodes learn first what is committed, so that all apply it at the same time.
+        One entry may change thousands of partitions and take long to apply. Other tasks may therefore run
+        between two entries. The leader also sends the commit index before it applies entries, so that all
+        nodes apply them in parallel.
         """
         if ready.snapshot is not None:
             self._restore(ready.snapshot)
@@ -441,7 +444,8 @@ class RaftNode:
         if journal.failed is not None:
             return False
         if journal.keep_after is not None and journal.keep_after < journal.base:
-            # Only a few journals are kept for unread entries, so avoid starting new ones early.
+            # The activity stream still needs entries of an older journal. Each snapshot starts a new journal
+            # and only a few are kept, so an early snapshot could delete those entries.
             return False
         seconds = self._replay_seconds() - self._replay_before
         return seconds > max(REPLAY_SECONDS, REPLAY_TO_SNAPSHOT * self._snapshot_seconds)
@@ -505,7 +509,7 @@ class RaftNode:
 def _steps(
     readies: Sequence[Ready],
 ) -> Iterator[tuple[Snapshot | None, HardState | None, Sequence[Entry]]]:
-    """Yield the data to store, in order. Consecutive additions are one step."""
+    """Yield the data to store, in order. Consecutive appends are merged into one write."""
     snapshot: Snapshot | None = None
     hard_state: HardState | None = None
     entries: list[Entry] = []

@@ -36,7 +36,7 @@ HttpResponse = tuple[int, str, bytes]  # status, content type, body
 
 
 class MonitoringEndpoint:
-    """The HTTP endpoint for a server's metrics and health. `broker.app.Server` runs it as its observer.
+    """The HTTP endpoint for a server's metrics and health. `broker.app.Server` runs it.
 
     Arguments:
         url_file: a file to write the URL of `/readyz` to, for the health check of a container.
@@ -127,13 +127,13 @@ class MonitoringEndpoint:
         path = request.target.split(b"?")[0].decode("ascii", "replace")
         page = self.pages.get(path)
         if page is None:
-            return 404, "text/plain; charset=utf-8", b"there are /metrics, /healthz and /readyz\n"
+            return 404, "text/plain; charset=utf-8", b"not found; use /metrics, /healthz or /readyz\n"
         if request.method not in {b"GET", b"HEAD"}:
             return 405, "text/plain; charset=utf-8", b"only GET and HEAD\n"
         if path == "/healthz":
             return page()
         if path == "/readyz" and self._access.is_anonymous(request):
-            return self._readiness_page(reasons=False)  # enough for a probe
+            return self._readiness_page(reasons=False)  # a health probe needs only the status
         refusal = await self._access.refusal(request, peer)
         if refusal is not None:
             return refusal[0], "text/plain; charset=utf-8", f"{refusal[1]}\n".encode()

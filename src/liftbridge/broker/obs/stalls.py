@@ -1,9 +1,9 @@
 """Measures how long the event loop is blocked.
 
 A task repeatedly sleeps for a short time and records how late it wakes up. It is late when another task runs
-for long or the process gets no CPU time. While it wakes on time, it sleeps longer, to spare an idle server
-the wakeups. If the loop is blocked for long, a thread logs the stack of the blocking code, which could not be
-determined afterwards.
+for long or the process gets no CPU time. As long as it wakes on time, it sleeps longer, so that an idle
+server wakes up less often. If the loop is blocked for long, a thread logs the stack of the blocking code,
+which could not be determined afterwards.
 """
 
 from __future__ import annotations

@@ -1,9 +1,10 @@
 """Fetches the messages of followed partitions: appends the leader's batches and reports the local position.
 
 Invariants:
-- The protocol core (`core/replication/follower.py`) approves every change to the log and is informed after.
+- The protocol core (`core/replication/follower.py`) approves every change to the log, and is notified when
+  the change is done.
 - During a truncation, which runs in a thread, there is no session, so nothing is appended.
-- A stopped fetcher starts no further work on the log. Its successor must wait for `idle`.
+- A stopped fetcher starts no further work on the log. The partition's next role must wait for `idle`.
 """
 
 from __future__ import annotations
@@ -110,7 +111,7 @@ class Fetcher:
             self.link.send(self.key, self.machine.begin())
 
     def stalled_for(self, now: float) -> float:
-        """Return for how long the leader has sent nothing useful, in seconds."""
+        """Return for how many seconds the leader has not responded, or has not committed waiting messages."""
         answers = self.link is not None and self.machine.answered
         committed = self.machine.committed
         return self._watch.observe(

@@ -17,7 +17,7 @@ class CatchUpThrottle:
 
     def __init__(self, bytes_per_second: int) -> None:
         self._rate = bytes_per_second
-        self._free_at = float("-inf")  # when everything that was sent is within the rate
+        self._free_at = float("-inf")  # the earliest time at which more may be sent
 
     def sent(self, size: int, now: float) -> None:
         """Count bytes that were sent."""

@@ -62,7 +62,7 @@ logger = logging.getLogger("liftbridge.replication")
 class FollowerLink:
     """The link to a broker that follows partitions of this one.
 
-    There is one sender at a time: the link's task, or the current read cycle while that task is idle.
+    Data is sent either by the link's task or, while that task is idle, inline at the end of a read cycle.
 
     Attributes:
         wake: wakes the link's task. It is unset only while the task is idle.
@@ -90,7 +90,7 @@ class _FetchSession:
 
     Attributes:
         key: the link's own key object for the partition. Dict lookups are faster with the identical object.
-        told: the high watermark and the log start that were last sent to the follower.
+        last_sent: the high watermark and the log start that were last sent to the follower.
     """
 
     key: PartitionKey
@@ -104,7 +104,7 @@ class LedPartitions:
     Arguments:
         lease: allows this broker to send acks without consulting others.
         max_lag: for how long an in-sync replica may lag, in seconds.
-        turn: the read cycle, which batches the writes to followers.
+        read_cycle: the read cycle, which batches the writes to followers.
     """
 
     def __init__(self, controller: Controller, lease: Lease, max_lag: float, read_cycle: ReadCycle) -> None:
@@ -195,7 +195,7 @@ class LedPartitions:
             await self._send_watermarks(trio.current_time() - WATERMARK_DELAY / 2)
 
     async def _send_watermarks(self, until: float) -> None:
-        """Send the high watermarks that have waited since `until`, or longer."""
+        """Send the high watermarks that were scheduled at or before the time `until`."""
         due = list(
             takewhile(lambda followers: self.unsent_watermarks[followers] <= until, self.unsent_watermarks)
         )
@@ -212,7 +212,7 @@ class LedPartitions:
         self._awaiting_lease[followers] = None
 
     def lacks_lease(self, followers: PartitionFollowers, now: float) -> bool:
-        """Whether the lease has expired, or the partition's acks are still held from when it had."""
+        """Whether the lease has expired, or the partition still holds back acks from an earlier expiry."""
         return now >= self.lease.until or followers in self._awaiting_lease
 
     def check_isr(self, followers: PartitionFollowers) -> None:
@@ -346,7 +346,7 @@ class PartitionFollowers:
         self._led.unsent_watermarks.pop(self, None)
 
     def offer(self, *, much: bool = False) -> None:
-        """Queue the partition on all its followers' links. With `much`, leave sending to the link tasks."""
+        """Queue the partition on its followers' links. `much` means too much data to send inline."""
         self._led.unsent_watermarks.pop(self, None)
         for follower in self._sessions:
             follower.link.turns.offer(self.key)
@@ -378,7 +378,7 @@ class PartitionFollowers:
         if machine.commit() != before:
             led.schedule_watermark(self, now)
         if now >= led.lease.until:
-            # Acks depend on which followers are connected.
+            # Without a valid lease, whether acks may be sent depends on which followers are connected.
             self.note_followers()
             if self.partition.role.acks_wait:
                 led.await_lease(self)

@@ -2,8 +2,8 @@
 
 NATS stores nothing: a message reaches those who are subscribed when it is published. Two leaders cannot
 exchange a subscription at the same instant. Messages that both received would be stored twice, and messages
-that neither received would be lost. So a leader subscribes in a queue group, of which NATS gives each message
-to one member. The transfer has these steps:
+that neither received would be lost. A leader therefore subscribes in a queue group, in which NATS delivers
+each message to only one member. The transfer has these steps:
 
 1. The old leader stops storing messages. It stays subscribed and holds new ones (`PartitionSink.holding`).
 2. The new leader requests the queue group (`join`) and subscribes in it. Each message now reaches one of the
@@ -43,7 +43,7 @@ from liftbridge.proto import internal_pb2
 
 JOIN = "succession.join"
 TAKE = "succession.take"
-# The maximum size of the messages in one response. A partition that holds more is sent on its own.
+# The maximum size of the held messages in one response. A partition with more gets a response of its own.
 MAX_RESPONSE_BYTES = 16 << 20
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -70,7 +70,7 @@ class _HeldPartition:
 
 
 class _RequestBatch:
-    """Partitions that are requested together."""
+    """The partitions in one request to their previous leader, and its response."""
 
     def __init__(self) -> None:
         self.keys: list[PartitionKey] = []
@@ -173,7 +173,7 @@ class HandoverBuffer:
         return held.messages
 
     def add(self, key: PartitionKey, messages: bytes) -> None:
-        """Add messages of an earlier leader that arrived after this broker stopped leading, too."""
+        """Keep the previous leader's messages for the next one, if this broker has already handed over."""
         held = self._held.get(key)
         if held is not None:
             held.messages = messages + held.messages

@@ -26,9 +26,10 @@ from liftbridge.log import CorruptBatchError, Log, LogError, differing_digests, 
 from liftbridge.proto import internal_pb2
 
 COMPARE_RANGE = "replicas.compare_range"
-# The messages that are compared at a time, in bytes of the leader's log.
+# How many bytes of the leader's log are compared in one request.
 RANGE_BYTES = 1 << 20
-# A replica that has kept more messages than the leader returns digests only up to this size.
+# The maximum size of the digests in a response. A replica may have far more messages in a range than the
+# leader, for example if it has not compacted them yet.
 MAX_RESPONSE_BYTES = 8 << 20
 REQUEST_TIMEOUT = 60.0
 
@@ -38,7 +39,7 @@ Spend = Callable[[int], None]
 
 @dataclass
 class ReplicaDifference:
-    """A range of offsets whose messages differ between replicas. The replicas in each group agree."""
+    """A range of offsets where replicas differ. The replicas within each group have the same messages."""
 
     first: int
     last: int
@@ -91,9 +92,9 @@ class RangeComparison:
             digests, answer.next = await trio.to_thread.run_sync(read)
         except CorruptBatchError as error:
             self._damaged(replica, max(question.first, error.first_offset))
-            answer.refusal = f"{self._broker} has damaged messages there"
+            answer.refusal = f"{self._broker} has damaged messages in that range"
         except (OSError, LogError) as error:
-            answer.refusal = f"{self._broker} cannot read them: {error}"
+            answer.refusal = f"{self._broker} cannot read the requested offsets: {error}"
         else:
             answer.equal = answer.next == question.next and xxh64(digests) == question.digest
             answer.digests = b"" if answer.equal else digests
@@ -140,7 +141,7 @@ class RangeComparison:
         digests: bytes,
         found: _ComparisonResults,
     ) -> int:
-        """Compare with one replica. Returns the offset up to which that was possible."""
+        """Compare a range with one replica. Returns the offset at which the comparison ended."""
         question = internal_pb2.CompareRange(
             partition=encode_key(key_of(replica)),
             leader_epoch=replica.model.leader_epoch,

@@ -59,7 +59,7 @@ class RangeSource:
         except RangeRefusedError as error:
             return _refusal(str(error))
         except (OSError, LogError) as error:
-            return _refusal(f"{self._broker} cannot read them: {error}")
+            return _refusal(f"{self._broker} cannot read the requested offsets: {error}")
         for piece in pieces:
             if piece.damaged:
                 self._damaged(replica, piece.first)

@@ -30,7 +30,7 @@ from liftbridge.broker.replication.replica import AskBroker, Replica
 from liftbridge.log import CopiedRange, Damage, LogClosedError, LogError, ReceivedBatches
 from liftbridge.util.backoff import Backoff
 
-# How long a reader waits for a repair. It allows for all servers of the cluster having just started.
+# How long a reader waits for a repair. This is long enough for the other servers to finish starting.
 READER_TIMEOUT = 30.0
 REQUEST_TIMEOUT = 10.0
 FIRST_RETRY_DELAY = 0.1
@@ -107,7 +107,7 @@ class _FetchedRanges:
     Attributes:
         copied: the fetched ranges, in offset order.
         sources: the brokers that supplied them.
-        unanswered: the replicas that may have more, and why they have not answered.
+        unanswered: the replicas that may have the missing offsets but did not supply them, with the reasons.
     """
 
     copied: list[CopiedRange] = field(default_factory=list)
@@ -219,7 +219,7 @@ class Repairer:
                 self._nursery = None
 
     async def _work(self, case: _PartitionRepair) -> None:
-        """Repair a partition until nothing is left to do."""
+        """Repair a partition's log, retrying with backoff until no known damage remains."""
         assert case.scope is not None, "`_begin` has created it"
         partition, backoff = case.partition, Backoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         try:
@@ -370,7 +370,7 @@ class Repairer:
         """Publish the remaining damage as a problem of the partition."""
         texts = {
             True: "no replica has the offsets {} undamaged",
-            False: "the offsets {} are damaged, and are to come from other replicas",
+            False: "the offsets {} are damaged, and will be copied from other replicas",
         }
         parts = []
         for lost, text in texts.items():

@@ -47,8 +47,8 @@ from liftbridge.protocol.metadata_errors import MetadataError
 
 # The maximum number of bytes that a partition sends per round-robin turn. A larger batch is sent alone.
 READ_BYTES = 256 * 1024
-# An idle follower reports its position after this fraction of the maximum lag. An open link alone shows only
-# that its broker is alive.
+# An idle follower reports its position after this fraction of the maximum lag, to stay in the ISR. An open
+# link is not enough, because it shows only that the broker is alive, not that the replica works.
 IDLE_REPORT_FRACTION = 2 / 3
 # The minimum interval between these periodic reports, which cover all partitions.
 MIN_IDLE_REPORT_INTERVAL = 0.5
@@ -358,7 +358,7 @@ class Replicator:
     # -- for partitions
 
     def is_replaceable(self, model: PartitionModel) -> bool:
-        """Whether a local replica may lose its log: it is not in sync, and another server has everything."""
+        """Whether a local log may be discarded: it is not in sync, and another server has a complete one."""
         others = model.leader not in ("", self.broker) and self.broker not in model.isr
         return others and held_elsewhere(model, self._controller.state.brokers, self.broker)
 

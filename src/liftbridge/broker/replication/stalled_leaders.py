@@ -1,8 +1,8 @@
 """Detects stalled leaders: their brokers are alive, but they send no data or commits to their followers.
 
 One task checks all leaders that this broker follows. If a leader does not answer the start of a session
-within `clustering.replica.fetch.timeout`, the follower starts another one. If it has sent nothing useful for
-`clustering.replica.max.leader.timeout`, each heartbeat of this broker reports it
+within `clustering.replica.fetch.timeout`, the follower starts another one. If the leader makes no progress
+for `clustering.replica.max.leader.timeout`, each heartbeat of this broker reports it
 (`broker/cluster/sessions.py`), until it recovers or another leader is elected.
 """
 

@@ -34,11 +34,11 @@ _RETENTION = frozenset({"retention_max_bytes", "retention_max_messages", "retent
 _INHERITED = _RETENTION | {"encryption", "compression", "sync_policy", "min_isr"}
 
 InEffect = Callable[[StreamSettings], StreamSettings]
-"""A function that returns the effective settings, in the target cluster, for the given explicit ones."""
+"""A function that maps a stream's explicit settings to its effective settings in the target cluster."""
 
 
 def describe(stream: Stream, in_effect: StreamSettings) -> backup_pb2.Stream:
-    """Return the description of a stream. A mirror is described as the stream that it will become."""
+    """Return the description of a stream. A mirror is described as if it had been promoted."""
     definition = request_of_settings(stream.settings)
     definition.name, definition.subject, definition.group = stream.name, stream.subject, stream.group
     definition.moreSubjects.extend(stream.more_subjects)
@@ -75,12 +75,12 @@ def settings_in_effect(description: backup_pb2.Stream) -> StreamSettings:
 def carried_settings(
     description: backup_pb2.Stream, overrides: StreamSettings, in_target: InEffect | None
 ) -> StreamSettings:
-    """Return the explicit settings of a copy. `in_target` is None if its defaults are unknown."""
+    """Return the explicit settings of a copy. `in_target` is None if the target's defaults are unknown."""
     settings, wanted = (
         settings_of_request(definition_of(description)),
         settings_in_effect(description).given(),
     )
-    # Only "on" is carried over: a target that encrypts by default also encrypts the copy of a plain stream.
+    # Copy `encryption` only if it is on, so that a target that encrypts by default also encrypts this copy.
     if wanted.pop("encryption", False):
         settings = replace(settings, encryption=True)
     primary = {name: value for name, value in wanted.items() if name not in _DERIVED}

@@ -1,4 +1,4 @@
-"""The kinds of state that a stream has besides its messages, and how each is read, limited and written.
+"""The kinds of state that a stream has besides its messages, and how each is read, rewound and written.
 
 The state of a stream is a set of `State` items (proto/backup.proto). Files, manifests, restores and
 mirrors treat all items alike, and leave the differences between kinds to this module. `read` and `write`
@@ -35,7 +35,7 @@ if TYPE_CHECKING:
     from liftbridge.core.metadata.model import Stream
     from liftbridge.core.metadata.state import ClusterState
 
-# A page ends after the item that reaches this size.
+# A page of state items ends once it has reached this size.
 PAGE_BYTES = 1 << 20
 _NO_POSITION = -1
 
@@ -105,7 +105,7 @@ class StateKind(ABC):
 
     @abstractmethod
     def clear(self, item: State) -> bool:
-        """Turn an item, in place, into one whose import removes it. Returns False if that is impossible."""
+        """Change an item in place so that importing it deletes that state. Returns False if unsupported."""
 
     @abstractmethod
     async def write(self, stores: StateStores, stream: Stream, items: Sequence[State]) -> None:
@@ -134,7 +134,7 @@ class CursorStateKind(StateKind):
         )
 
     def limit(self, item: State, end: int) -> None:
-        # Those cursors hold partition counts, not offsets.
+        # Cursors with the prefix BEGUN_CURSORS hold partition counts, not offsets, so they are not rewound.
         if item.cursor >= end and not item.name.startswith(BEGUN_CURSORS):
             item.cursor = FROM_OLDEST if end == 0 and item.name.startswith(GROUP_CURSORS) else end - 1
 
@@ -197,7 +197,8 @@ def _dead_stream_id(stores: StateStores, stream: Stream) -> bytes:
 class ErasureStateKind(StateKind):
     """The most recently erased offsets.
 
-    They let a copy erase messages that it already has, and keep a dead letter from reviving an erased job.
+    A copy of the stream uses them to erase messages that it copied before the erasure. They also prevent an
+    erased job from being retried from its dead letter.
     """
 
     name = "erasures"

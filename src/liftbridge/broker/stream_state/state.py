@@ -1,4 +1,4 @@
-"""Exports and imports the state of a stream, whatever its kinds (`kinds.py`).
+"""Exports and imports the state of a stream: its cursors, work queues and erasures (`kinds.py`).
 
 A server responds to `ExportStream` with `read_page`, and `export_stream` collects these pages for a backup or
 a mirror. `import_state` stores items, for `RestoreState` or for a mirror.
@@ -69,8 +69,8 @@ async def read_page(stores: StateStores, stream: Stream, after: bytes) -> StateP
         items += page.items
         size += sum(each.ByteSize() for each in page.items)
         problem, after = problem or page.problem, page.after
-        # After a problem, skip other consumer state: queues are stored with the cursors, and would only time
-        # out too.
+        # If consumer state could not be read, skip its remaining kinds. Queues are stored in `__cursors` like
+        # cursors, so reading them would time out too.
         while not after and (position := position + 1) < len(kinds):
             if not (problem and kinds[position].of_consumers):
                 break
@@ -168,7 +168,7 @@ def limited(items: Iterable[State], ends: Mapping[int, int]) -> list[State]:
 
 
 def changes(before: Mapping[ItemKey, State], after: Mapping[ItemKey, State]) -> list[State]:
-    """Return the items whose import turns one state into another."""
+    """Return the items that must be imported to turn the state `before` into `after`."""
     found = [item for key, item in after.items() if before.get(key) != item]
     for key in before.keys() - after.keys():
         removal, kind = _copy(before[key]), kind_of(before[key])
