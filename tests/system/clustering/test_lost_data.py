@@ -97,7 +97,7 @@ def test_old_copy_of_a_data_directory_catches_up(tmp_path):
         shutil.rmtree(server.data_dir)
         (tmp_path / "copy").rename(server.data_dir)
         server.start()
-        server.wait_log("because its data directory is an older copy of itself")
+        server.wait_log("because its data directory was restored from an outdated copy")
         everything_is_back(servers, server, 2 * len(VALUES))
         until(lambda: len(described(server.api(), "later").isr) == 3)
         servers.wait_members(3)

@@ -19,7 +19,7 @@ def test_server_waits_until_the_last_one_is_back(tmp_path):
         create(three[0].api(), "orders", replicationFactor=3)
         assert three[2].stop() == 0
         three[1].process.send_signal(signal.SIGTERM)
-        until(lambda: f"{WAITS}: s2 takes no part" in three[1].log)
+        until(lambda: f"{WAITS}: s2 is down or still starting" in three[1].log)
         # It works as before.
         publish_many(three[1].api(), "orders", [b"value"] * 5, ackPolicy=api_pb2.ALL)
         assert three[1].process.poll() is None
