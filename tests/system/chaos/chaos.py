@@ -8,6 +8,9 @@ Then what clients have seen is compared with what every replica holds. Before ea
 start for the first time, as seeds, and have to form one cluster. The seed decides which fault comes
 when; what the machine makes of it is another story each time.
 
+Two more streams have publishers that resend their messages, and a work queue whose workers are killed and
+frozen too (`queues.py`). `--no-queue` leaves the queue out.
+
 It ends at the first round with findings, and leaves data and logs. SIGTERM or Ctrl-C end it after a last
 check. The summary says what was done, what was checked and what was found, as text and with `--summary` as
 JSON.
@@ -17,6 +20,7 @@ from __future__ import annotations
 
 import argparse
 import json
+import math
 import random
 import shutil
 import signal
@@ -26,6 +30,7 @@ import tempfile
 import time
 from collections import Counter
 from collections.abc import Callable, Sequence
+from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -43,21 +48,26 @@ from chaos.clients import (
     ATTEMPT_SECONDS,
     PRODUCERS_AND_READERS,
     WITH_EXPECTED_OFFSETS,
+    WITH_RESENDS,
     Scene,
     at_work,
     piece,
 )
-from chaos.faults import PROFILES, Trouble
+from chaos.faults import CLOCK_ERRORS, PROFILES, Trouble
 from chaos.first_starts import start_seeds
 from chaos.history import Held
 from chaos.network import Network
 from chaos.plain import check, publishing
+from chaos.queue_worker import GROUP
+from chaos.queues import Workers, check_jobs, produce_jobs
+from liftbridge.client import LiftbridgeError
 from liftbridge.proto import api_pb2
 
 ROUND_SECONDS = 120.0
 HEAL_SECONDS = 60.0
 FIRST_STARTS = 2  # before each round
 REPLICAS = 3
+DEDUP_WINDOW_MS = 3_600_000  # longer than a round plus the largest difference between two clocks
 
 
 class Chaos:
@@ -70,7 +80,9 @@ class Chaos:
         counts: what was done and checked.
     """
 
-    def __init__(self, network: Network, seed: int, profile: str, *, pause: float = 0.01) -> None:
+    def __init__(
+        self, network: Network, seed: int, profile: str, *, pause: float = 0.01, queue: bool = True
+    ) -> None:
         self.findings: list[str] = []
         self.counts: Counter[str] = Counter()
         self.longest_healing = 0.0
@@ -79,6 +91,7 @@ class Chaos:
         self._seed = seed
         self._pause = pause
         self._profile = profile
+        self._queue = queue
         self.trouble = Trouble(network, random.Random(seed), profile)
         self._begun = time.monotonic()
 
@@ -108,19 +121,30 @@ class Chaos:
     def _round(self, seconds: float) -> None:
         self.counts["rounds"] += 1
         number = self.counts["rounds"]
+        clients = {"chaos": PRODUCERS_AND_READERS, "ordered": WITH_EXPECTED_OFFSETS, "resent": WITH_RESENDS}
+        if self._queue:
+            clients["jobs"] = (produce_jobs,)
+            # The server would create it with fewer replicas during a fault, and then `wipe` would never run.
+            until(lambda: self.create(f"jobs{number}.dead"))
         scenes = [
-            Scene(self._network, f"{kind}{number}", self._seed + number, self._pause)
-            for kind in ("chaos", "ordered")
+            Scene(self._network, f"{kind}{number}", self._seed + number, self._pause) for kind in clients
         ]
         for scene in scenes:
             until(lambda scene=scene: self.create(scene.stream))
-        with at_work(scenes[0], PRODUCERS_AND_READERS), at_work(scenes[1], WITH_EXPECTED_OFFSETS):
-            if self._profile == "lame-duck":
-                self._run_with_plain_messages(f"plain{number}", scenes[0].stream, seconds)
-            else:
-                self.trouble.run(scenes[0].stream, seconds, self._say)
-            self.findings += self.trouble.findings
-            healed = self.heal(scenes)
+        workers = Workers(scenes[-1])
+        with workers.running() if self._queue else nullcontext():
+            with ExitStack() as stack:
+                for scene, its_clients in zip(scenes, clients.values(), strict=True):
+                    stack.enter_context(at_work(scene, its_clients))
+                if self._profile == "lame-duck":
+                    self._run_with_plain_messages(f"plain{number}", scenes[0].stream, seconds)
+                else:
+                    self.trouble.run(scenes[0].stream, seconds, self._say)
+                self.findings += self.trouble.findings
+                healed = self.heal(scenes)
+            if healed and self._queue:
+                self._drain_queue(scenes[-1], workers)
+        self.counts += workers.counts
         for scene in scenes:
             if healed:
                 self._compare(scene)
@@ -128,6 +152,7 @@ class Chaos:
                 self.counts += objects.counts
                 self.findings += objects.check()
             self.findings += scene.assignments.findings
+            self.counts += scene.counts
             self.counts["calls that grpcio never ended"] += scene.stuck
             self.counts["stored directly"] += scene.copies
             self.counts["in overlapping streams"] += scene.shared
@@ -146,17 +171,53 @@ class Chaos:
         with publishing(self._network.nats_servers, stream, self._pause) as publishers:
             self.trouble.run(target, seconds, self._say)
         end = time.monotonic() + self.patience
-        while (findings := check(publishers, self._plain(stream))) and time.monotonic() < end:
+        while findings := check(publishers, [message.value for message in self._stored(stream)]):
+            if time.monotonic() > end:
+                break
             time.sleep(0.1)  # the last ones are still on their way
         self.findings += findings
         self.counts["plain messages"] += sum(len(each.published) for each in publishers)
         self.counts["moves of plain publishers"] += sum(each.moves for each in publishers)
 
-    def _plain(self, stream: str) -> list[bytes]:
+    def _drain_queue(self, scene: Scene, workers: Workers) -> None:
+        """Wait until the workers have finished all jobs or make no more progress, and check the jobs."""
+        fewest, end = math.inf, time.monotonic() + self.patience
+        events, letters = [], []
+        # Retry delays follow the leader's clock, so a job that failed under a fast clock is due only later.
+        with self._network.clocks_ahead(max(CLOCK_ERRORS)):
+            while True:
+                try:
+                    open_jobs = self._open_jobs(scene.stream)
+                    letters, events = self._stored(f"{scene.stream}.dead"), workers.events()
+                except (LiftbridgeError, grpc.RpcError) as error:
+                    findings = [f"the queue of {scene.stream} cannot be read: {error}"]
+                else:
+                    findings = check_jobs(scene.history.acked, events, letters)
+                    if (left := open_jobs + len(findings)) < fewest:
+                        fewest, end = left, time.monotonic() + self.patience
+                    if open_jobs:
+                        findings.insert(0, f"the queue of {scene.stream} still has {open_jobs} open jobs")
+                if not findings or time.monotonic() > end:
+                    break
+                time.sleep(0.5)
+        self.findings += findings
+        self.counts.update(f"jobs: {name.decode()}" for name, _, _ in events)
+        self.counts["jobs: dead letters"] += len(letters)
+        self._say(f"{scene.stream}: {len(letters)} dead letters, {len(findings)} findings")
+
+    def _open_jobs(self, stream: str) -> float:
+        """Return the number of unfinished jobs in the queue of a stream, or infinity if it is unknown."""
+        with self._network.connect() as client:
+            queues = client.cluster.queues(stream, GROUP)
+        if not queues or any(partition.error for partition in queues[0].partitions):
+            return math.inf
+        return queues[0].waiting + queues[0].in_progress + queues[0].delayed
+
+    def _stored(self, stream: str) -> list[Any]:
         """What the leader of a stream holds."""
         leader = self._network.leader_of(stream)
         newest = described(leader.api(), stream).newestOffset
-        return [message.value for message in piece(leader.api(), stream, 0, newest, self.patience)]
+        return list(piece(leader.api(), stream, 0, newest, self.patience)) if newest >= 0 else []
 
     def create(self, stream: str) -> bool:
         """Create the stream of a scene, if it can be; whether it is there."""
@@ -167,6 +228,8 @@ class Chaos:
             minIsr=api_pb2.NullableInt32(value=2),
             optimisticConcurrencyControl=api_pb2.NullableBool(value=stream.startswith("ordered")),
         )
+        if stream.startswith("resent"):
+            request.natsAcks.value, request.dedupWindow.value = True, DEDUP_WINDOW_MS
         try:
             self._network.any_api().CreateStream(request, timeout=10)
         except grpc.RpcError as error:
@@ -311,6 +374,7 @@ def main() -> int:
     parser.add_argument("--profile", choices=PROFILES, default="everything")
     parser.add_argument("--sync", choices=("never", "interval", "always"), default="always")
     parser.add_argument("--tls", action="store_true", help="TLS to clients, between servers and to NATS")
+    parser.add_argument("--no-queue", action="store_true", help="leave out the work queue and its workers")
     parser.add_argument("--pause", type=float, default=0.01, help="seconds between messages of a producer")
     parser.add_argument("--calm", type=float, default=1, help="how many times as long between faults")
     parser.add_argument(
@@ -324,7 +388,7 @@ def main() -> int:
     network = Network(directory, options.servers, {"streams.sync.policy": options.sync}, tls=options.tls)
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # until servers run there is nothing to check
     with network:
-        chaos = Chaos(network, options.seed, options.profile, pause=options.pause)
+        chaos = Chaos(network, options.seed, options.profile, pause=options.pause, queue=not options.no_queue)
         chaos.patience, chaos.trouble.calm = options.patience, options.calm
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: chaos.end())

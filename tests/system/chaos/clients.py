@@ -1,16 +1,19 @@
 """Clients of `chaos.py`: each is a thread that publishes, reads, sets cursors or changes streams.
 
 Each goes through the proxies, asks one server after the other, takes every error as what faults do, and
-tells a `History` what it has sent and seen. A message is never sent again, so that none may be there twice.
+tells a `History` what it has sent and seen. A message is resent only with an id or a producer number, so none
+may be stored twice.
 """
 
 from __future__ import annotations
 
 import contextlib
+import json
 import random
 import socket
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import Any
@@ -20,6 +23,7 @@ from calls import ack_of, envelope
 from harness import Api
 from servers import Servers, described
 
+from liftbridge.client import AckPolicy, LiftbridgeError
 from liftbridge.proto import api_pb2
 
 from .history import Assignments, History
@@ -50,6 +54,7 @@ class Scene:
         assignments: which member of a group has read the stream.
         copies: how many messages that leaders had stored directly were seen on NATS.
         shared: how many messages were read from a second stream on the subject.
+        counts: further figures for the summary.
         over: set when they are to end; `stuck` of them did not.
     """
 
@@ -63,6 +68,7 @@ class Scene:
     names: Objects = field(default_factory=lambda: Objects("name", False, name))
     assignments: Assignments = field(default_factory=Assignments)
     over: threading.Event = field(default_factory=threading.Event)
+    counts: Counter[str] = field(default_factory=Counter)
     copies: int = 0
     shared: int = 0
     stuck: int = 0
@@ -142,6 +148,52 @@ def produce_nats(scene: Scene, who: str) -> None:
                     sent.discard(ack.correlationId.encode())
                     if ack.ackError == api_pb2.Ack.OK:
                         scene.history.acks(ack.correlationId.encode(), ack.offset)
+
+
+def produce_numbered(scene: Scene, who: str, suffix: Callable[[int], bytes] = lambda _: b"") -> None:
+    """Publish through the Python client's pipelined publisher, which numbers and resends its messages.
+
+    An outage can outlast the client's retries, so a message that fails is counted and is not a finding.
+    """
+    chance, count = scene.chance(who), 0
+    while not scene.over.wait(scene.again):
+        with (
+            contextlib.suppress(LiftbridgeError),
+            scene.network.connect() as client,
+            client.publisher(scene.stream, ack_policy=AckPolicy.ALL) as publisher,
+        ):
+            while not scene.over.wait(20 * scene.pause):
+                futures, acks = {}, []
+                for _ in range(chance.randint(1, 10)):
+                    count += 1
+                    value = scene.value(who, count) + suffix(count)
+                    scene.history.sends(value)
+                    futures[value] = publisher.send(value)
+                    time.sleep(chance.uniform(0, scene.pause))
+                for value, future in futures.items():
+                    with contextlib.suppress(LiftbridgeError):
+                        acks.append((value, future.result().offset))
+                scene.history.acks_in_order(acks)
+                scene.counts["acked with numbers"] += len(acks)
+                scene.counts["failed with numbers"] += len(futures) - len(acks)
+
+
+def produce_with_ids(scene: Scene, who: str) -> None:
+    """Publish plain NATS messages one at a time, and resend each with its `Nats-Msg-Id` until it is acked."""
+    count, value = 0, None
+    while not scene.over.wait(scene.again):
+        with contextlib.suppress(OSError), NatsSocket(scene.network.nats_port, f"acks.{who}.*") as client:
+            while not scene.over.wait(3 * scene.pause):
+                if value is None:
+                    count += 1
+                    value = scene.value(who, count)
+                    scene.history.sends(value)
+                ack = json.loads(client.request(scene.stream, value, message_id=value))
+                if "error" not in ack:
+                    scene.history.acks(value, ack["seq"] - 1)
+                    scene.counts["acked with ids"] += 1
+                    scene.counts["duplicates recognized by id"] += ack.get("duplicate", False)
+                    value = None
 
 
 def read_leader(scene: Scene, who: str) -> None:
@@ -399,6 +451,7 @@ PRODUCERS_AND_READERS: Sequence[Client] = (
     take_part,
 )
 WITH_EXPECTED_OFFSETS: Sequence[Client] = (produce_expected, produce_expected, read_leader)
+WITH_RESENDS: Sequence[Client] = (produce_numbered, produce_with_ids, produce_with_ids)
 
 
 @contextlib.contextmanager
@@ -439,7 +492,8 @@ class NatsSocket:
     def __enter__(self) -> NatsSocket:
         try:
             self._line()  # INFO
-            self._socket.sendall(b'CONNECT {"verbose":false}\r\nSUB %s 1\r\n' % self.inbox.encode())
+            self._socket.sendall(b'CONNECT {"verbose":false,"headers":true}\r\n')
+            self._socket.sendall(b"SUB %s 1\r\n" % self.inbox.encode())
         except OSError:
             self.__exit__()
             raise
@@ -453,12 +507,30 @@ class NatsSocket:
         """Send a message."""
         self._socket.sendall(b"PUB %s %d\r\n%s\r\n" % (subject.encode(), len(payload), payload))
 
+    def request(self, subject: str, payload: bytes, message_id: bytes) -> bytes:
+        """Send a message with an id, and return a response to that id. The inbox must end with `*`."""
+        reply = self.inbox.encode().replace(b"*", message_id)
+        headers = b"NATS/1.0\r\nNats-Msg-Id: %s\r\n\r\n" % message_id
+        line = b"HPUB %s %s %d %d" % (subject.encode(), reply, len(headers), len(headers + payload))
+        self._socket.sendall(b"%s\r\n%s%s\r\n" % (line, headers, payload))
+        while (response := self._message())[0] != reply:
+            pass  # a late response to an earlier message
+        return response[1]
+
     def receive(self) -> bytes:
         """The next message that arrives in the inbox."""
-        while not (line := self._line()).startswith(b"MSG "):
+        return self._message()[1]
+
+    def _message(self) -> tuple[bytes, bytes]:
+        """Return the subject and payload of the next message."""
+        while not (line := self._line()).startswith((b"MSG ", b"HMSG ")):
             if line.startswith(b"PING"):
                 self._socket.sendall(b"PONG\r\n")
-        return self._file.read(int(line.split()[-1]) + 2)[:-2]
+        fields = line.split()
+        size = int(fields[-1]) + 2
+        if len(data := self._file.read(size)) < size:
+            raise ConnectionResetError("NATS has closed the connection")
+        return fields[1], data[int(fields[-2]) if fields[0] == b"HMSG" else 0 : -2]
 
     def _line(self) -> bytes:
         line = self._file.readline()

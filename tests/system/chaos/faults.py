@@ -35,6 +35,7 @@ LINKS = "links"
 LOOK_SECONDS = 0.05
 STOP_SECONDS = 30.0
 FAILOVER_SECONDS = 10.0
+CLOCK_ERRORS = (-600, -30, -1, 0, 0, 1, 30, 600)  # seconds
 
 
 class StopError(Exception):
@@ -259,7 +260,7 @@ def clock_jumps(place: Place) -> Steps:
     machines = place.network.machines
     victims = place.servers(1)
     if machines and victims:
-        machines[victims[0].server_id].clock(place.chance.choice([-600, -30, -1, 0, 0, 1, 30, 600]))
+        machines[victims[0].server_id].clock(place.chance.choice(CLOCK_ERRORS))
         yield 0
 
 

@@ -1,13 +1,15 @@
 """Checks of `chaos.py`: whether the messages, acks and reads seen by clients are consistent.
 
 A history has what was sent, what was acked and where, and what readers got. At the end it is compared with
-what the replicas hold. Every value is sent once, so it is there once at most. What may be lost is a message
-without an ack, and one that only the leader has acked when somebody else leads now; the latter are counted.
+what the replicas hold. Every value is sent once, or resent with an id or a producer number, so it is stored
+at most once. A message without an ack may be lost, and so may one that only a former leader has acked; the
+latter are counted.
 
 Invariants (docs/internals/replication.md has all):
 * who was acked `ALL` is where the ack says, for ever, and so is everything that anybody has read;
 * readers get every offset, one after the other, and all of them the same;
 * what is sent after an ack `ALL` has come lies behind what that is for;
+* the acked messages of a pipelined publisher are stored in the order in which it sent them;
 * all replicas hold the same.
 """
 
@@ -15,8 +17,9 @@ from __future__ import annotations
 
 import threading
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from itertools import pairwise
 from typing import Any
 
 SHOWN_BYTES = 40
@@ -74,6 +77,14 @@ class History:
             (self.acked if by_all else self.acked_by_leader)[value] = offset
             if by_all:
                 self._newest = max(self._newest, offset)
+
+    def acks_in_order(self, acks: Sequence[tuple[bytes, int]]) -> None:
+        """Record the values and offsets of a pipelined publisher's `ALL` acks, in the order of sending."""
+        for value, offset in acks:
+            self.acks(value, offset)
+        for (earlier, first), (later, second) in pairwise(acks):
+            if second <= first:
+                self.fails(f"{later!r} was acked at {second}, and was sent after {earlier!r} at {first}")
 
     def reads(self, expected: int, message: Any) -> None:
         """A reader that was to get an offset next got this message."""

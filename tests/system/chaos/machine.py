@@ -31,6 +31,7 @@ class Machine:
 
     Attributes:
         environment: for the server.
+        clock_error: seconds that its clock is ahead.
     """
 
     def __init__(self, library: Path, file: Path, root: Path) -> None:
@@ -41,11 +42,11 @@ class Machine:
         self.environment = {"LD_PRELOAD": str(library), "CHAOS_MACHINE": str(file), "CHAOS_ROOT": str(root)}
         if before := os.environ.get("LD_PRELOAD"):
             self.environment["LD_PRELOAD"] += f":{before}"
-        self._clock = 0
+        self.clock_error = 0.0
 
     def clock(self, seconds: float) -> None:
         """The time of day is wrong by so much from now on."""
-        self._clock = int(seconds * 1e9)
+        self.clock_error = seconds
         self.well()
 
     def full(self) -> None:
@@ -65,4 +66,4 @@ class Machine:
         self._set(0, 0)
 
     def _set(self, write_error: int, sync_error: int) -> None:
-        self._moods[:] = _MOODS.pack(self._clock, write_error, sync_error)
+        self._moods[:] = _MOODS.pack(int(self.clock_error * 1e9), write_error, sync_error)

@@ -22,6 +22,8 @@ from harness import Api, Nats, Server
 from ports import free_port
 from servers import Servers
 
+from liftbridge.client import sync, tls_context
+
 from .machine import Machine, build
 from .proxy import Address, Proxies
 
@@ -44,6 +46,7 @@ class Network(Servers):
         machines: what each server runs on, by its name; empty where there is no compiler.
         nats_port: where clients reach the first NATS server.
         directory: has the files of all of them.
+        ca_file: the certificate that clients trust; empty without TLS.
         held: names of what a fault has in its hands; nothing else touches it meanwhile.
     """
 
@@ -69,6 +72,7 @@ class Network(Servers):
             moods = directory / f"{server.server_id}.moods"
             machine = self.machines[server.server_id] = Machine(library, moods, server.data_dir)
             server.environment |= machine.environment
+        self.ca_file = ""
         self._credentials = self._use_tls() if tls else None
 
     def _use_tls(self) -> grpc.ChannelCredentials:
@@ -76,6 +80,7 @@ class Network(Servers):
         authority = trustme.CA()
         ca, pem = str(self.directory / "ca.pem"), str(self.directory / "server.pem")
         authority.cert_pem.write_to_path(ca)
+        self.ca_file = ca
         authority.issue_cert("127.0.0.1").private_key_and_cert_chain_pem.write_to_path(pem)
         credentials = grpc.ssl_channel_credentials(authority.cert_pem.bytes())
         for nats in self.nats_servers:  # the publishers of plain NATS messages do not use TLS
@@ -96,6 +101,15 @@ class Network(Servers):
         options = [("grpc.use_local_subchannel_pool", 1)]
         with grpc.secure_channel(self.address(server), self._credentials, options=options) as channel:
             yield Api(channel)
+
+    def connect(self) -> contextlib.AbstractContextManager[sync.Client]:
+        """Connect the Python client through the proxies."""
+        return sync.connect(*self.addresses, tls=tls_context(ca=self.ca_file) if self.ca_file else None)
+
+    @property
+    def addresses(self) -> list[str]:
+        """The addresses at which clients reach the servers."""
+        return [self.address(server) for server in self.all]
 
     @property
     def names(self) -> Sequence[str]:
@@ -175,6 +189,18 @@ class Network(Servers):
         server.kill()
         shutil.rmtree(server.data_dir)
         self._wiped += 1
+
+    @contextlib.contextmanager
+    def clocks_ahead(self, seconds: float) -> Iterator[None]:
+        """Set the clocks of all servers ahead of the real time during a block."""
+        before = {machine: machine.clock_error for machine in self.machines.values()}
+        for machine in before:
+            machine.clock(seconds)
+        try:
+            yield
+        finally:
+            for machine, error in before.items():
+                machine.clock(error)
 
     def all_vote(self) -> bool:
         """Whether every server has a vote in the metadata, also those that have lost their disk.

@@ -92,6 +92,14 @@ def test_ack_with_unexpected_offset_is_found():
     assert check(made, log(b"a")) == ["b'a' was acked at 0, and was for 1 only"]
 
 
+def test_reordered_messages_of_a_pipelined_publisher_are_found():
+    made = History()
+    for value in VALUES:
+        made.sends(value)
+    made.acks_in_order([(b"a", 0), (b"b", 2), (b"c", 1)])
+    assert check(made, log(b"a", b"c", b"b")) == ["b'c' was acked at 1, and was sent after b'b' at 2"]
+
+
 def test_partition_assigned_twice_in_an_epoch_is_found():
     made = Assignments()
     for epoch, member in ((0, "a"), (0, "b"), (7, "a"), (7, "a"), (9, "b")):

@@ -1,0 +1,133 @@
+"""The work queue workload of `chaos.py`: jobs, worker processes that are killed and frozen, and the checks.
+
+The checks are the guarantees of docs/reference/queue-protocol.md:
+* every acked good job is done, unless its workers died so often that it used up its deliveries;
+* no job is delivered after a worker has received its confirmation;
+* every acked bad job has a dead letter, and no job has two.
+"""
+
+from __future__ import annotations
+
+import math
+import signal
+import subprocess
+import sys
+import threading
+import time
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Any
+
+from . import queue_worker
+from .clients import Scene, produce_numbered
+from .queue_worker import (
+    BAD,
+    CONFIRMED,
+    CRASHES,
+    FAILS,
+    FINISHED,
+    LEASE_SECONDS,
+    MAX_DELIVER,
+    REJECTED,
+    REQUESTED,
+)
+
+STYLES = ("loop", "loop", "work")  # one worker for each
+SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP)
+POLL_INTERVAL = 0.1
+
+Event = tuple[bytes, int, bytes]  # name, time and job, as `queue_worker.py` logs them
+
+
+def produce_jobs(scene: Scene, who: str) -> None:
+    """Publish jobs, of which one in 25 fails or is rejected, and a rare one crashes its workers."""
+
+    def suffix(count: int) -> bytes:
+        return CRASHES if count % 1000 == 10 else {5: FAILS, 30: REJECTED}.get(count % 50, b"")
+
+    produce_numbered(scene, who, suffix)
+
+
+class Workers:
+    """The worker processes of a queue. They get random signals until the scene is over."""
+
+    def __init__(self, scene: Scene) -> None:
+        self.counts: Counter[str] = Counter()
+        self._scene = scene
+        self._event_files: list[Path] = []
+
+    @contextmanager
+    def running(self) -> Iterator[None]:
+        """Run the workers during a block, and replace each one that exits."""
+        ended = threading.Event()
+        thread = threading.Thread(target=self._supervise, args=(ended,), daemon=True)
+        thread.start()
+        try:
+            yield
+        finally:
+            ended.set()
+            thread.join()
+
+    def events(self) -> list[Event]:
+        """Return the events of all workers so far, without lines that are still being written."""
+        lines = (line for file in self._event_files for line in file.read_bytes().split(b"\n")[:-1])
+        return [(name, int(when), job) for name, when, job in map(bytes.split, lines)]
+
+    def _supervise(self, ended: threading.Event) -> None:
+        chance = self._scene.chance("workers")
+        processes = [self._start(style) for style in STYLES]
+        next_fault = time.monotonic() + chance.uniform(1, 8)
+        try:
+            while not ended.wait(POLL_INTERVAL):
+                for number, process in enumerate(processes):
+                    if process.poll() is not None:
+                        process.communicate()
+                        processes[number] = self._start(STYLES[number])
+                if time.monotonic() > next_fault and not self._scene.over.is_set():
+                    victim, fault = chance.choice(processes), chance.choice(SIGNALS)
+                    self.counts[f"workers: {fault.name}"] += 1
+                    victim.send_signal(fault)
+                    if fault == signal.SIGSTOP:
+                        ended.wait(chance.uniform(0.1, 3) * LEASE_SECONDS)
+                        victim.send_signal(signal.SIGCONT)
+                    next_fault = time.monotonic() + chance.uniform(1, 8)
+        finally:
+            for process in processes:
+                process.kill()
+                process.communicate()
+
+    def _start(self, style: str) -> subprocess.Popen[bytes]:
+        network, stream = self._scene.network, self._scene.stream
+        file = network.directory / f"{stream}-worker{len(self._event_files)}.events"
+        file.touch()
+        self._event_files.append(file)
+        self.counts["workers: started"] += 1
+        command = [sys.executable, queue_worker.__file__, style, stream, file, network.ca_file]
+        with file.with_suffix(".log").open("wb") as log:
+            return subprocess.Popen([*command, *network.addresses], stdin=subprocess.PIPE, stderr=log)
+
+
+def check_jobs(acked: Iterable[bytes], events: Sequence[Event], letters: Sequence[Any]) -> list[str]:
+    """Compare the acked jobs with the workers' events and the dead letters, and return the violations."""
+    finished = {job for name, _, job in events if name == FINISHED}
+    confirmed: dict[bytes, float] = {}
+    for name, when, job in events:
+        if name == CONFIRMED:
+            confirmed[job] = min(when, confirmed.get(job, math.inf))
+    dead = Counter(letter.value for letter in letters)
+    found = [
+        f"job {job!r} was delivered after its confirmation"
+        for name, when, job in events
+        if name == REQUESTED and when > confirmed.get(job, math.inf)
+    ]
+    found += [f"job {job!r} has {count} dead letters" for job, count in dead.items() if count > 1]
+    for letter in letters:
+        deliveries = int(letter.headers["Liftbridge-Dead-Deliveries"])
+        if not letter.value.endswith(BAD) and deliveries < MAX_DELIVER:
+            found.append(f"good job {letter.value!r} is dead after {deliveries} deliveries")
+    for job in acked:
+        if job not in dead and job not in finished:
+            found.append(f"job {job!r} " + ("has no dead letter" if job.endswith(BAD) else "was not done"))
+    return found
