@@ -1,15 +1,17 @@
 """Servers that start for the first time, all as seeds, in any order and timing.
 
 They may create one cluster only, and all have to be in it. NATS starts beside them, alone or as a
-cluster, and a server may be killed and started again meanwhile, as by an impatient service manager.
+cluster, and a server may be killed and started again meanwhile, as by an impatient service manager. The one
+exception is a server that is killed just after it has created a cluster: the others cannot know of that one.
 """
 
 from __future__ import annotations
 
 import random
+import shutil
 import time
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from harness import Nats, Server
@@ -48,8 +50,21 @@ def start_seeds(directory: Path, chance: random.Random, count: int = 3) -> list[
             time.sleep(_moment(chance))
             victim = chance.choice(servers)
             victim.kill()
+            founders = [server for server in servers if "creating cluster" in server.log]
             victim.spawn()
+            if founders == [victim]:
+                _rejoin_if_refused(victim)
         return _wrong_with(servers)
+
+
+def _rejoin_if_refused(server: Server) -> None:
+    """Follow the advice of a server that exits because the others have created a cluster in its absence."""
+    with suppress(AssertionError):  # `_wrong_with` reports any other failure
+        server.wait_up()
+    if "of which no other server was found" in server.log:
+        server.close()
+        shutil.rmtree(server.data_dir)
+        server.spawn()
 
 
 def _moment(chance: random.Random) -> float:
