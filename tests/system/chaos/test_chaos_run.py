@@ -28,5 +28,5 @@ def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
     assert summary["faults"]
     for what in ("acked ALL", "read", "compared", "cursor: operations", "name: operations"):
         assert summary["counts"][what], what
-    for what in ("acked with ids", "acked with numbers", "jobs: confirmed", "jobs: dead letters"):
+    for what in ("acked with ids", "acked with numbers", "jobs: finished"):
         assert summary["counts"][what], what
