@@ -10,7 +10,7 @@ cdef class BatchBuilder:
     cdef readonly uint32_t count  # records added
     cdef uint32_t skipped        # the number of skipped offsets before and between the records
     cdef readonly int64_t base_timestamp  # of the first record
-    cdef readonly int64_t max_timestamp  # the largest
+    cdef readonly int64_t max_timestamp  # of all records
     cdef uint16_t attributes     # BATCH_TOMBSTONES, BATCH_EXPIRY, BATCH_IDS and BATCH_NUMBERS
 
     cpdef void reset(self) noexcept
@@ -21,7 +21,7 @@ cdef class BatchBuilder:
     # `headers` has encoded entries of field 9 of the client's Message. `expiry` is 0 for never. Timestamps are in ns
     # since the epoch. `place` is the packed producer number (PLACE_NUMBER in batch.h); it and `producer` are 0 if there
     # is none. Raises MemoryError; ValueError if a subject is longer than 65535 bytes, or the batch longer than
-    # BATCH_MAX. The batch is unchanged then.
+    # BATCH_MAX. After an error, the batch is unchanged.
     cdef int add(
         self,
         const uint8_t* subject, size_t subject_len,
@@ -42,7 +42,7 @@ cdef class LogAppender:
     cdef public int64_t synced_offset
     cdef public uint64_t _written_bytes    # since the log was opened
     cdef public uint64_t _synced_bytes
-    cdef public uint64_t _next_checkpoint  # the end of the active segment from which a sync writes its index
+    cdef public uint64_t _next_checkpoint  # a sync also writes the index once the active segment has this size
     # Set between `begin_sync` and `end_sync`: the segment, and the next offset and byte count when the sync began.
     cdef object syncing
     cdef int64_t syncing_offset
@@ -65,19 +65,19 @@ cdef enum:
 cdef class DeduplicationState:
     cdef void* ids
     cdef void* producers
-    cdef readonly int64_t window  # ns; 0 without any ids
+    cdef readonly int64_t window  # how long message ids are remembered, in ns; 0 disables deduplication by id
 
     # Return the offset of the message with the id in these headers, or NEW_ID or NO_ID.
     cdef int64_t find(self, const uint8_t* headers, size_t length, int64_t now) noexcept nogil
-    # Return whether the message before an offset has this id, however old it is.
+    # Return whether the message at `offset - 1` has this id, even if the deduplication window has passed.
     cdef bint precede(self, const uint8_t* data, size_t length, int64_t offset) noexcept nogil
-    # Return the stored prefix of the id of the message before `offset`.
+    # Return the id of the message at `offset - 1`, truncated to ID_TEXT bytes.
     cdef const uint8_t* newest(self, int64_t offset, size_t* length) noexcept nogil
-    # Record the id in these headers. The message must be the newest one.
+    # Record the message id in these headers, which must belong to the newest message of the log.
     cdef void add(self, const uint8_t* headers, size_t length, int64_t offset, int64_t timestamp) noexcept nogil
-    # Return the offset of the message with this number, or NUMBER_NEXT and so on (`producers.h`).
+    # Return the offset of the message with this producer number, or a NUMBER_ code (`producers.h`).
     cdef int64_t find_number(self, uint64_t producer, uint64_t number) noexcept nogil
-    # Return whether the producers of all messages since a time (ns) are known.
+    # Return whether the producer table covers all messages stored since `time` (ns).
     cdef bint knows_since(self, int64_t time) noexcept nogil
     # Record the producer number of a message, which must be the newest one.
     cdef void add_number(self, uint64_t producer, uint64_t place, int64_t offset, int64_t timestamp) noexcept nogil

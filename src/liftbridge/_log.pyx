@@ -194,7 +194,7 @@ cdef enum:
     BUILDER_FIRST_CAPACITY = 1024  # bytes; small, because most partitions are idle
     BUILDER_KEPT_CAPACITY = 1024 * 1024  # bytes
     INDEX_INTERVAL = 4096  # minimum number of bytes per entry of the sparse index
-    HARD_LIMIT_FACTOR = 4  # a read splits a batch only if it is this many times larger than requested
+    HARD_LIMIT_FACTOR = 4  # a read stops inside a batch only at this multiple of the requested size
 
 CLOCK_TOLERANCE_NS = CLOCK_TOLERANCE
 MAX_CLOCK_ERRORS = CLOCK_ERRORS_MAX
@@ -218,7 +218,7 @@ class CorruptBatchError(LogError):
         lost = f" with the offsets {first_offset} to {next_offset - 1}" if first_offset >= 0 else ""
         super().__init__(
             f"{path}: damaged at byte {position}{lost}: {reason}; restore the file from a copy, or accept the "
-            "loss with `liftbridge log repair`; everything else of the log stays readable"
+            "loss with `liftbridge log repair`; the rest of the log stays readable"
         )
         self.path = path
         self.position = position
@@ -279,7 +279,7 @@ cdef class ClockErrors:
             self.known.errors[i].first, self.known.errors[i].last, self.known.errors[i].behind = errors[i]
 
     def stored(self, int64_t timestamp, int64_t bound):
-        """Return when a record with this timestamp was stored, by the current clock. At most `bound`."""
+        """Correct a record's timestamp for the known clock errors. The result is at most `bound`."""
         return clock_stored(&self.known, timestamp, bound)
 
 
@@ -287,7 +287,7 @@ cdef ClockErrors current_clock_errors = ClockErrors()
 
 
 def set_clock_errors(ClockErrors errors not None):
-    """Use these errors to decide which records have expired, in all logs."""
+    """Set the clock errors by which all logs correct the expiry times of their records."""
     global current_clock_errors
     current_clock_errors = errors
 
@@ -295,7 +295,7 @@ def set_clock_errors(ClockErrors errors not None):
 cdef class BatchBuilder:
     """A buffer in which the records of one batch are encoded.
 
-    The first record allocates the buffer, and the next batches reuse it. After an unusually large batch, it shrinks.
+    The first record allocates the buffer, and the next batches reuse it. It shrinks again after a large batch.
     """
 
     def __cinit__(self):
@@ -347,7 +347,7 @@ cdef class BatchBuilder:
             record.key_len > BATCH_MAX or value_len > BATCH_MAX or headers_len > BATCH_MAX
             or self.length + record_size(&record) > BATCH_MAX
         ):
-            raise ValueError("the batch would be longer than MAX_BATCH_BYTES; append what it holds, then add")
+            raise ValueError("the batch would be longer than MAX_BATCH_BYTES; append it and start a new batch")
         size = record_size(&record)
         if self.length + size > self.capacity:
             self._grow(self.length + size)
@@ -400,9 +400,9 @@ cdef class BatchBuilder:
             key: the key, or None. It may be empty.
             headers: encoded entries of field 9 of the client's Message.
             expiry: when the record expires, ns since the epoch. 0 for never.
-            producer, number: the producer, and the number of the message among its messages. 0 for none.
+            producer, number: the producer's id, and its sequence number for this message. 0 for none.
 
-        Raises ValueError if the record is too large. The batch is unchanged then.
+        Raises ValueError if the record is too large. In that case, the batch is unchanged.
         """
         cdef uint8_t nothing = 0
         cdef const uint8_t* key_data = &nothing
@@ -426,7 +426,7 @@ cdef class BatchBuilder:
         return self.length
 
     cpdef void reset(self) noexcept:
-        """Remove all records, and keep the buffer. If it is far too large, it shrinks."""
+        """Remove all records. The buffer is kept for reuse, but shrinks if it is large and was mostly unused."""
         cdef uint8_t* buf
         if self.capacity > BUILDER_KEPT_CAPACITY and self.length < self.capacity // 4:
             buf = <uint8_t*>realloc(self.buf, BUILDER_KEPT_CAPACITY)
@@ -470,7 +470,7 @@ include "native/log/received.pxi"
 
 
 cdef struct index_entry:
-    uint32_t relative  # the offset of a batch minus that of the segment
+    uint32_t relative  # the batch's base offset minus the segment's base offset
     uint32_t position  # of the batch in the file
     int64_t before     # the largest timestamp before the batch
 
@@ -497,15 +497,15 @@ cdef const uint8_t* open_body(window* w, const uint8_t* batch, const batch_info*
     """Decode the body of a batch with the segment's codec. This is the `opener` callback of a window."""
     cdef _ReadContext bodies = <_ReadContext> w.context
     cdef bytes body
-    w.reason = b"its body could not be opened"
+    w.reason = b"the body of the batch could not be decoded"
     if bodies.codec is None:
-        w.reason = b"its body is compressed or encrypted, and the log was opened without the means to read it"
+        w.reason = b"the batch is compressed or encrypted, but the log was opened without a codec"
         return NULL
     try:
         body = decode_body(bodies.codec, batch, info)
     except ValueError as error:
         body = str(error).encode()
-        bodies.opened.append(body)  # keeps the reason in memory until it is raised
+        bodies.opened.append(body)  # keeps the text alive while `w.reason` points into it
         w.reason = PyBytes_AS_STRING(body)
         return NULL
     except MemoryError:
@@ -513,7 +513,7 @@ cdef const uint8_t* open_body(window* w, const uint8_t* batch, const batch_info*
         w.error = ENOMEM
         return NULL
     if len(body) != info.raw_length:
-        w.reason = b"its body has another length than its header says"
+        w.reason = b"the decoded body of the batch does not have the length that its header declares"
         return NULL
     w.reason = NULL
     bodies.opened.append(body)
@@ -537,7 +537,6 @@ cdef Py_ssize_t read_range(window* w, uint8_t* to, size_t length, uint64_t posit
 
 
 cdef int _raise_for(window* w, path) except -1:
-    """Raise the exception for the error in a window."""
     if w.reason != NULL:
         raise CorruptBatchError(path, w.bad_at, w.reason.decode(), w.bad_first, w.bad_next)
     if w.error == ENOMEM:
@@ -564,8 +563,8 @@ cdef class Segment:
         base_offset: the first offset of the segment.
         last_timestamp, last_epoch, last_crc: the values of the batch that precedes the segment. `last_crc` is
             -1 if it is unknown.
-        end_offset: the end of the range of a sparse segment, which compaction or repair has written, and in which
-            offsets may be missing. Otherwise -1.
+        end_offset: the end of the offset range of a sparse segment, otherwise -1. A sparse segment is one that
+            compaction or repair has written, so it may have gaps in its offsets.
         codec: compresses and encrypts bodies (`liftbridge.log.batch_codec`). None leaves them unchanged.
     """
 
@@ -657,7 +656,8 @@ cdef class Segment:
         """Append the records of a builder as one batch, with one write to the page cache.
 
         Raises OSError if the write fails, and truncates the file to its previous end. If that fails, too, `failed` is
-        set, and the Segment accepts no more batches. Raises ValueError if the batch cannot follow the last one.
+        set, and the Segment accepts no more batches. Raises ValueError if the batch's offset or leader epoch does not
+        continue the segment.
         """
         self._append(builder, base_offset, epoch)
 
@@ -709,9 +709,9 @@ cdef class Segment:
     def append_received(self, ReceivedBatches received not None, size_t first, size_t stop, opener):
         """Append the received batches with the indexes `first` to `stop - 1`, which must have no gaps between them.
 
-        Their records are not changed, and their headers get the checksum of the batch before and the synced offset of
-        this log. There is one write to the page cache, or one per batch in an encrypted segment. `opener` opens
-        compressed bodies. Raises the errors of `append`. No batch is stored then, except in an encrypted segment.
+        The records stay unchanged, but each header is rewritten with this log's synced offset and the checksum of the
+        previous batch. `opener` is the codec for compressed bodies. Raises the same errors as `append`. All batches are
+        written at once, so a failure stores none of them. Only an encrypted segment writes them one by one.
         """
         assert first < stop <= received.number, (first, stop, received.number)
         if self.encrypted:
@@ -786,13 +786,13 @@ cdef class Segment:
         return 0
 
     cdef int _check_follows(self, const batch_info* info, size_t length) except -1:
-        """Raise an error if a batch cannot follow the last one. `length` is the size of the write."""
+        """Raise an error if the batch cannot be appended to this segment. `length` is the size of the write."""
         if self.failed:
             raise LogError(f"{self.path}: an earlier write left the file in an unknown state; reopen the log")
         if info.base_offset != self.next_offset:
-            raise ValueError(f"a batch at offset {info.base_offset} cannot follow, {self.next_offset} is next")
+            raise ValueError(f"cannot append at offset {info.base_offset}, because offset {self.next_offset} is next")
         if info.epoch < self.last_epoch:
-            raise ValueError(f"leader epoch {info.epoch} is older than the log's {self.last_epoch}")
+            raise ValueError(f"leader epoch {info.epoch} is older than the log's last epoch, {self.last_epoch}")
         if self.end_offset >= 0 or self.holes:
             raise ValueError(f"{self.path}: cannot append to a sparse or damaged segment; roll it first")
         if self.end + length > UINT32_MAX:
@@ -819,10 +819,11 @@ cdef class Segment:
         return 0
 
     cdef void _allocate(self, uint64_t needed) noexcept nogil:
-        """Allocate space after the data, at most as much as there is data, so that small files stay small.
+        """Preallocate space at the end of the file, at most doubling its size so that small files stay small.
 
         Syncing a file that has not grown needs no commit of the file system's journal. That halves the sync time of
-        small writes, so they get some preallocation even if none is configured. Large writes would become slower.
+        small writes, so they get some preallocation even if none is configured. Large writes do not, because
+        preallocation would slow them down.
         """
         cdef uint64_t ahead = min(self.end, self.preallocate or <uint64_t> SMALL_WRITE_PREALLOCATION)
         cdef uint64_t start = self.allocated if self.allocated > self.end else self.end
@@ -832,11 +833,11 @@ cdef class Segment:
             self.preallocate = self.small_syncs = 0  # the write reports the error, if there is one
 
     def set_preallocation(self, uint64_t most):
-        """Set how many bytes may be allocated after the data. 0 for none."""
+        """Set how many bytes may be preallocated at the end of the file. 0 disables preallocation."""
         self.preallocate = most
 
     def trim(self):
-        """Free the allocated space after the data. Raises OSError."""
+        """Free the preallocated space at the end of the file. Raises OSError."""
         cdef int error
         self.preallocate = self.small_syncs = 0
         if self.allocated > self.end:
@@ -881,7 +882,7 @@ cdef class Segment:
             self.after_hole = False
         if self.count == 0 and info.count:
             self.first_timestamp = info.base_timestamp
-        # Each file has the epoch of its first batch, because earlier files may be removed.
+        # Always record the epoch of a segment's first batch, because earlier segments may be deleted.
         if info.epoch > self.last_epoch or (self.epoch_count == 0 and info.epoch):
             self.epoch_list[self.epoch_count].epoch = info.epoch
             self.epoch_list[self.epoch_count].start = info.base_offset
@@ -891,7 +892,7 @@ cdef class Segment:
         self.last_position = position
         self.last_timestamp = info.max_timestamp
         self.last_epoch = info.epoch
-        # The batch after a sparse segment may have followed a batch that was removed.
+        # A sparse segment may have lost its last batch, so the next batch's `prev_crc` cannot be checked.
         self.last_crc = info.crc if self.end_offset < 0 else -1
         self.next_offset = batch_next(info)
         self.end = position + info.length
@@ -899,7 +900,7 @@ cdef class Segment:
     # ---- scanning ----
 
     def scan(self, uint64_t size, bint last=True):
-        """Check the batches from `end` up to byte `size` of the file, and add them.
+        """Check the batches from `end` up to byte `size` of the file, and add them to the index.
 
         `last` is true if `size` is the end of the segment. Returns the reason why the bytes at the new `end` are not a
         valid batch, or "" if the data ends cleanly, at the end of the file or at zeros. Raises OSError.
@@ -926,8 +927,7 @@ cdef class Segment:
             free(w.data)
 
     cdef bint _scan_one(self, window* w) except -1 nogil:
-        """Index the batch at `end`. Returns True if there is no valid one; w.reason is then set unless
-        the data just ends."""
+        """Index the batch at `end`. Returns True to stop the scan, with `w.reason` set if it is damaged."""
         cdef batch_info info
         cdef const char* wrong = NULL
         cdef uint64_t left = w.end - self.end
@@ -942,9 +942,9 @@ cdef class Segment:
             return True
         if self.end_offset >= 0:
             if info.base_offset < self.next_offset or batch_next(&info) > self.end_offset:
-                wrong = b"its offsets are not in the place that is left for them"
+                wrong = b"the batch's offsets overlap the previous batch or exceed the segment's range"
         elif info.base_offset != self.next_offset:
-            wrong = b"its base offset is not the next one"
+            wrong = b"the batch's base offset is not the next expected offset"
         if wrong != NULL:
             pass
         elif info.epoch < self.last_epoch:
@@ -964,9 +964,9 @@ cdef class Segment:
     def skip(self, uint64_t position, reason):
         """Skip damaged bytes, so that the next `scan` begins with the undamaged batch at `position`.
 
-        The bytes between become a hole. `holes` has for each the first lost offset, the offset after it, the position
-        in the file, the position after it, and the reason. Reads there raise CorruptBatchError. Raises
-        CorruptBatchError if there is no batch at `position` that can follow.
+        The skipped bytes become a hole, and reading from a hole raises CorruptBatchError. Each entry of `holes` is
+        (first lost offset, next readable offset, start position, end position, reason). Raises CorruptBatchError if the
+        batch at `position` is invalid or begins below `next_offset`.
         """
         cdef window w
         cdef batch_info info
@@ -975,7 +975,7 @@ cdef class Segment:
         try:
             w.end = self.size
             if window_batch(&w, position, &info) != NULL and info.base_offset < self.next_offset:
-                window_bad(&w, position, b"its base offset is not above the one before the damage")
+                window_bad(&w, position, b"the batch's base offset is below the offset at which the damage begins")
             if w.reason != NULL or w.error:
                 _raise_for(&w, self.path)
         finally:
@@ -987,7 +987,7 @@ cdef class Segment:
         self.after_hole = True
 
     def add_final_hole(self, int64_t next_offset, uint64_t size, reason):
-        """Add a hole at the end of the segment, up to byte `size` and up to `next_offset`."""
+        """Mark the end of the segment as damaged (a hole), up to byte `size` and up to `next_offset`."""
         assert next_offset >= self.next_offset and size >= self.end
         self.holes.append((self.next_offset, next_offset, self.end, size, reason))
         self.next_offset = next_offset
@@ -996,9 +996,9 @@ cdef class Segment:
     def find_batch(self, uint64_t start, uint64_t size):
         """Return the first position from `start` on with a whole, valid batch, or -1.
 
-        The file has `size` bytes. Batches with offsets below `next_offset` do not count, and neither do those inside of
-        a damaged batch at `start`. This distinguishes a torn last write, which no batch follows, from damage in the
-        middle. Raises OSError.
+        The file has `size` bytes. Batches with offsets below `next_offset` do not count, and neither does data that
+        only looks like a batch inside a damaged batch at `start`. Recovery uses this to tell a torn last write, which
+        no valid batch follows, from damage in the middle of the file. Raises OSError.
         """
         cdef window w
         cdef uint64_t position
@@ -1072,9 +1072,9 @@ cdef class Segment:
         uint64_t last_position, uint64_t count, int64_t first_timestamp, int64_t last_timestamp,
         uint64_t last_epoch, int64_t last_crc, uint16_t attributes,
     ):
-        """Restore the index from a result of `index_bytes`, and the attributes from the values they had at that time.
+        """Restore the index from a result of `index_bytes`, and the segment's attributes as saved with it.
 
-        Raises ValueError if they are not consistent.
+        Raises ValueError if the index and the attributes are inconsistent.
         """
         cdef size_t size = entries.shape[0], i
         cdef size_t number = size // sizeof(index_entry), epoch_count = len(epochs)
@@ -1086,7 +1086,7 @@ cdef class Segment:
         if not empty and not (FIRST_POSITION <= last_position < end and next_offset >= self.base_offset):
             raise ValueError("the index describes an impossible segment")
         if self.end_offset >= 0 and next_offset != self.end_offset:
-            raise ValueError("the index describes another range than the segment's header")
+            raise ValueError("the index and the segment's header disagree about the segment's offset range")
         if empty and (last_position or count or (next_offset != self.base_offset and self.end_offset < 0)):
             raise ValueError("the index describes an impossible empty segment")
         index = <index_entry*>malloc(size if size else 1)
@@ -1123,18 +1123,18 @@ cdef class Segment:
         self.count = count
         self.first_timestamp = first_timestamp
         self.last_timestamp = last_timestamp
-        self.follow(last_epoch)  # the index of an empty segment may be older than a repair of the one before
+        self.follow(last_epoch)  # the previous segment may have been repaired since this index was saved
         self.last_crc = last_crc
         self.attributes = attributes
 
     def follow(self, uint64_t epoch):
-        """Set the last leader epoch before this segment, after a repair."""
+        """Raise `last_epoch` to `epoch`, the last leader epoch of the previous segment after its repair."""
         self.last_epoch = max(self.last_epoch, epoch)
 
     # ---- reading ----
 
     cdef void _open_window(self, window* w, uint64_t end, size_t ahead, bint nowait, _ReadContext bodies) noexcept:
-        """Initialize a window. A caller that reads records needs `bodies`, and has to keep a reference."""
+        """Initialize a read window. To read records, the caller must pass `bodies` and keep it alive."""
         memset(w, 0, sizeof(window))
         w.fd = self.fd
         w.read_range = read_range
@@ -1201,7 +1201,7 @@ cdef class Segment:
         """Return records as gRPC messages, and the offset at which to continue.
 
         Arguments:
-            offset: the first offset. If it is missing, the read begins at the next record.
+            offset: the first offset. If no record has this offset, the read begins at the next record.
             limit: the read ends before this offset.
             prefix: encoded fields of Message that every message gets.
             max_bytes: approximate size of the result. It has at least one record, and usually whole batches.
@@ -1209,8 +1209,8 @@ cdef class Segment:
             now: omit records that have expired at this time (ns). 0 means the current time.
             only: omit records that do not pass this filter. The read then scans at most a few times `max_bytes`.
 
-        The result may be empty although the range continues. Raises CorruptBatchError if the first record is damaged.
-        Records before damage are returned.
+        An empty result does not mean that `limit` was reached. If a later record is damaged, the records before it are
+        returned. Raises CorruptBatchError if the first record is damaged.
         """
         cdef window w
         cdef record_list found
@@ -1305,7 +1305,7 @@ cdef class Segment:
             free(w.data)
 
     cdef uint64_t _place_of(self, window* w, int64_t offset, uint64_t epoch) except? 0:
-        """Return the position from which to search for the next batch of a replica."""
+        """Return the file position from which to scan for the next batch of a replica at `offset` and `epoch`."""
         cdef batch_info info
         cdef size_t entry = self._entry_at(offset)
         if self.base_offset + <int64_t>self.index[entry].relative == offset:
@@ -1399,8 +1399,8 @@ cdef class Segment:
             free(found.refs)
 
     cdef size_t _first_entry_within_budget(self, window* w, size_t first, size_t last, size_t most) noexcept:
-        """Return the index entry in `first`..`last` from which filtering up to the window's end costs
-        about `most` bytes."""
+        """Return the index entry (`first` to `last`) at which a filtered reverse read starts. The read then scans about
+        `most` bytes, with extra weight for compressed and encrypted batches."""
         cdef uint64_t position = self.index[first].position, stop = w.end
         cdef size_t cost = 0
         if not self.attributes & BATCH_CODED:
@@ -1430,7 +1430,8 @@ cdef class Segment:
     def offset_at_or_after(self, int64_t timestamp):
         """Return the offset of the first record that is not older than a time (ns), or -1 if all are older.
 
-        After the clock was set back, the records of a batch may be older than its header says. So each one is checked.
+        After the clock was set back, the records of a batch may be older than the timestamps in its header, so each
+        record's own timestamp is checked.
         """
         cdef window w
         cdef batch_info info
@@ -1442,7 +1443,7 @@ cdef class Segment:
         cdef _ReadContext bodies
         if self.count == 0 or self.last_timestamp < timestamp:
             return -1
-        # Find the last entry with only older records before it. The result is between it and the next one.
+        # Find the last index entry that only older records precede. The wanted record comes before the next entry.
         while high - low > 1:
             middle = (low + high) // 2
             if self.index[middle].before < timestamp:
@@ -1482,7 +1483,7 @@ cdef class Segment:
             free(w.data)
 
     def last_expiry(self):
-        """Return when the last record expires (ns since the epoch), 2^63 - 1 if one never does.
+        """Return the latest expiry time of all records (ns since the epoch), or 2^63 - 1 if any never expires.
 
         Reads the whole segment. Raises CorruptBatchError, OSError.
         """
@@ -1562,8 +1563,8 @@ cdef class Segment:
     def boundary(self, int64_t offset):
         """Return the file position and base offset of the batch that contains `offset`, where a truncation has to cut.
 
-        The control batches at the first offset are cut, too: a follower gets them again. If no batch has the offset,
-        the result is the next batch, or the end. Raises CorruptBatchError, OSError.
+        Control batches with that base offset are cut too, because a follower fetches them again. If no batch has the
+        offset, the result is the next batch, or the end. Raises CorruptBatchError, OSError.
         """
         cdef window w
         cdef batch_info info

@@ -2,8 +2,8 @@
 """The hot loops of the load generator: subscribers that count messages, and publishers that check every ack.
 
 A benchmark measures the slower of client and server, so this client must cost almost nothing. One call runs a whole
-replay or publish run without the GIL. It reads and writes in large chunks, sends a template with a serial number and a
-time patched in, and parses responses in place.
+replay or publish run without the GIL. It reads and writes in large chunks, builds each message by patching a serial
+number and a time into a template, and parses responses in place.
 
 The included files define these classes:
 

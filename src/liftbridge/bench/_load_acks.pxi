@@ -24,14 +24,14 @@ cdef enum:
 
 _ERRORS = {
     BAD_LENGTH: "a frame has an invalid length for its type or padding",
-    BAD_STREAM: "a frame belongs to no stream of ours",
+    BAD_STREAM: "an HTTP/2 frame belongs to no stream of ours",
     BAD_ORDER: "frames arrived in an order that HTTP/2 forbids",
     BAD_PREFIX: "a gRPC message is compressed, although compression was not negotiated",
     OVER_WINDOW: "the server sent more than the flow-control window allows",
     OVER_FRAME_SIZE: "a frame is longer than SETTINGS_MAX_FRAME_SIZE allows",
     TOO_MUCH_CONTROL: "the server floods the connection with control frames",
     PUSHED: "the server pushes a stream, although push is disabled",
-    TOO_LONG: "a message is longer than anything that was asked for",
+    TOO_LONG: "a received message is longer than anything the load generator can buffer",
     BAD_PROTOBUF: "a message cannot be decoded",
     BAD_LINE: "the received data is not the NATS protocol",
     BAD_STAMP: "a message was delivered that no publisher of this run has sent",
@@ -113,7 +113,7 @@ cdef class AckTracker:
         return OK
 
     cdef int take_oldest(self) noexcept nogil:
-        """Record a response that names no message as the ack of the only outstanding one."""
+        """Treat a response without a serial number as the ack of the only outstanding message."""
         if self.oldest == self.sent:
             return NOT_OUTSTANDING
         return self.take(self.first_serial + <uint64_t> self.oldest, 0)

@@ -51,7 +51,7 @@ cdef class GrpcPublisher(LoadPublisher):
     cdef bint unary
     cdef size_t placed
     cdef bint begun     # whether the headers of a unary call were written
-    cdef bint in_call   # whether its whole request was written and awaits the response
+    cdef bint in_call   # whether a unary call's whole request was written and awaits the response
 
     def __cinit__(
         self, bytes template, *, int64_t receive_window, int64_t max_frame=16384, bytes headers=b"", **other
@@ -61,7 +61,7 @@ cdef class GrpcPublisher(LoadPublisher):
         if self.unary and self.acks.window != 1:
             raise ValueError("unary calls require a window of 1")
         if len(headers) > HTTP2_FRAME:
-            raise ValueError("these headers are too long for a frame")
+            raise ValueError("the request headers do not fit into one HTTP/2 frame")
         self.headers_size = len(headers)
         self.headers = <uint8_t*> malloc(self.headers_size + 1)
         if self.headers == NULL:
@@ -109,7 +109,6 @@ cdef class GrpcPublisher(LoadPublisher):
         return True
 
     cdef void frame(self, size_t length, uint8_t kind, uint8_t flags) noexcept nogil:
-        """Add the header of a frame."""
         cdef uint8_t* p = self.out + self.out_have
         p[0] = <uint8_t> (length >> 16)
         p[1] = <uint8_t> (length >> 8)

@@ -1,8 +1,8 @@
 # A latency histogram with the bucket layout of HdrHistogram.
 #
 # With three significant digits, there are 2,048 buckets of 1 ns and then 1,024 for each doubling, so no bucket is wider
-# than a thousandth of its values. The hot loops record values, which takes a shift and an addition here, and
-# percentiles need only a loop over the counts. The tests compare both with the hdrhistogram package.
+# than a thousandth of its values. Recording a value takes only a shift and an addition, and a percentile is one loop
+# over the counts. The tests compare the results with those of the hdrhistogram package.
 
 cdef enum:
     HALF_BITS = 10
@@ -43,7 +43,6 @@ cdef class LatencyHistogram:
         self.add(value)
 
     def merge(self, LatencyHistogram other not None):
-        """Add the counts of another histogram."""
         cdef int i
         for i in range(BUCKETS):
             self.counts[i] += other.counts[i]

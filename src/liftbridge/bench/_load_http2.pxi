@@ -156,7 +156,6 @@ cdef class GrpcReceiver(LoadReceiver):
         return self.grant()
 
     cdef int begin_frame(self) noexcept nogil:
-        """Validate a complete frame header."""
         cdef uint32_t length = big_endian(self.head) >> 8
         self.frame_left = length
         self.frame_type = self.head[3]
@@ -200,7 +199,7 @@ cdef class GrpcReceiver(LoadReceiver):
             left -= 1
             if self.padding > left:
                 return BAD_LENGTH
-        # `left` bytes of the frame begin at p, of which the last `padding` are padding.
+        # The frame has `left` bytes from `p` on, including `padding` bytes of padding at its end.
         body = min(size, left - self.padding) if left > self.padding else 0
         while body:
             if self.message_left < 0:
@@ -257,7 +256,7 @@ cdef class GrpcReceiver(LoadReceiver):
         return error
 
     cdef int take_message(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Handle a complete message."""
+        """Handle a complete gRPC message. Subclasses override this."""
         return OK
 
     cdef void next_call(self) noexcept nogil:
@@ -272,13 +271,12 @@ cdef class GrpcReceiver(LoadReceiver):
         self.stream_send_window = self.initial_send_window
 
     cdef int take_control(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Collect a piece of the payload of any other frame; its length was checked."""
+        """Buffer part of the payload of a non-DATA frame. `begin_frame` has checked its length."""
         memcpy(self.control + self.control_have, p, size)
         self.control_have += <uint32_t> size
         return OK
 
     cdef int end_frame(self) noexcept nogil:
-        """Handle a complete frame."""
         cdef uint8_t kind = self.frame_type
         if kind == DATA:
             if self.frame_flags & END_STREAM:
@@ -367,7 +365,7 @@ cdef class GrpcReceiver(LoadReceiver):
     cdef int answer(
         self, uint32_t length, uint8_t kind, uint8_t flags, uint32_t stream, const uint8_t* payload
     ) noexcept nogil:
-        """Queue a short frame."""
+        """Queue a control frame to send to the server."""
         cdef uint8_t* p = self.reply + self.reply_have
         if self.reply_have + FRAME_HEADER + length > MAX_REPLY:
             return TOO_MUCH_CONTROL

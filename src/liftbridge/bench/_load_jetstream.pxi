@@ -30,7 +30,7 @@ cdef class JetStreamCounter(LoadReceiver):
     """
 
     cdef readonly DeliveryTracker stamps
-    cdef readonly int64_t pending  # how many messages the server had left to deliver after the last one
+    cdef readonly int64_t pending  # how many undelivered messages the server last reported
     cdef readonly bint answered  # whether the request that creates the consumer was answered
     cdef bint reads_stamps
     cdef uint8_t* answer_data
@@ -109,7 +109,6 @@ cdef class JetStreamCounter(LoadReceiver):
         return OK
 
     cdef int control(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Handle a control line."""
         if size == 4 and memcmp(p, b"PING", 4) == 0:
             return self.add(b"PONG\r\n", 6)
         if size >= 4 and memcmp(p, b"-ERR", 4) == 0:
@@ -119,8 +118,7 @@ cdef class JetStreamCounter(LoadReceiver):
         return BAD_LINE
 
     cdef int take(self, const uint8_t* line, size_t size, const uint8_t* p, size_t length) noexcept nogil:
-        """Handle a message. Its line has MSG or HMSG, the subject, the sid, an optional reply subject,
-        and the lengths."""
+        """Handle a message whose line is `MSG|HMSG subject sid [reply] [header size] size`."""
         cdef Word words[MAX_WORDS]
         cdef bint headers = line[0] == c'H'
         cdef int count = split(line, size, words)
@@ -194,7 +192,6 @@ cdef class JetStreamCounter(LoadReceiver):
         return OK
 
     cdef int refuse(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Save the server's error response for `RefusedError`."""
         self.detail_size = min(size, <size_t> MAX_DETAIL)
         memcpy(self.detail, p, self.detail_size)
         return REFUSED

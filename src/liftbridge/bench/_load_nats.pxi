@@ -81,7 +81,6 @@ cdef class NatsPublisher(LoadPublisher):
         return error
 
     cdef int control(self, const uint8_t* p, size_t size) noexcept nogil:
-        """Handle a control line."""
         if size == 4 and memcmp(p, b"PING", 4) == 0:
             self.pongs_due += 1
             return OK if self.pongs_due < MAX_LINE else TOO_MUCH_CONTROL

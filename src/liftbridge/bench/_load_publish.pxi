@@ -17,15 +17,15 @@ cdef class LoadPublisher:
     native byte order. A position of -1 omits the field.
 
     With `interval_ns`, the load is open-loop: latency is measured from each message's scheduled send time, so
-    it includes any wait for a slow server. Otherwise a message is sent, and its latency measured, as soon as
-    the window has room.
+    it includes any wait for a slow server. Otherwise a message is sent as soon as the window has room, and its latency
+    is measured from then.
     """
 
     cdef readonly AckTracker acks
     cdef readonly int64_t first_ns  # when the first message was due
     cdef readonly int64_t sent_ns  # when the last message was sent
     cdef readonly int64_t end_ns  # when the last ack arrived or, without acks, the server confirmed receipt
-    cdef readonly int64_t cpu_ns  # cPU time of the loop
+    cdef readonly int64_t cpu_ns  # CPU time of the loop
     cdef int64_t messages
     cdef int64_t count
     cdef bint acked
@@ -95,7 +95,6 @@ cdef class LoadPublisher:
 
     @property
     def sent(self):
-        """Messages sent so far."""
         return self.count
 
     def run(self, int fd, int silence_ms):
@@ -255,7 +254,6 @@ cdef class LoadPublisher:
         self.patched = True
 
     cdef void closed(self) noexcept nogil:
-        """Mark the run as finished."""
         self.phase = CLOSED
         if not self.acked:
             self.end_ns = monotonic_ns()

@@ -10,7 +10,7 @@ cdef class LoadReceiver:
     """The base of subscribers that count received messages. A subclass implements the protocol."""
 
     cdef readonly int64_t messages  # the number of complete messages received
-    cdef readonly int64_t data_bytes  # their size, including protocol overhead
+    cdef readonly int64_t data_bytes  # the size of those messages, including protocol overhead
     cdef readonly bint ended  # whether the server has ended the stream
     # When the bytes being parsed were received.
     cdef int64_t now
@@ -35,7 +35,7 @@ cdef class LoadReceiver:
 
         Args:
             fd: a connected blocking socket.
-            messages: the count at which to return; it may be exceeded by what came in the same read.
+            messages: the count at which to return; the last read may bring more messages than that.
             timeout_ms: how long to wait for the next message, in ms. Keepalives do not count.
 
         Raises:

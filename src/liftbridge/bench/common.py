@@ -55,7 +55,7 @@ def add_sync(parser: argparse.ArgumentParser, default: str = "always") -> None:
 
 
 def sync_policies(options: argparse.Namespace) -> list[str]:
-    """Return the policies of `--sync`. A running server keeps the policy that it has."""
+    """Return the sync policies to measure. `both` does not apply to an already running server."""
     return ["never", "always"] if options.sync == "both" and options.server is None else [options.sync]
 
 
@@ -83,7 +83,7 @@ def check_data_dir(options: argparse.Namespace) -> None:
 
 
 async def disk_speed(server: ServerUnderTest) -> dict[str, float]:
-    """Measure the disk with the server's data; return nothing if its directory is unknown."""
+    """Measure the sync latency of the server's disk. Returns {} if its data directory is unknown."""
     if server.directory is None:
         return {}
     return await trio.to_thread.run_sync(disk.probe, server.directory)

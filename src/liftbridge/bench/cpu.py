@@ -1,10 +1,9 @@
-"""Measures the CPU time of the participating processes, which separates cost from speed.
+"""Measures the CPU time that the servers and the load generator use.
 
 If the server shares the machine with the load generator, the rate depends on both, but CPU microseconds per
-message depend on the server alone. The clock is that of the kernel for the whole process
-(`clock_getcpuclockid`). It is exact to the nanosecond, where /proc counts ticks of 10 ms, and includes
-threads that have ended. It does not include child processes, so the figure of the
-server is without nats-server.
+message depend on the server alone. The times come from the kernel's per-process CPU clock
+(`clock_getcpuclockid`), which has nanosecond resolution (/proc has 10 ms) and includes threads that have
+exited. It excludes child processes, so the server's time does not include its embedded nats-server.
 """
 
 from __future__ import annotations
@@ -37,9 +36,9 @@ class CpuMeter:
 def cpu_figures(
     pids: Mapping[str, int | None], used: Mapping[str, float | None], messages: int, generator_ns: int
 ) -> dict[str, float | None]:
-    """Return CPU us per message: of each process, of all servers together, and of the load generator.
+    """Return the CPU microseconds per message of each process, of all servers, and of the load generator.
 
-    `pids` has None where there is no process or it is unknown, and `used` the CPU seconds of each.
+    `pids` and `used` map each process name to its id and its CPU seconds, or to None if unknown.
     """
     known = [used[name] for name, pid in pids.items() if pid is not None]
     servers = [seconds for seconds in known if seconds is not None]

@@ -1,8 +1,8 @@
 """Publishes and subscribes at the same time: the common part of `e2e`, `mixed` and `subscribe --tail`.
 
-All subscribers are active before the first message is sent, and each must get every message once. A message
-contains the time from which its latency counts, so its latency at each subscriber is known. Both ends use the
-clock of the machine.
+All subscribers are active before the first message is sent, and each must get every message once. Each
+message carries its scheduled send time, from which subscribers compute its latency. Publishers and
+subscribers run on one machine, so they share a clock.
 """
 
 from __future__ import annotations
@@ -29,8 +29,8 @@ POLL_INTERVAL = 0.002
 class DeliveryResult:
     """The result of publishers and subscribers that ran together.
 
-    `used` has the CPU seconds of the target's processes. `latency` is that of all subscribers, from when a
-    message was due, or was sent in a closed loop, to its arrival.
+    `used` has the CPU seconds of the target's processes. `latency` combines all subscribers. It is measured
+    from a message's scheduled send time (in a closed loop, its actual send time) to its arrival.
     """
 
     published: PublishResult
@@ -46,7 +46,7 @@ class DeliveryResult:
         return (max(ends) - self.published.first_ns) / 1e9
 
     def figures(self, load: Load) -> Run:
-        """Return the figures that these workloads share; `messages_per_second` counts deliveries."""
+        """Return the throughput, CPU and latency figures; `messages_per_second` counts deliveries."""
         count = load.messages * len(self.received)
         generator = self.published.cpu_ns + sum(one.cpu_ns for one in self.received)
         figures = cpu_figures(self.pids, self.used, count, generator)
@@ -64,7 +64,7 @@ class DeliveryResult:
 
 
 async def deliver(target: Target, load: Load, subscribers: int, window: int, label: str) -> DeliveryResult:
-    """Publish a load to a new stream that `subscribers` follow, each with a flow-control `window` in bytes.
+    """Publish to a new stream while subscribers tail it. `window` is their flow-control window in bytes.
 
     Raises BenchError if a message was lost, refused or delivered twice.
     """
@@ -96,7 +96,7 @@ async def deliver(target: Target, load: Load, subscribers: int, window: int, lab
 
 
 async def show_received(subscribers: list[Subscriber], messages: int, label: str) -> None:
-    """Show a progress bar until cancelled. `messages` is what each subscriber is to receive."""
+    """Show a progress bar until cancelled. Each subscriber is expected to receive `messages` messages."""
 
     def received() -> int:
         return sum(subscriber.messages for subscriber in subscribers)
@@ -106,7 +106,7 @@ async def show_received(subscribers: list[Subscriber], messages: int, label: str
 
 async def _until_live(followers: list[Subscriber]) -> None:
     with trio.move_on_after(SUBSCRIBE_TIMEOUT):
-        # The flag is set by C threads without the GIL, which cannot set an event, so poll it.
+        # Poll, because `live` changes in C threads without the GIL, which cannot set a Trio event.
         while not all(follower.live for follower in followers):  # noqa: ASYNC110
             await trio.sleep(POLL_INTERVAL)
         return

@@ -1,7 +1,7 @@
 """Measures how fast the disk under the data directory makes small appends durable.
 
-With the sync policy `always`, nothing can be faster, so every result needs this figure beside it. The
-measurement does what a log does in the worst case: it appends a little, waits until that is
+With the sync policy `always`, no ack can be faster than one sync, so every result reports the sync
+latency. The measurement does what a log does in the worst case: it appends a little, waits until that is
 on disk, and repeats.
 """
 
@@ -22,7 +22,7 @@ _sync = getattr(os, "fdatasync", os.fsync)
 
 
 def probe(directory: Path, samples: int = SAMPLES) -> dict[str, float]:
-    """Return the times of append and fdatasync together in `directory`. This blocks for `samples` appends.
+    """Time `samples` appends with fdatasync in `directory`, and return the percentiles. This blocks.
 
     Raises OSError if nothing can be written there.
     """

@@ -1,8 +1,8 @@
 """`liftbridge-bench e2e`: the latency from publish to delivery, at a given rate.
 
-A message contains the time at which it was due. So the latency includes every delay: a publisher that is late
-because its window is full, NATS, the server, the disk with `always`, and the subscriber. `--rate 0` sends
-each message after the previous one.
+Each message carries its scheduled send time, so the latency includes every delay: a publisher that is late
+because its window is full, NATS, the server, the disk with `--sync always`, and the subscriber. `--rate 0`
+sends each message after the previous one.
 """
 
 from __future__ import annotations

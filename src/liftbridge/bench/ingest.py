@@ -2,12 +2,13 @@
 
 The time counts from the first message until the server reports the last one as committed, which means on disk
 with the sync policy `always`. The publishers request no acks, so only NATS slows them down. A server that is
-too slow loses messages, and the result contains their number. With `--rate`, each message has a time at which
-it is sent, whatever the server does.
+too slow loses messages, and the result reports how many. With `--rate`, messages are sent on a fixed
+schedule, however slow the server is.
 
 Every plain message passes nats-server first, so no server that reads from it can be faster. On a machine with
-few cores, NATS is often the limit. So NATS alone is measured right before each run, with the same publishers
-and the same nats-server: other load on the machine affects both equally.
+few cores, NATS is often the limit. The throughput of NATS alone is therefore measured too, with the same
+publishers and the same nats-server. This happens right before each run, so that other load on the machine
+affects both measurements equally.
 
 A message counts as lost if it is not stored and the server has stored nothing for ten seconds.
 """
@@ -118,6 +119,6 @@ def _discard(connection: socket.socket, expected: int) -> int:
         except OSError as error:
             raise BenchError(f"NATS alone delivered {received} of {expected} bytes: {error}") from error
         if not count:
-            raise BenchError(f"NATS cut the connection after {received} of {expected} bytes")
+            raise BenchError(f"NATS closed the connection after {received} of {expected} bytes")
         received += count
     return time.monotonic_ns()

@@ -1,7 +1,7 @@
 """A JetStream cluster as a target: each stream has a replica on every server.
 
-The servers have the settings of a single one (`jetstream_target.py`). A run begins when all replicas are
-current, and its publishers connect to the leader of the stream, so no message is forwarded. JetStream acks
+Each server is configured like the single server in `jetstream_target.py`. A run begins when all replicas have
+caught up, and its publishers connect to the leader of the stream, so no message is forwarded. JetStream acks
 when a majority has a message. Liftbridge waits for all in-sync replicas.
 """
 
@@ -23,7 +23,7 @@ from liftbridge.bench.server import START_SECONDS, ServerUnderTest
 
 HOST = "127.0.0.1"
 POLL_INTERVAL = 0.05
-# A cluster without a leader does not answer all requests.
+# Short, because a JetStream cluster leaves some requests unanswered until it has elected a leader.
 READY_REQUEST_TIMEOUT = 0.5
 
 
@@ -63,7 +63,7 @@ class JetStreamCluster(JetStreamTarget):
             yield name
 
     async def _leader(self, stream: str) -> str:
-        """Return the name of the stream's leader when all other replicas follow it."""
+        """Wait until all followers of the stream have caught up, and return the name of its leader."""
         with trio.move_on_after(START_SECONDS):
             while True:
                 cluster = (await self._call(f"STREAM.INFO.{stream}", {}))["cluster"]
@@ -71,7 +71,7 @@ class JetStreamCluster(JetStreamTarget):
                 if cluster.get("leader") and current == self._replicas - 1:
                     return str(cluster["leader"])
                 await trio.sleep(POLL_INTERVAL)
-        raise BenchError(f"the replicas of JetStream's {stream} are not current after {START_SECONDS:.0f} s")
+        raise BenchError(f"JetStream's replicas of {stream} did not catch up within {START_SECONDS:.0f} s")
 
 
 @asynccontextmanager
@@ -98,6 +98,6 @@ async def jetstream_cluster(
 
 
 def _free_ports(count: int) -> list[int]:
-    """Return unused ports. Each server has to know the routes to the others before they start."""
+    """Return unused ports. Cluster ports are chosen in advance, because every server must list them all."""
     with ExitStack() as stack:
         return [stack.enter_context(socket.create_server((HOST, 0))).getsockname()[1] for _ in range(count)]

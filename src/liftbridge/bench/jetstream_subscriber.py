@@ -75,7 +75,7 @@ class OrderedConsumer(Subscriber):
         counter = self._counter
         if counter.messages != messages or (whole and counter.pending):
             raise BenchError(
-                f"of {messages} messages {counter.messages} were delivered, {counter.pending} were to follow"
+                f"expected {messages} messages, received {counter.messages}; {counter.pending} are pending"
             )
         self._check_stamps(messages)
 
@@ -100,7 +100,7 @@ class OrderedConsumer(Subscriber):
         return encoded.nats_pub(f"$JS.API.CONSUMER.CREATE.{stream}.{name}", call, f"{self._inbox}.answer")
 
     def _request(self, stream: str, name: str) -> bytes:
-        """Return the request for the next messages. The server waits for those that do not exist yet."""
+        """Return a pull request for the next messages. It stays open until they have been published."""
         call = json.dumps({"batch": PULL_MESSAGES}).encode()
         return encoded.nats_pub(f"$JS.API.CONSUMER.MSG.NEXT.{stream}.{name}", call, f"{self._inbox}.messages")
 
@@ -131,7 +131,7 @@ def _connect(nats: tuple[str, int], subscriptions: bytes) -> socket.socket:
         raise BenchError(f"no NATS server answers at {nats[0]}:{nats[1]}: {error}") from error
     try:
         greet(connection, subscriptions, headers=True)
-        connection.settimeout(None)  # the counter itself waits, on a blocking socket
+        connection.settimeout(None)  # the C receive loop needs a blocking socket and has its own timeout
     except OSError as error:
         connection.close()
         raise BenchError(f"a consumer cannot connect: {error}") from error

@@ -2,9 +2,9 @@
 
 It uses the same nats-server program, with the same Go settings and limits as the embedded server of
 Liftbridge, a file-based stream with one replica, and an equivalent sync policy. `sync_interval: always` syncs
-before each ack, like `always` here, and `never` is an interval longer than any run. Messages are published
-asynchronously, in the terms of JetStream: each has a reply subject below one that the publisher subscribes
-to, and the ack arrives there as JSON. Subscribers use an ordered consumer (`jetstream_subscriber.py`).
+before each ack, like Liftbridge's `always`, and `never` becomes an interval longer than any run. Messages are
+sent like JetStream's asynchronous publishes: each has its own reply subject under the publisher's inbox,
+where its ack arrives as JSON. Subscribers use an ordered consumer (`jetstream_subscriber.py`).
 """
 
 from __future__ import annotations
@@ -140,7 +140,7 @@ async def start_jetstream(
     }
     write_settings(config, settings)
     log = logging.getLogger("liftbridge.bench.jetstream")
-    log.setLevel(logging.CRITICAL + 1)  # the exception already has its startup errors
+    log.setLevel(logging.CRITICAL + 1)  # silent, because EmbeddedNatsError includes the startup errors
     nats = EmbeddedNats(config_file=config, log_to=log, runtime_dir=directory / "run")
     try:
         url = await nursery.start(nats.run)

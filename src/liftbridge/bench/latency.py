@@ -30,7 +30,6 @@ def run_figures(prefix: str, histogram: LatencyHistogram) -> dict[str, float | N
 
 
 def merged(histograms: Iterable[LatencyHistogram]) -> LatencyHistogram:
-    """Return the sum of several histograms."""
     whole = LatencyHistogram()
     for histogram in histograms:
         whole.merge(histogram)
@@ -38,7 +37,7 @@ def merged(histograms: Iterable[LatencyHistogram]) -> LatencyHistogram:
 
 
 def curve(histogram: LatencyHistogram) -> Sequence[tuple[float, float]]:
-    """Return (percentile, us) from the fastest to the slowest, as far as there are enough values."""
+    """Return ascending (percentile, microseconds) points, omitting percentiles with too few samples."""
     if not histogram.total:
         return []
     finest = 100.0 * (1.0 - 1.0 / histogram.total)

@@ -15,7 +15,7 @@ from liftbridge.bench.sockets import connect
 from liftbridge.bench.target import Load, Publisher, PublisherShare, Subscriber, Target, nats_publisher
 from liftbridge.protocol import http2
 
-# Responses are small, so this is more than the server sends at once.
+# A publisher's HTTP/2 receive window. Acks are small, so the server never fills it.
 RECEIVE_WINDOW = 16 << 20
 
 

@@ -1,4 +1,4 @@
-"""Describes the machine of a result, without which results cannot be compared."""
+"""Describes the machine on which a benchmark ran, so that its results can be compared with others."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ def describe() -> dict[str, str]:
 def commit() -> str:
     """Return the commit of the running code, with "modified" if files have changed; "unknown" without one."""
     git = shutil.which("git")
-    # An installed package may lie in a checkout of another project.
+    # Require our own repository: an installed package may be inside another project's Git checkout.
     if git is None or not (_PACKAGE.parent.parent / ".git").exists():
         return "unknown"
     try:

@@ -67,7 +67,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; returns the exit status."""
     options = parser().parse_args(arguments)
     stop = _StopRequest()
-    # Before the load, because the load average should show only other programs.
+    # Describe the machine before the benchmark runs, so that the load average shows only other programs.
     described = machine.describe()
     try:
         output.check(options)
@@ -115,7 +115,7 @@ class _StopRequest:
 
 
 def _verdict(results: Sequence[report.Result]) -> int:
-    # If another system loses messages, the table says so; the server under test has not failed.
+    # Only messages lost by the first target fail the command. Losses of a compared system are just reported.
     ours = [
         result for result in results if result.settings.get("target") == results[0].settings.get("target")
     ]

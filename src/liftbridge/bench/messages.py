@@ -1,8 +1,8 @@
 """Encodes the messages of publishers once, as templates into which `_load` writes serial numbers and times.
 
 Each template is built with the ordinary libraries, with markers in the variable fields, and the markers'
-positions are then found by searching. No position is computed, so a change to the protobuf messages cannot
-break one.
+positions are then found by searching. No position is computed, so the templates stay correct when the
+protobuf definitions change.
 """
 
 from __future__ import annotations
@@ -60,9 +60,9 @@ def envelope(subject: str, inbox: str, value: bytes, policy: str) -> Template:
 
 
 def plain(subject: str, inbox: str, value: bytes, policy: str) -> Template:
-    """Return a NATS PUB with only the value. Its ack arrives at a subject that ends with its number.
+    """Return a NATS PUB with only the value. Its reply subject ends with the message's serial number.
 
-    Without acks, the value begins with the number if there is room, so that all values differ.
+    Without acks, the value begins with the serial number if there is room, so that all values differ.
     """
     if policy != "none":
         return _template(nats_pub(subject, value, f"{inbox}.{_SERIAL}"))
@@ -100,7 +100,7 @@ def headers(authority: str, method: str, seconds: int | None = None) -> bytes:
 
 
 def opening(window: int) -> bytes:
-    """Return the preface and settings of a connection. A window above 65535 needs an additional frame."""
+    """Return the preface and settings of a connection. A window above 65535 adds a WINDOW_UPDATE."""
     settings = {
         http2.SETTINGS_ENABLE_PUSH: 0,
         http2.SETTINGS_INITIAL_WINDOW_SIZE: window,

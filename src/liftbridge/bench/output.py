@@ -25,7 +25,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def check(options: argparse.Namespace) -> None:
     """Raise BenchError if the results cannot be written."""
     if options.json and options.csv == "-":
-        raise BenchError("standard output takes one of --json and --csv -; name a file for the other")
+        raise BenchError("only one of --json and --csv - can write to standard output; give --csv a file")
     if options.plot is not None:
         plot.check(options.plot)
     for name in (options.csv if options.csv != "-" else None, options.plot):

@@ -21,7 +21,7 @@ _THROUGHPUT = "messages_per_second"
 def check(path: Path) -> None:
     """Raise BenchError if no plot can be written to a file of this name."""
     if path.suffix not in (".png", ".svg", ".pdf"):
-        raise BenchError(f"--plot {path}: the name of a plot ends with .png, .svg or .pdf")
+        raise BenchError(f"--plot {path}: expected a file name that ends with .png, .svg or .pdf")
     if importlib.util.find_spec("matplotlib") is None:
         raise BenchError("--plot needs matplotlib: run `pip install '.[bench]'` in the repository")
 

@@ -4,9 +4,9 @@ The time counts from the first message to the last ack, or without acks until th
 message as committed. Every ack is checked: each message has exactly one, none is negative, and all offsets
 differ. Afterwards the server must have stored exactly the published messages.
 
-The latency ends with the ack. It starts when a message was sent or, with `--rate`, when it was due. The due
-time reflects the experience of a user whose messages arrive at their own pace. The send time omits the time
-for which messages wait for a slow server, because nothing is sent meanwhile (coordinated omission).
+Latency is measured from a message's send time to its ack. With `--rate`, it is measured from the scheduled
+send time instead. That avoids coordinated omission: it includes the time for which a slow server delays
+sending, as a real application would experience it.
 """
 
 from __future__ import annotations
@@ -28,8 +28,9 @@ from liftbridge.util.progress import ProgressBar
 DEFAULT_WINDOW = 1024
 MAX_WINDOW = 1 << 20
 IDLE_SECONDS = 10.0
-"""Messages count as lost when nothing more was stored for this time."""
-# Poll frequently only near the end, because each request costs the server time.
+"""Messages count as lost when the server has stored nothing new for this long."""
+# The range of intervals for polling the stored count. Polls load the server, so they are frequent only when a
+# run is nearly complete.
 POLL_MIN_SECONDS = 0.001
 POLL_MAX_SECONDS = 0.1
 PIPELINED_MESSAGES = 1_000_000
@@ -89,7 +90,7 @@ def add_load_arguments(
 
 
 def add_rate(parser: argparse.ArgumentParser, without: str, rate: float = 0.0) -> None:
-    """Add `--rate`; `without` describes the behaviour without it."""
+    """Add `--rate`. `without` is the help text for the behaviour when no rate is set."""
     parser.add_argument(
         "--rate",
         type=_rate,
@@ -179,7 +180,7 @@ async def run_once(target: Target, load: Load, label: str) -> rounds.Measured:
 
 
 async def store(target: Target, stream: str, load: Load, label: str) -> None:
-    """Fill an empty stream with an acked load, without measuring. Raises BenchError."""
+    """Fill an empty stream and wait for the acks, without measuring. Raises BenchError."""
     async with publishers(target, stream, load) as source:
         await watched(source, load, label)
     await check_stored(target, stream, load.messages, load.messages)
@@ -197,7 +198,7 @@ async def watched(source: PublisherGroup, load: Load, label: str) -> PublishResu
 async def wait_stored(target: Target, stream: str, messages: int, label: str) -> tuple[int, int]:
     """Wait until all published messages are committed, or no more are stored.
 
-    Returns their number, and when it was first known, in monotonic ns.
+    Returns the number of committed messages, and when that count was first seen, in monotonic ns.
     """
     start = time.monotonic_ns()
     stored, changed = 0, start
@@ -229,12 +230,12 @@ async def check_stored(target: Target, stream: str, messages: int, committed: in
 def _window(text: str) -> int:
     window = common.positive(text)
     if window > MAX_WINDOW:
-        raise argparse.ArgumentTypeError(f"a window has at most {MAX_WINDOW} messages")
+        raise argparse.ArgumentTypeError(f"the window must be at most {MAX_WINDOW} messages")
     return window
 
 
 def _rate(text: str) -> float:
     rate = float(text.replace("_", ""))
     if not 0 <= rate <= 1e8:
-        raise argparse.ArgumentTypeError("a rate lies between 0 (none) and 100,000,000 messages a second")
+        raise argparse.ArgumentTypeError("the rate must be between 0 (unlimited) and 100,000,000 per second")
     return rate

@@ -31,7 +31,7 @@ class PublishResult:
         end_ns: when the last ack arrived or, without acks, when the server had received everything.
         cpu_ns: CPU time of the publishers.
         acks: the number of acks, each for a different message.
-        latency: from when a message was due, or was sent in a closed loop, to its ack.
+        latency: from a message's scheduled send time (in a closed loop, its actual send time) to its ack.
     """
 
     first_ns: int
@@ -54,7 +54,7 @@ class PublisherGroup:
 
     @property
     def done(self) -> int:
-        """The number of acked messages, or of sent ones without acks."""
+        """The number of acked messages, or of sent messages if the load requests no acks."""
         return sum(
             publisher.acks.acked if self._load.acked else publisher.sent for _, publisher in self._members
         )
@@ -82,7 +82,7 @@ class PublisherGroup:
             return
         if published.acks != messages or published.latency.total != messages:
             raise BenchError(f"{messages} messages were published, {published.acks} were acked")
-        # Each message of a new stream has its own offset; gRPC calls without an ack policy get none.
+        # The stream is new, so the acked offsets must be consecutive. Policy NONE returns no offsets.
         if self._load.policy != "none" and offset_sum != messages * (messages - 1) // 2 + messages * first:
             raise BenchError("the acks of different messages have the same offset, or offsets are missing")
 
@@ -125,7 +125,7 @@ def explain(refused: RefusedError, publisher: Publisher) -> str:
 
 @asynccontextmanager
 async def publishers(target: Target, stream: str, load: Load) -> AsyncIterator[PublisherGroup]:
-    """Connect the publishers of a load for a block. Raises BenchError."""
+    """Connect the publishers of a load for the duration of the `async with` block. Raises BenchError."""
     members: list[tuple[socket.socket, Publisher]] = []
     try:
         for share in load.shares():
@@ -133,7 +133,7 @@ async def publishers(target: Target, stream: str, load: Load) -> AsyncIterator[P
                 member = await trio.to_thread.run_sync(target.publisher, stream, load, share)
             except OSError as error:
                 raise BenchError(f"a publisher cannot connect: {error}") from error
-            member[0].settimeout(None)  # the C loop does its own waiting
+            member[0].settimeout(None)  # the C publish loop has its own timeout
             members.append(member)
         yield PublisherGroup(target, load, members)
     finally:

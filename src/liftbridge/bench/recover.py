@@ -1,10 +1,10 @@
-"""`liftbridge-bench recover`: the start time of a server that was killed, with a log of a given size.
+"""`liftbridge-bench recover`: how long a killed server takes to restart, with a log of a given size.
 
-A server stores messages until its log has `--gib`, is killed with SIGKILL, and is started again with the same
-data. The time counts from the start of the process until it serves clients, and includes Python and NATS. The
-start time without data is measured too. All messages must be there afterwards. Usually an index file shows
-what was checked before, so only the end of the log is read. `--scan` deletes these files, so the
-whole log is read.
+A server stores messages until its log reaches `--gib` GiB, is killed with SIGKILL, and is started again with
+the same data. The time counts from the start of the process until it serves clients, and includes Python and
+NATS. The start time without data is measured too. All messages must be there afterwards. Normally, index
+files record which part of the log was already validated, so only the end of the log is read. `--scan` deletes
+these files, so the whole log is read.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 async def run(options: argparse.Namespace) -> list[Result]:
     if options.server is not None:
-        raise BenchError("recover kills and starts its server, so it takes no --server")
+        raise BenchError("`recover` kills and restarts its own server, so it takes no --server")
     common.check_data_dir(options)
     messages = options.messages or max(1, int(options.gib * GIB) // options.size)
     with tempfile.TemporaryDirectory(prefix="liftbridge-bench-", dir=options.data_dir) as name:
@@ -111,5 +111,5 @@ async def _run_once(root: Path, number: int, stream: str, messages: int, options
 def _gib(text: str) -> float:
     gib = float(text)
     if not 0 < gib <= 1024:
-        raise argparse.ArgumentTypeError("a log has more than 0 and at most 1024 GiB here")
+        raise argparse.ArgumentTypeError("the log size must be above 0 and at most 1024 GiB")
     return gib

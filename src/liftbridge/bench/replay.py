@@ -1,7 +1,8 @@
-"""One subscription over a raw HTTP/2 connection: sends the request, lets `_load` count, and checks the end.
+"""One subscription over a raw HTTP/2 connection: sends the request, counts messages, and checks the status.
 
-The connection has the settings of a gRPC client, and a configurable flow-control window. gRPC libraries start
-with the 64 KiB of HTTP/2 and increase it, so both ends of that range matter.
+The connection has the settings of a gRPC client, and a configurable flow-control window. gRPC
+libraries start with HTTP/2's default window of 64 KiB and enlarge it later, so both small and large
+windows are worth measuring.
 """
 
 from __future__ import annotations
@@ -102,7 +103,7 @@ async def connect(server: tuple[str, int], window: int, *, stamped: int = 0) -> 
     except OSError as error:
         raise BenchError(f"no server answers at {host}:{port}: {error}") from error
     with connection:
-        connection.settimeout(None)  # the counter itself waits, on a blocking socket
+        connection.settimeout(None)  # the C receive loop needs a blocking socket and has its own timeout
         yield Replay(connection, f"{host}:{port}", window, stamped)
 
 

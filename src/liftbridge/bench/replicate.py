@@ -3,7 +3,7 @@
 Three servers run on one machine with one NATS server. Streams with one and with three replicas are measured
 alternately, and the difference is the cost of replication. Everything else is as in `publish`: ack policy
 `ALL`, every ack checked, and every message stored once. The servers share the processors with the load
-generator, so the result shows what one machine can do, not three. Publishers of gRPC connect to the leader,
+generator, so the result shows what one machine can do, not three. gRPC publishers connect to the leader,
 and "server CPU" is that of the leader.
 
 With `--against jetstream`, the streams with three replicas alternate with those of a JetStream cluster of

@@ -1,8 +1,8 @@
 """Formats results for people and for programs.
 
 A run is a flat mapping of figures, and a result consists of several runs with the same settings. The report
-has the median, so that one disturbed run does not decide, and the minimum and maximum, which show how much
-the runs differ.
+has the median, so that one outlier does not distort the result, and the minimum and maximum, which show how
+much the runs differ.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ class Figure:
 class Result:
     """One or several runs of a workload under the same settings.
 
-    `figures` are in the order of display. `curves` has (percentile, us) of each kind of
-    latency, over all runs.
+    `figures` are in the order of display. `curves` maps each kind of latency to its (percentile,
+    microseconds) points over all runs.
     """
 
     settings: Settings
@@ -56,7 +56,8 @@ class Result:
 def ratios(results: Sequence[Result]) -> list[dict[str, object]]:
     """Return how the first target compares with each other one, under each sync policy.
 
-    Each has `target`, `against`, `sync`, and `ratios`: by figure, its median divided by the other's.
+    Each comparison has the keys `target`, `against`, `sync` and `ratios`. `ratios` maps each figure to the
+    first target's median divided by the other target's median.
     """
     return [
         {
@@ -74,7 +75,7 @@ def ratios(results: Sequence[Result]) -> list[dict[str, object]]:
 
 
 def _ratios(first: Result, other: Result) -> dict[str, float]:
-    """Return the ratios of the medians that both results have."""
+    """Divide the median of `first` by that of `other`, for each figure that both results have."""
     found = {}
     for figure in first.figures:
         ours, theirs = first.summary(figure.key), other.summary(figure.key)
@@ -84,7 +85,7 @@ def _ratios(first: Result, other: Result) -> dict[str, float]:
 
 
 def ratio_table(results: Sequence[Result]) -> str:
-    """Return the ratios as lines of text; none without ratios."""
+    """Format the ratios between targets as text. Returns "" if there is nothing to compare."""
     labels = {figure.key: figure.label for result in results for figure in result.figures}
     lines = []
     for compared in ratios(results):
@@ -125,7 +126,7 @@ def as_json(command: str, machine: Mapping[str, str], results: Sequence[Result])
 
 
 def header(command: str, machine: Mapping[str, str]) -> str:
-    """Return the lines above the figures."""
+    """Return the report's header, which names the command, the versions and the machine."""
     return "\n".join(
         [
             f"liftbridge-bench {command}, liftbridge {machine['liftbridge']} (commit {machine['commit']})",

@@ -1,7 +1,7 @@
 """Runs a workload on all targets: a warm-up, and then rounds with one run of each target.
 
 All targets are running the whole time and are measured alternately, so that other load on the machine, or a
-change of its speed, affects all equally. An idle target costs nothing that matters.
+change of its speed, affects all equally. An idle target uses negligible CPU time.
 """
 
 from __future__ import annotations
@@ -59,9 +59,9 @@ async def measure(
     """Run a workload as often as the options say. Returns a result for each sync policy and target.
 
     Args:
-        settings: without target and sync policy.
+        settings: the workload's settings for the report; the target and the sync policy are added here.
         prepare: prepares a target for all of its runs.
-        targets: None for the server that the options name, and those that it is compared with.
+        targets: starts the targets. The default is Liftbridge and the systems named by `--against`.
 
     Raises BenchError if the figures cannot be trusted.
     """
@@ -99,7 +99,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 def check(options: argparse.Namespace) -> None:
     """Raise BenchError if the options cannot be combined with `--against`."""
     if options.against and options.server is not None:
-        raise BenchError("--against compares servers with the same sync policy, so it takes no --server")
+        raise BenchError("--against starts all servers with one sync policy, so it takes no --server")
 
 
 @asynccontextmanager
@@ -113,7 +113,6 @@ async def compared(options: argparse.Namespace, sync: str) -> AsyncIterator[list
 
 
 def _curves(runs: Sequence[Measured]) -> dict[str, Sequence[tuple[float, float]]]:
-    """Return the percentiles over all runs."""
     return {
         name: latency.curve(latency.merged(run.latencies[name] for run in runs)) for name in runs[0].latencies
     }

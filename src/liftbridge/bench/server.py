@@ -43,7 +43,7 @@ NATS_SETTINGS = {
 
 @dataclass(frozen=True)
 class ServerUnderTest:
-    """The address of a server, and its processes as far as they are known.
+    """The addresses of a benchmarked server, and its process ids if they are known.
 
     Attributes:
         sync: the sync policy of streams, or a description if it is unknown.
@@ -61,12 +61,12 @@ class ServerUnderTest:
 
     @property
     def pids(self) -> dict[str, int | None]:
-        """Processes to measure, by the name of their figure."""
+        """The ids of the processes whose CPU time is measured, keyed by their name in the report."""
         others = {f"server{number}": other.pid for number, other in enumerate(self.others, 2)}
         return {"server": self.pid, "nats": self.nats_pid, **others}
 
     def led_by(self, grpc: tuple[str, int]) -> ServerUnderTest:
-        """Return the same cluster with the server at this address first. Publishers connect to that one."""
+        """Return this cluster as seen from the server at address `grpc`, to which publishers connect."""
         servers = [replace(self, others=()), *self.others]
         (leader,) = (each for each in servers if each.grpc == grpc)
         others = tuple(each for each in servers if each is not leader)
@@ -81,7 +81,7 @@ def address(text: str, default_port: int) -> tuple[str, int]:
     except ValueError:
         host, port = None, None
     if not host:
-        raise BenchError(f"{text!r} is no address; write host:port")
+        raise BenchError(f"{text!r} is not a valid address; write host:port")
     return host, default_port if port is None else port
 
 
@@ -135,12 +135,12 @@ async def run(
     joins: str = "",
     more: Mapping[str, object] | None = None,
 ) -> AsyncIterator[Life]:
-    """Run a server for the block on a directory, which may have the data of an earlier run.
+    """Run a server while the block is active. `directory` may hold the data of an earlier run.
 
     Args:
         directory: an absolute path; it is created if missing, and stays afterwards.
         sync: `streams.sync.policy`.
-        start_seconds: the longest time until it serves clients.
+        start_seconds: how long to wait for the server to become ready.
         joins: URL of the NATS server whose cluster it joins; empty for a cluster of its own.
         more: additional configuration keys.
 
@@ -157,7 +157,7 @@ async def run(
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
         env=inherited | readiness.environment,
-        **OWN_GROUP,  # this program handles Ctrl-C: the server ends after its load
+        **OWN_GROUP,  # keep Ctrl-C from the server, so that the load can be stopped first
     )
     try:
         async with trio.open_nursery() as nursery:
@@ -178,7 +178,7 @@ async def run(
             nursery.cancel_scope.cancel()
     finally:
         with trio.CancelScope(shield=True):
-            # No effect if it has exited. Otherwise it was too slow to stop, or its data is not needed.
+            # The server still runs only if it was too slow to stop or the benchmark was aborted.
             process.kill()
             await process.wait()
             readiness.close()

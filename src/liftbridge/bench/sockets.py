@@ -54,7 +54,7 @@ async def receive_in_thread(connection: socket.socket, receive: Callable[[], T])
         try:
             received = await trio.to_thread.run_sync(receive, limiter=trio.CapacityLimiter(1))
         except Exception:
-            # The shutdown has caused this error, and the caller has cancelled anyway.
+            # If we were cancelled, the socket shutdown caused this error, so raise Cancelled instead.
             await trio.lowlevel.checkpoint_if_cancelled()
             raise
         nursery.cancel_scope.cancel()
@@ -62,7 +62,6 @@ async def receive_in_thread(connection: socket.socket, receive: Callable[[], T])
 
 
 async def _shut_down_at_end(connection: socket.socket) -> None:
-    """Wait until cancelled; then shut the socket down."""
     try:
         await trio.sleep_forever()
     finally:
@@ -78,7 +77,7 @@ def greet(connection: socket.socket, more: bytes = b"", *, headers: bool = False
     """
     info = _line(connection)
     if not info.startswith(b"INFO "):
-        raise ConnectionError(f"this is no NATS server; it greets with {info[:80]!r}")
+        raise ConnectionError(f"the peer is not a NATS server; its first line is {info[:80]!r}")
     connect = _CONNECT | ({"headers": True, "no_responders": True} if headers else {})
     connection.sendall(b"CONNECT " + json.dumps(connect).encode() + b"\r\n" + more)
     _ping(connection)
@@ -99,7 +98,7 @@ def _ping(connection: socket.socket) -> None:
 
 
 def _line(connection: socket.socket) -> bytes:
-    """Receive a line, byte by byte, which is fast enough for the few lines."""
+    """Receive a line, byte by byte, which is fast enough for the NATS handshake."""
     line = bytearray()
     while not line.endswith(b"\r\n"):
         byte = connection.recv(1)

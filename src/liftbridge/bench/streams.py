@@ -1,4 +1,4 @@
-"""Creates and deletes the streams of a benchmark through the API of the server, and watches them grow."""
+"""Creates and deletes the streams of a benchmark through the API of the server, and polls their offsets."""
 
 from __future__ import annotations
 

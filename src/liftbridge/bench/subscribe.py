@@ -1,11 +1,11 @@
-"""`liftbridge-bench subscribe`: clients that read a stream and count, from its beginning or at its end.
+"""`liftbridge-bench subscribe`: subscribers that replay a stream from its beginning or tail it.
 
 *Replay*, from the first message to the last: the stream is filled before the measurement, so the messages are
 in the page cache, as usual for recent ones. The time counts from the first request until all clients have
 received the last message.
 
 *Tail* (`--tail`): the subscribers are at the end of the stream while publishers publish. The time counts from
-the first message until all have received all. The CPU time of the server includes the
+the first message until every subscriber has received every message. The CPU time of the server includes the
 work for the publishers.
 """
 
@@ -153,5 +153,5 @@ def _measured(
 def _window(text: str) -> int:
     window = int(text.replace("_", ""))
     if not replay.HTTP2_WINDOW <= window < 1 << 31:
-        raise argparse.ArgumentTypeError(f"a window lies between {replay.HTTP2_WINDOW} and {2**31 - 1} bytes")
+        raise argparse.ArgumentTypeError(f"the window must be {replay.HTTP2_WINDOW} to {2**31 - 1} bytes")
     return window

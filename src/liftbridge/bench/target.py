@@ -36,11 +36,11 @@ class Load:
         size: bytes in a value.
         publishers: the number of connections that share the messages.
         window: the maximum number of unacked messages on a connection; 1 is synchronous.
-        via: "nats"; "grpc", the unary call with a window of 1; "async", which is never unary; "plain" for
-            NATS without envelopes and acks.
+        via: how to publish: "nats" (envelopes), "plain" (NATS without envelopes or acks), "async"
+            (PublishAsync), or "grpc" (unary Publish if the window is 1, otherwise PublishAsync).
         policy: ack policy: "leader", "all", "none".
         rate: messages per second of all publishers, in an open loop; 0 for a closed loop.
-        stamped: whether each value begins with the start time of its latency.
+        stamped: whether each value begins with its send time, so that subscribers can measure latency.
     """
 
     messages: int
@@ -54,7 +54,7 @@ class Load:
 
     @property
     def acked(self) -> bool:
-        """Whether to wait for acks, or for answers to calls."""
+        """Whether each message gets a response: an ack, or the result of a unary call."""
         return self.policy != "none" or self.unary
 
     @property
@@ -91,7 +91,7 @@ class PublisherShare:
 
 @dataclass(frozen=True)
 class Received:
-    """The result of a subscription: start and end in monotonic ns, CPU ns of this process, and frames.
+    """The measurements of one subscriber: start and end (monotonic ns), CPU time, and data received.
 
     `data_frames` is 0 for protocols without frames.
     """
@@ -104,7 +104,7 @@ class Received:
 
 
 class Subscriber(abc.ABC):
-    """A connection for one subscription, whose messages `_load` counts.
+    """A connection for one subscription, whose messages the C extension `_load` counts.
 
     If `stamped` is not 0, that many messages begin with a timestamp, and their latencies are measured.
     """
@@ -149,11 +149,11 @@ class Subscriber(abc.ABC):
     def _check_stamps(self, messages: int) -> None:
         stamped = self._counter.stamps.total
         if self._stamped and stamped != messages:
-            raise BenchError(f"{messages} messages were delivered, but {stamped} of them are of this run")
+            raise BenchError(f"{messages} messages were delivered, but {stamped} of them came from this run")
 
 
 class Target(abc.ABC):
-    """A running server under test. `via` is the only way to publish to it; None if the load decides."""
+    """A running server under test. If it supports only one way to publish, `via` overrides `Load.via`."""
 
     name: str
     via: str | None = None
@@ -174,7 +174,7 @@ class Target(abc.ABC):
 
     @abc.abstractmethod
     def subscriber(self, window: int, *, stamped: int = 0) -> AbstractAsyncContextManager[Subscriber]:
-        """Connect a subscriber for a block, with a flow-control window in bytes where the protocol has one.
+        """Connect a subscriber. `window` is its flow-control window in bytes, if the protocol has one.
 
         Raises BenchError if the server cannot be reached.
         """
@@ -194,7 +194,7 @@ def nats_publisher(
     """Connect a publisher to a NATS server. This blocks for a moment.
 
     Args:
-        size: bytes that count towards the server's limit.
+        size: the payload size in bytes, which is checked against the NATS server's `max_payload`.
         inbox: the subject for acks; the publisher subscribes to it.
         headers: whether it sends NATS headers.
         acks: the form of acks, "envelope" or "json".

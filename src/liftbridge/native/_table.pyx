@@ -1,7 +1,7 @@
 # cython: language_level=3, boundscheck=False, wraparound=False, cdivision=True, initializedcheck=False
 """The C core for tables: converts gRPC messages to Apache Arrow columns, without an Arrow library.
 
-Python makes one call for each piece that it has received or read. That call creates no Python object per message,
+Python makes one call for each chunk of data from a server or a backup. That call creates no Python object per message,
 and releases the GIL.
 
 * `PartitionRange` selects the messages of a partition that lie in the table's range.
@@ -148,7 +148,7 @@ cdef class ArrowBatchBuilder:
     Arguments:
         columns: the `Column` objects of client/_tables/columns.py.
         only: the filter for messages; None lets all pass.
-        batch_bytes: the columns are full at about this size.
+        batch_bytes: the approximate size at which a record batch is full.
     """
 
     cdef table_rows table
@@ -228,14 +228,14 @@ cdef class ArrowBatchBuilder:
         if self.table.failed:
             raise MemoryError(
                 f"the row at offset {self.table.offset} of partition {partition} does not fit into memory, or its "
-                'lists have more than 33 million values: give them the type "json"'
+                'lists have more than 33 million values: give the list columns the type "json"'
             )
         if not valid:
             raise ValueError("a message is not valid protobuf")
         return frames.shape[0] - rest.size
 
     def values(self, const uint8_t[::1] frames not None, Py_ssize_t most):
-        """Return the values of the first messages that pass the filter, and add nothing. Raises ValueError."""
+        """Return the values of up to `most` matching messages, without adding rows. Raises ValueError."""
         cdef slice_t rest = _slice_of(frames)
         cdef message m
         cdef int found = 1
@@ -271,7 +271,7 @@ cdef class ArrowBatchBuilder:
 
     @property
     def no_objects(self):
-        """The (count, partition, first offset) of values that had to be JSON objects but were not."""
+        """The (count, partition, first offset) of message values that were expected to be JSON objects."""
         return _counted(self.table.no_objects)
 
     @property

@@ -1,4 +1,4 @@
-# The interfaces that the parts of _wire.pyx offer each other. A part that no other part uses has no .pxd file.
+# The interfaces between the .pxi files of _wire.pyx. A .pxi file that no other one uses has no .pxd file.
 
 from libc.stdint cimport int64_t, uint8_t, uint32_t, uint64_t
 

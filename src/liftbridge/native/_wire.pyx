@@ -4,9 +4,9 @@
 Python makes one call per socket read. That call parses the protocol, adds the messages to batches, and encodes their
 acks. It creates no Python object per message, and releases the GIL during long loops.
 
-The parts in wire/ are compiled as one module, so that the C compiler can inline calls between them. Each part begins
-with the list of the parts that it uses, and may use only what their .pxd files declare. tests/native/test_wire_parts.py
-checks this.
+The files in wire/ are compiled as one module, so that the C compiler can inline calls between them. Each .pxi file
+lists its dependencies in a `Uses:` comment, and may use only what their .pxd files declare.
+tests/native/test_wire_parts.py checks this.
 
 Invariants:
 

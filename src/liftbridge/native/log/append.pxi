@@ -1,6 +1,6 @@
 # The append and sync path that every batch takes.
 #
-# With many partitions, nearly every message is a batch of its own, so an append and an ordinary sync run no bytecode.
+# With many partitions, nearly every message is a batch of its own, so appends and ordinary syncs avoid Python code.
 # The subclasses `LogState` (log/state.py) and `LogWriter` (log/writer.py) document the attributes and handle the rare
 # cases: new segments, closed files and errors.
 
@@ -29,7 +29,8 @@ cdef class LogTail:
 
     @segments.setter
     def segments(self, segments):
-        # Releasing the old segments can run code and thus switch threads, so both fields are updated first.
+        # Freeing the old segments can run Python code and switch threads. Keep them alive until both fields are
+        # updated, so that no thread sees only one of the changes.
         before = self._segments
         self.active = segments.active
         self._segments = segments
@@ -52,7 +53,7 @@ cdef class LogTail:
         return self.failed is None and not self.closed and self.active.fd >= 0
 
     cpdef bint is_full(self, size_t size, int64_t timestamp) noexcept:
-        """Return whether a new segment has to begin for `size` more bytes with records from `timestamp` on."""
+        """Return whether the log must roll before it appends a batch of `size` bytes that starts at `timestamp`."""
         cdef Segment active = self.active
         cdef uint64_t max_bytes = self.limited_bytes if active.count >= self.segment_messages else self.segment_bytes
         return (
@@ -113,7 +114,7 @@ cdef class LogAppender:
             state.lock.release()
 
     def begin_sync(self):
-        """Begin a sync that needs one fdatasync only, of the active segment. Does not block.
+        """Begin a sync for which one fdatasync of the active segment is enough. Does not block.
 
         Returns the descriptor, which stays open until the caller has synced it and called `end_sync`. Returns None if
         the caller has to use `sync` instead, because more work is needed or another sync is in progress.
@@ -134,9 +135,9 @@ cdef class LogAppender:
         return None
 
     def end_sync(self, int error):
-        """End a sync with the errno of the fdatasync, or 0. Returns and raises the same as `sync`."""
+        """End a sync with the errno of the fdatasync, or 0. Returns the synced offset; raises like `sync`."""
         cdef LogTail state = <LogTail> self._state
-        assert self.syncing is not None, "a sync has ended that has not begun"
+        assert self.syncing is not None, "end_sync was called without begin_sync"
         self.syncing = None
         try:
             if error:

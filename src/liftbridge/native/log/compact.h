@@ -2,14 +2,14 @@
  * Compaction by key: which records survive, and the map of keys that decides it.
  *
  * The map holds the offset of the last record of each key. It identifies a key by two 64-bit hashes: the XXH64 that is
- * stored with the record, and SipHash-1-3 with a secret chosen per run. XXH64 is not keyed, so a publisher can
- * construct colliding keys, and with that hash alone compaction would remove the messages of one of them. The keyed
- * hash also selects the slot, which prevents hash flooding.
+ * stored with the record, and SipHash-1-3 with a secret chosen per run. XXH64 alone is not enough: a publisher can
+ * construct two keys with the same XXH64, and compaction would then remove the messages of one key. The SipHash also
+ * selects the slot, which prevents hash flooding.
  *
  * Invariants:
  *
- * - A record whose offset is not below `limit` survives, and so does a record without a key or with an empty one,
- *   unless it has expired.
+ * - A record at or above the offset `limit` survives.
+ * - A record with a missing or empty key survives unless it has expired.
  * - An erasure removes the records at the given offsets, and no others.
  * - Surviving records are copied unchanged.
  */
@@ -96,7 +96,7 @@ typedef struct {
  * therefore prefetched together. */
 #define PREFETCH_GROUP 32
 
-/* The bytes of the key, which are after the timestamp and the subjects. NULL if they are missing. */
+/* Returns the record's key, which follows the timestamp and the subjects, or NULL if the key field is missing. */
 static inline const uint8_t *record_key(const record_ref *ref, const uint8_t *stop, uint32_t length)
 {
     const uint8_t *at;
@@ -178,8 +178,9 @@ static const char *group_read(record_group *group, const key_map *map, const bat
 }
 
 /*
- * Adds the keys of the records with first <= offset < limit to the map. If a record is not added, because of the limit
- * or because the map is full, *stop is set to its offset. Returns an error of the batch, or NULL.
+ * Adds the keys of the records with first <= offset < limit to the map. If a record is not added, because it is at or
+ * above `limit` or the map is full, *stop is set to the offset at which adding stopped. Returns NULL, or an error
+ * message if the batch is invalid.
  */
 static const char *keys_note(key_map *map, const uint8_t *records, const batch_info *info, int64_t first,
                              int64_t limit, int64_t *stop)
@@ -221,7 +222,7 @@ typedef struct {
     int64_t now;              /* ns since the epoch */
     const clock_errors *clock;
     int64_t counted_from;     /* tombstones from this offset up to the limit are counted */
-    const int64_t *erased;    /* the offsets of an erasure, ascending; no other rule applies then */
+    const int64_t *erased;    /* the offsets to erase, ascending; if there are any, no other rule applies */
     size_t erased_count;
 } compaction_rules;
 
@@ -285,8 +286,8 @@ static inline uint8_t *run_copy(uint8_t *out, const uint8_t *run, const uint8_t 
 }
 
 /*
- * Copies the surviving records of a checked batch to `out`, which has space for all records. With NULL, it only counts
- * them. Returns an error of the batch, or NULL.
+ * Copies the surviving records of a checked batch to `out`, which has space for all records. If `out` is NULL, the
+ * records are only counted. Returns NULL, or an error message if the batch is invalid.
  */
 static const char *survivors_copy(const key_map *map, const compaction_rules *rules, const uint8_t *records,
                                   const batch_info *info, uint8_t *out, survivors *kept)
@@ -313,9 +314,9 @@ static const char *survivors_copy(const key_map *map, const compaction_rules *ru
 }
 
 /*
- * Changes the header of a batch to that of its surviving records. Offset, last delta and epoch stay. Without surviving
- * records, it becomes a control batch, which marks the start of the epoch. With `gap`, that batch also stands for the
- * offsets of the old one.
+ * Rewrites a batch header to describe only the surviving records. Offset, last delta and epoch stay. Without surviving
+ * records, it becomes a control batch, which marks the start of the epoch. With `gap`, the control batch also covers
+ * the offsets of the removed records.
  */
 static inline void survivors_header(batch_info *info, const survivors *kept, int gap)
 {

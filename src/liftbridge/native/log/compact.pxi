@@ -56,7 +56,7 @@ def siphash13(const uint8_t[::1] data not None, uint64_t secret_low, uint64_t se
 
 
 cdef class CompactionKeys:
-    """The keys of the dirty part of a log with their last offsets, and the rules for surviving records.
+    """The last offset of each key in the uncompacted part of a log, and the rules for which records survive.
 
     Arguments:
         memory_bytes: maximum size of the map of keys.
@@ -75,9 +75,9 @@ cdef class CompactionKeys:
         cdef uint64_t most = memory_bytes // sizeof(key_slot)
         cdef uint64_t wanted = (records + 1) * 4 // 3 + 2
         if most < 2:
-            raise ValueError(f"{memory_bytes} bytes are too few for a map of keys")
+            raise ValueError(f"{memory_bytes} bytes of memory are too few for compaction's key map")
         if secret.shape[0] != sizeof(self.keys.secret):
-            raise ValueError("the secret has 16 bytes")
+            raise ValueError("the hash secret must be 16 bytes long")
         memcpy(self.keys.secret, &secret[0], sizeof(self.keys.secret))
         self.keys.capacity = <uint32_t>min(most, wanted, <uint64_t>UINT32_MAX)
         self.keys.room = max(self.keys.capacity // 4 * 3, <uint32_t>1)
@@ -113,8 +113,7 @@ cdef class CompactionKeys:
         self.rules.counted_from = counted_from
 
     def erase(self, offsets):
-        """Remove exactly the records at `offsets`, and apply no other rule. Call this once, with at
-        least one offset."""
+        """Remove only the records at `offsets`, ignoring all other rules. Call once, with at least one offset."""
         cdef list ascending = sorted(offsets)
         cdef size_t at
         assert ascending and self.erased == NULL
@@ -171,7 +170,7 @@ cdef class CompactionOutput:
             capacity = max(self.length + size, <size_t>(2 * COMPACT_STEP_BYTES))
             grown = realloc(self.buf, capacity)
             if grown == NULL:
-                raise MemoryError("no memory for a batch that is to be copied")
+                raise MemoryError("no memory to copy a batch during compaction")
             self.buf = <uint8_t*>grown
             self.capacity = capacity
         return 0
@@ -209,7 +208,7 @@ cdef class CompactionOutput:
         return 0
 
     def flush(self):
-        """Write the rest of the buffer. Raises OSError, and any part may have been written then."""
+        """Write the buffered batches. Raises OSError, in which case they may be partly written."""
         with nogil:
             self._flush()
 
@@ -223,7 +222,7 @@ cdef class CompactionPass:
 
     Attributes:
         next_offset: the offset after the batches that were read.
-        kept_bytes, kept_tombstones: the size of the surviving batches, and their tombstones
+        kept_bytes, kept_tombstones: the size of the surviving batches, and the number of tombstones in them.
         removed: how many records do not survive
         stopped: the first offset whose key `note` did not add, or -1.
 
@@ -338,8 +337,7 @@ cdef class CompactionPass:
         return self._end_step(start)
 
     cdef bint _count(self, const batch_info* info, const survivors* kept, bint gap) noexcept nogil:
-        """Update the statistics for a batch, except for its body size. Returns whether the batch
-        remains in the output."""
+        """Update the statistics for a batch, excluding its body size. Returns whether the output keeps the batch."""
         self.removed += info.count - kept.count
         self.kept_tombstones += kept.tombstones
         if kept.count or gap or info.attributes & BATCH_CONTROL or info.epoch > self.epoch:
@@ -367,7 +365,8 @@ cdef class CompactionPass:
                 if reason != NULL:
                     window_bad(&self.w, self.position, reason)
                     break
-                # An erased message may be the last of the log. A follower needs a gap batch to advance past it.
+                # Keep a control batch in place of erased records. They may be the last in the log, and without that
+                # batch a follower could not advance past their offsets.
                 gap = keys.rules.erased_count or (
                     info.attributes & BATCH_CONTROL and batch_next(&info) == self.segment.next_offset)
                 if self._count(&info, &kept, gap):

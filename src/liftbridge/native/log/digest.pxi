@@ -1,7 +1,8 @@
 # Message digests, which are used to check that replicas hold the same messages.
 #
-# A digest covers what subscribers get of a message: offset, time, subjects, key, value and headers. It does not depend
-# on batches, compression and encryption, so replicas may differ in these.
+# A digest covers the parts of a message that subscribers see: offset, time, subjects, key, value and headers. It
+# does not depend on batches, compression and encryption, so replicas that store the same messages differently still
+# have equal digests.
 
 cdef extern from "native/shared/batch.h" nogil:
     const char* batch_records(

@@ -2,8 +2,8 @@
  * The filter of a subscription: decides from the stored bytes which records a subscriber gets. filter_rules.h has the
  * rules, and summary.h lets a search skip batches.
  *
- * Most records of a search fail on the hash of their key or on their subject. These are tried first, without decoding
- * the rest.
+ * Most records that a filter rejects have the wrong key or subject. The key hash and the subject are therefore checked
+ * first, without decoding the rest.
  *
  * Invariant: all functions are safe on arbitrary bytes, and record_check has accepted each record that passes.
  */
@@ -25,7 +25,7 @@ typedef struct {
     int deleted;                 /* with newest_only: the record that is kept deletes its key */
     size_t cost;                 /* the sum of batch_cost, 0 before the first batch */
     int64_t first;               /* the lowest offset */
-    int64_t oldest, newest;      /* the timestamps at both ends */
+    int64_t oldest, newest;      /* the timestamps of the first and last checked batch */
 } record_filter;
 
 static inline int key_passes(const filter_rules *filter, const uint8_t *record, const record_ref *ref)
@@ -59,7 +59,8 @@ static inline int record_prefilter(const filter_rules *filter, const uint8_t *re
         return RECORD_FAILS;
     if (!filter->subjects.count && !filter->patterns.count)
         return RECORD_SUBJECT_PASSES;
-    /* A timestamp after 1972 has a tag and nine bytes, and a short subject has a tag and one byte before it. */
+    /* The usual layout puts the subject at byte 12: the timestamp takes a tag and nine bytes (for any time after 1972),
+     * and a subject below 128 bytes is preceded by a tag and a one-byte length. */
     const uint8_t *p = record + start;
     if (length == 0 || length > 127 || size - start < 12u + length || (load_u64(p + 1) & continued) != continued ||
         p[9] > 127 || p[11] != length)
@@ -82,7 +83,7 @@ static inline int record_passes(const filter_rules *filter, const uint8_t *recor
     return headers_pass(filter, &headers);
 }
 
-/* The work of checking a batch, in bytes. A compressed batch may be far more work than its size says. */
+/* The cost of filtering a batch, in scanned bytes. Compressed and encrypted batches cost extra. */
 static inline size_t batch_cost(uint16_t attributes, uint32_t raw_length)
 {
     size_t size = (size_t)BATCH_HEADER + raw_length;

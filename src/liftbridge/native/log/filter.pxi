@@ -16,8 +16,8 @@ cdef class RecordFilter(FilterRules):
     def keep_newest(self, *, bint expired_deletes, bint tombstone_deletes):
         """Make a reverse read return only the newest matching record.
 
-        The arguments choose whether an expired record or a tombstone deletes its key. Such a record is still returned,
-        with `deleted` set.
+        The arguments choose whether an expired record or a tombstone means that its key was deleted. Such a record is
+        still returned, with `deleted` set.
         """
         self.state.newest_only = True
         self.state.expired_deletes = expired_deletes
@@ -25,7 +25,7 @@ cdef class RecordFilter(FilterRules):
 
     @property
     def deleted(self):
-        """Whether the record of the last read deletes its key."""
+        """Whether the last read returned a tombstone or expired record that marks its key as deleted."""
         return self.passed > 0 and self.state.deleted
 
     cpdef void reset(self) noexcept:

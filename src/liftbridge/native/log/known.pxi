@@ -100,7 +100,7 @@ cdef class DeduplicationState:
 
     @property
     def complete_since(self) -> int:
-        """The time (ns) since which every message's producer is known. Setting it forgets producers idle since then."""
+        """The time (ns) from which the producer table is complete. Setting it drops producers with no later message."""
         return (<known_producers*> self.producers).complete_since
 
     @complete_since.setter
@@ -108,7 +108,7 @@ cdef class DeduplicationState:
         producers_complete_since(<known_producers*> self.producers, since)
 
     def truncate(self, int64_t offset):
-        """Forget the messages from an offset on, which are removed from the log."""
+        """Forget the messages at and after `offset`, because the log is being truncated there."""
         ids_truncate(<known_ids*> self.ids, offset)
         producers_truncate(<known_producers*> self.producers, offset)
 
@@ -134,7 +134,7 @@ cdef class DeduplicationState:
         builder.attributes |= BATCH_IDS
 
     def expire(self, int64_t now):
-        """Forget the ids whose window is over."""
+        """Forget the ids that are older than the deduplication window."""
         ids_expire(<known_ids*> self.ids, now)
 
     cdef int64_t find(self, const uint8_t* headers, size_t length, int64_t now) noexcept nogil:
@@ -174,7 +174,7 @@ cdef class DeduplicationState:
 cdef int learn_known(
     DeduplicationState known, const uint8_t* records, const batch_info* info, uint16_t kinds,
 ) except -1:
-    """Record the ids and producer numbers of a checked batch, as selected by the batch attributes in `kinds`.
+    """Record the ids and producer numbers of a checked batch, as selected by `kinds` (BATCH_IDS, BATCH_NUMBERS).
 
     Raises ValueError if the batch is invalid.
     """

@@ -7,8 +7,8 @@
 #include "message_ids.h"
 #include "producers.h"
 
-/* Adds the records of a checked batch as the newest ones. `ids` or `producers` may be NULL to skip that table. Returns
- * an error of the batch, or NULL. */
+/* Adds the ids and producer numbers of a checked batch, which must be the newest of the log. `ids` or `producers` may
+ * be NULL to skip that table. Returns NULL, or an error message if the batch is invalid. */
 static const char *known_learn(known_ids *ids, known_producers *producers, const uint8_t *records,
                                const batch_info *info)
 {

@@ -88,7 +88,8 @@ static inline uint32_t *id_bucket(const id_table *table, uint64_t hash)
     return &table->buckets[at < table->split ? (uint32_t)hash & (2 * table->level - 1) : at];
 }
 
-/* Whether a link points to a live entry. `below` is the index of the linking entry, or the count for a bucket. */
+/* Whether a link points to a live entry. `below` is the position of the entry that holds the link, counted from the
+ * oldest entry, or table->count if a bucket holds it. */
 static inline int id_link(const id_table *table, uint32_t link, uint32_t below)
 {
     return link - table->first < below;
@@ -167,15 +168,15 @@ static int id_begin(id_table *table)
     }
     table->chunk_slots = 1;
     table->bucket_slots = table->level = ID_FIRST_BUCKETS;
-    memset(table->buckets, 0xFF, ID_FIRST_BUCKETS * sizeof *table->buckets); /* the number before the first one */
+    memset(table->buckets, 0xFF, ID_FIRST_BUCKETS * sizeof *table->buckets); /* -1: every bucket is empty */
     return 0;
 }
 
-/* Makes sure that the entry after the last one has a chunk. */
+/* Allocates the chunk for the next entry, if necessary. Returns -1 if out of memory. */
 static int id_chunk(id_table *table)
 {
     uint32_t number = table->first + table->count, from = table->first >> ID_CHUNK_BITS;
-    uint32_t wanted = (number >> ID_CHUNK_BITS) - from + 1; /* both count modulo 2^22, and fewer are in use */
+    uint32_t wanted = (number >> ID_CHUNK_BITS) - from + 1; /* chunk numbers wrap around at 2^22 */
     wanted &= (1u << (32 - ID_CHUNK_BITS)) - 1;
     if (wanted > table->chunk_slots) {
         uint32_t slots = 2 * table->chunk_slots;
@@ -243,11 +244,11 @@ static int id_add(id_table *table, uint64_t hash, uint32_t crc, int64_t offset, 
 
 typedef struct {
     id_table table;
-    int64_t window;   /* how long an id is known, in ns; 0 for not at all */
+    int64_t window;   /* how long an id is remembered, in ns; 0 disables deduplication by id */
     size_t max_bytes; /* of the table */
     uint64_t dropped; /* ids that were forgotten before their window ended */
     id_entry gone;    /* the last evicted entry; a truncation may make it the newest again */
-    /* The newest id, which stays after its window: */
+    /* The newest id, which is kept even after the deduplication window: */
     uint64_t newest_hash;
     uint32_t newest_crc;
     int64_t after_newest; /* offset + 1 of its message; 0 for none */
@@ -264,14 +265,14 @@ static int64_t ids_find(const known_ids *ids, const message_id *id, int64_t now)
     return entry == NULL || now - entry->timestamp >= ids->window ? -1 : entry->offset;
 }
 
-/* Whether the message before an offset has this id. */
+/* Whether the message at `offset - 1` has this id. */
 static int ids_precede(const known_ids *ids, const message_id *id, int64_t offset)
 {
     return offset > 0 && ids->after_newest == offset && ids->newest_hash == xxh64(id->data, id->length) &&
            ids->newest_crc == id_crc(id);
 }
 
-/* The stored prefix of the id of the message before `offset`; empty if it is unknown. */
+/* The id of the message at `offset - 1`, truncated to ID_TEXT bytes; empty if it is unknown. */
 static message_id ids_newest(const known_ids *ids, int64_t offset)
 {
     message_id newest = {ids->newest_text, ids->after_newest == offset ? ids->newest_length : 0};
@@ -326,7 +327,7 @@ static void ids_purge(known_ids *ids, int64_t offset)
         ids_forget_first(ids);
 }
 
-/* Forgets the ids whose window is over at `now`. */
+/* Forgets the ids that are older than the deduplication window at `now`. */
 static void ids_expire(known_ids *ids, int64_t now)
 {
     id_table *table = &ids->table;

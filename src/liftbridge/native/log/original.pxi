@@ -25,7 +25,7 @@ cdef extern from "native/shared/batch.h" nogil:
 cdef enum:
     ORIGINAL_FRAME = 28  # bytes before the CRC
     ORIGINAL_MIN_BYTES = 16  # a message without key, value and headers
-    ORIGINAL_HEADER_ROOM = 32  # more bytes than an encoded header needs in addition to its name and value
+    ORIGINAL_HEADER_ROOM = 32  # an upper bound on the encoding overhead of one header
     TAG_HEADERS_ENTRY = 0x4A  # field 9 of the client's Message
     TAG_ENTRY_NAME = 0x0A
     TAG_ENTRY_VALUE = 0x12
@@ -102,11 +102,11 @@ cdef class OriginalLogParser:
         """Add the messages from `position` on, until the batch has `max_bytes` or the data ends within a message.
 
         Arguments:
-            builder: the batch to add to. Offsets that the file lacks are skipped in it.
+            builder: the batch to add to. Gaps in the file's offsets become gaps in the batch.
             base_offset: the offset at which the batch will be appended. Messages before it are skipped.
 
-        Returns the position after the last message taken, and what is wrong with the message there, or "".
-        Raises what `decrypt` raises.
+        Returns the position after the last message taken, and an error message if the next message is invalid,
+        otherwise "". Raises what `decrypt` raises.
         """
         cdef const uint8_t* start = &data[0] if data.shape[0] else NULL
         cdef size_t size = data.shape[0], length
@@ -120,11 +120,12 @@ cdef class OriginalLogParser:
             if length < ORIGINAL_MIN_BYTES or length > ORIGINAL_MAX_BYTES:
                 return position, "its length is impossible"
             if not self.last_offset < offset < self.limit or (
-                # No checksum covers the offset, and one that is too high would invalidate all later messages.
+                # The checksum excludes the offset, and a corrupt, too high offset would make all later messages look
+                # out of order. So after a gap, the next message must have a higher offset still.
                 offset > self.last_offset + 1 and size - position >= length + 2 * ORIGINAL_FRAME
                 and offset >= <int64_t>_big64(p + length + ORIGINAL_FRAME)
             ):
-                return position, f"offset {offset} has no place there"
+                return position, f"offset {offset} is out of order or out of range"
             if length > size - position - ORIGINAL_FRAME:
                 break
             if offset >= base_offset:
@@ -178,7 +179,7 @@ cdef class OriginalLogParser:
     cdef bint _encode_headers(
         self, const uint8_t* p, const uint8_t* end, original_field* subject, original_field* reply, size_t* length,
     ) except -1:
-        """Encode the headers as a record has them. Returns whether they fit into the message."""
+        """Convert the headers to the record format. Returns False if they extend past the end of the message."""
         cdef uint32_t number = _big16(p)
         cdef original_field name, value
         cdef uint8_t* out
@@ -210,7 +211,7 @@ cdef class OriginalLogParser:
         return True
 
     cdef int _make_text(self, original_field* field) except -1:
-        """Replace a field that is not UTF-8, because clients could not decode it."""
+        """Replace invalid UTF-8 in a field with U+FFFD, because clients could not decode the field otherwise."""
         cdef size_t i = 0
         cdef bytes text, repaired
         while i < field.length and field.data[i] < 0x80:

@@ -8,13 +8,13 @@
  * Invariants:
  *
  * - A run maps consecutive numbers to consecutive offsets. The runs of a producer follow each other without a gap, and
- *   the last one ends before its next number. A run with the offset MISSING holds numbers that are not in the log,
- *   because the leader refused them permanently or never received them.
+ *   the last run ends just before the producer's next expected number. A run with the offset MISSING holds numbers
+ *   that are not in the log, because the leader refused them permanently or never received them.
  * - Producers are in the order of their last messages. When the table is full, the oldest one is forgotten.
- * - If a message was stored at `complete_since` or later, its producer is in the table. So an unknown producer is new,
- *   unless its message may be older.
- * - Producers age by the table's own time, which follows the clock in small steps only. So a clock that is set forward,
- *   or a leader with a fast one, does not expire a producer that still waits for its ack.
+ * - If a message was stored at `complete_since` or later, its producer is in the table. So a producer that is not in
+ *   the table is new, unless it first sent its message before `complete_since`.
+ * - Idle producers expire by the table's own time, which advances by at most MAX_CLOCK_STEP per message. So a jump of
+ *   the clock, or a new leader with a fast clock, does not expire a producer that still waits for its ack.
  */
 #ifndef LIFTBRIDGE_PRODUCERS_H
 #define LIFTBRIDGE_PRODUCERS_H
@@ -27,7 +27,7 @@
 #define PRODUCERS_MAX (1u << 17)               /* 15 MiB */
 #define PRODUCER_EXPIRY (3600 * 1000000000ll)    /* ns after the last message */
 #define MAX_CLOCK_STEP (60 * 1000000000ll)       /* the most that the table's time advances between two messages */
-#define PRODUCER_RUNS (1u << 16)               /* as many messages as a publish call may have without acks */
+#define PRODUCER_RUNS (1u << 16)               /* per producer; equals a publish call's limit of unacked messages */
 #define INITIAL_PRODUCER_BUCKETS 16u                    /* buckets */
 
 /* What `producers_find` returns instead of an offset. */
@@ -231,7 +231,7 @@ static producer *producer_touch(known_producers *table, uint64_t id, int64_t now
     while (table->count && table->oldest != p &&
            (table->time - table->oldest->used > PRODUCER_EXPIRY || (p == NULL && table->count >= PRODUCERS_MAX)))
         producer_forget(table, table->oldest);
-    if (table->complete_since - 1 > now) /* the clock was set back: whatever is forgotten was stored before now */
+    if (table->complete_since - 1 > now) /* the clock was set back; all evicted producers predate `now` */
         table->complete_since = now + 1;
     if (p == NULL) {
         if ((p = producer_new(table, id)) == NULL)
@@ -308,7 +308,7 @@ static void producer_truncate(known_producers *table, producer *p, int64_t offse
         producer_free(table, p);
 }
 
-/* Forgets the messages from an offset on, which are removed from the log. */
+/* Forgets the messages at and after `offset`, because the log is being truncated there. */
 static void producers_truncate(known_producers *table, int64_t offset)
 {
     if (table->end <= offset)

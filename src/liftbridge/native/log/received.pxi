@@ -6,7 +6,7 @@ cdef class ReceivedBatches:
     """The validated batches that `Segment.read_batches` returned on another server.
 
     Arguments:
-        first: the first offset of the range. Offsets in it that no batch has were removed.
+        first: the first offset of the range. Offsets between the batches belong to removed messages.
 
     Each item is a tuple of the first offset (including any gap before the batch), the offset after the batch, its
     leader epoch and its size. Raises ValueError if the batches are invalid.
@@ -57,11 +57,11 @@ cdef class ReceivedBatches:
         if reason != NULL:
             return reason
         if info.attributes & BATCH_ENCRYPTED:
-            return b"it is encrypted under a key of another log"
+            return b"the batch is still encrypted with the sending log's key"
         if info.base_offset < place:
-            return b"it does not follow the one before"
+            return b"the batch does not follow the previous one: its base offset is too low"
         if info.epoch < epoch:
-            return b"its leader epoch is older than that of the one before"
+            return b"its leader epoch is older than that of the previous batch"
         return NULL
 
     cdef const uint8_t* at(self, size_t number) noexcept nogil:
@@ -87,11 +87,11 @@ cdef class ReceivedBatches:
 
         Arguments:
             codec: the codec of the segment. It encrypts the batch if the segment is encrypted.
-            opener: opens compressed bodies.
-            earliest, latest: the timestamps in the headers before and after it (ns). Those of the batch are limited to
-                this range.
+            opener: the codec for compressed bodies.
+            earliest, latest: the header timestamps (ns) of the previous and the next batch. This batch's header
+                timestamps are clamped to that range.
 
-        Raises ValueError if the body cannot be opened.
+        Raises ValueError if the body cannot be decompressed.
         """
         assert number < self.number and earliest <= latest
         cdef batch_info info = self.infos[number]

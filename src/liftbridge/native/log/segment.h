@@ -2,7 +2,8 @@
  * Reads and writes segments.
  *
  * Reads go through a window, a buffer that holds part of a segment. It returns a batch only after checking its bounds
- * and checksum. Refilling the window may move its bytes, so a function that holds pointers into it stops at its end.
+ * and checksum. Refilling the window may move its bytes, so a function that holds pointers into the window must return
+ * instead of refilling it.
  *
  * Everything here runs without the GIL.
  */
@@ -35,7 +36,7 @@ typedef const uint8_t *(*body_opener)(struct window *w, const uint8_t *batch, co
 typedef ssize_t (*range_reader)(struct window *w, uint8_t *to, size_t length, uint64_t position);
 
 typedef struct window {
-    int fd;             /* -1 if `read_range` has the bytes */
+    int fd;             /* -1 if the segment is read through `read_range` */
     range_reader read_range;
     void *source;       /* what `read_range` reads from */
     int nowait;         /* read only what is in the page cache */
@@ -51,7 +52,7 @@ typedef struct window {
     int64_t now;        /* skip records that have expired by then; 0 for the current time */
     int64_t bound;      /* all records were stored before this time */
     const clock_errors *clock; /* needed to read records */
-    int all_coded;      /* all bodies have to be coded; `opener` reports others */
+    int all_coded;      /* every body must be encrypted; `opener` rejects those that are not */
     body_opener opener;
     void *context;      /* for `opener` */
     int64_t expected;   /* base offset of the next batch, -1 if unknown */
@@ -103,7 +104,7 @@ static int truncate_to(int fd, uint64_t length)
 static ssize_t read_cached(int fd, uint8_t *data, size_t length, uint64_t position)
 {
 #if defined(RWF_NOWAIT)
-    static int supported = 1; /* a race only repeats the discovery */
+    static int supported = 1; /* needs no lock: at worst, several threads get ENOSYS */
     if (supported) {
         struct iovec part = {data, length};
         ssize_t n = preadv2(fd, &part, 1, (off_t)position, RWF_NOWAIT);
@@ -137,8 +138,8 @@ static int window_fill(window *w, size_t needed, size_t length)
             return 0;
         }
         if (n == 0 && w->nowait) {
-            /* Linux 5.9 and 5.10 may return this before the end (readv(2)). A blocking read
-             * gives the correct result. */
+            /* Linux 5.9 and 5.10 may return 0 from a non-blocking read before the end of the file (see readv(2)).
+             * EAGAIN makes the caller retry with a blocking read. */
             w->error = EAGAIN;
             return 0;
         }
@@ -233,13 +234,14 @@ static int64_t window_now(window *w, const batch_info *info)
 }
 
 /*
- * Returns whether a checked batch has the expected offset. Otherwise sets w->reason. A segment with an index file was
- * not scanned, so a batch with a valid checksum may still be in the wrong place.
+ * Returns whether a checked batch has the expected offset. Otherwise sets w->reason. This check is needed
+ * because a segment that was opened from its index file was never scanned, so it may hold a misplaced batch
+ * with a valid checksum.
  */
 static int window_follows(window *w, uint64_t position, const batch_info *info)
 {
     if (info->base_offset < w->expected || (info->base_offset > w->expected && w->expected >= 0 && !w->sparse)) {
-        window_bad(w, position, "its base offset is not the next one");
+        window_bad(w, position, "the batch's base offset is not the next expected offset");
         return 0;
     }
     w->expected = batch_next(info);
@@ -296,10 +298,11 @@ static size_t window_cost(const window *w, uint64_t position, uint64_t stop)
 }
 
 /*
- * Collects the records with first <= offset < limit from `position` on. Ends after a batch if the frames have `soft`
- * bytes, and inside a batch if they have `hard` bytes. Adds the size of the frames to *total, and sets *next to the
- * offset at which to continue. The list may stay empty although *next has changed. Returns 0. On failure, returns -1
- * with an empty list, and sets w->error or w->reason. With a filter, it also ends when the work budget is used up.
+ * Collects the records with first <= offset < limit from `position` on. Stops at the end of a batch once their gRPC
+ * frames reach `soft` bytes, and even inside a batch once they reach `hard` bytes. Adds the size of the frames to
+ * *total, and sets *next to the offset at which to continue. The list may stay empty although *next has changed.
+ * Returns 0. On failure, returns -1 with an empty list, and sets w->error or w->reason. With a filter, it also ends
+ * when the work budget is used up.
  */
 static int collect_forward(window *w, uint64_t position, int64_t first, int64_t limit, size_t prefix_len,
                            size_t soft, size_t hard, record_list *list, size_t *total, int64_t *next)
@@ -342,15 +345,15 @@ static int collect_forward(window *w, uint64_t position, int64_t first, int64_t 
 }
 
 /*
- * Collects the records with floor <= offset <= last from the batches between `position` and `stop`. Then removes the
- * first ones until the frames have about `hard` bytes, but keeps at least one. Sets *next to the offset at which the
- * next reverse read continues. Returns the same as collect_forward.
+ * Collects the records with floor <= offset <= last from the batches between `position` and `stop`. Then drops the
+ * oldest records until the gRPC frames of the rest take about `hard` bytes, but keeps at least one record. Sets *next
+ * to the offset at which the next reverse read continues. Returns the same as collect_forward.
  */
 static int collect_reverse(window *w, uint64_t position, uint64_t stop, int64_t floor, int64_t last,
                            size_t prefix_len, size_t hard, record_list *list, size_t *total, int64_t *next)
 {
     batch_info info;
-    int64_t before = last; /* the offsets after it, up to `last`, are done */
+    int64_t before = last; /* the highest offset that this read has not covered */
     if (window_at(w, position, stop - position) == NULL)
         return -1;
     for (uint64_t at = position; at < stop; at += info.length) {
@@ -396,8 +399,9 @@ static int header_agrees(const uint8_t *p, uint32_t length)
 /*
  * Returns the first position from `start` on of a whole valid batch with an offset >= next_offset; UINT64_MAX for none.
  *
- * If there is a damaged batch with a consistent header at `start`, it is skipped as a whole. Its payload may look like
- * a batch, and must not turn an incomplete write into damage.
+ * If there is a damaged batch with a consistent header at `start`, it is skipped as a whole. A message value
+ * inside it may look like a valid batch, and finding that would make a torn last write look like damage in the
+ * middle of the file.
  */
 static uint64_t find_batch_from(window *w, uint64_t start, int64_t next_offset)
 {

@@ -5,14 +5,14 @@
  * A summary is a sequence of blocks. A block stands for neighbouring batches with about 256 KiB of records:
  *
  *    0  i64  the offset after its last batch
- *    8  u32  bytes of the Bloom filter, a multiple of 8. Without any, the block may have every record
+ *    8  u32  bytes of the Bloom filter, a multiple of 8. If 0, the block may match any filter
  *   12       the Bloom filter
  *
- * Its items are the key of each record, the subject, and each token of the subject together with its position, so that
- * a wildcard pattern can be looked up by its literal tokens.
+ * The items in the Bloom filter are the key of each record, the subject, and each token of the subject together with
+ * its position, so that a wildcard pattern can be looked up by its literal tokens.
  *
- * Invariants: a block admits the rules of every filter that one of its records passes. A Bloom filter has at most a
- * tenth of the stored bytes of its batches. Reading a summary is safe on arbitrary bytes.
+ * Invariants: if any record of a block passes a filter, `block_admits` returns true for that filter. A Bloom filter
+ * takes at most a tenth of the stored size of its batches. Reading a summary is safe on arbitrary bytes.
  */
 #ifndef LIFTBRIDGE_SUMMARY_H
 #define LIFTBRIDGE_SUMMARY_H
@@ -29,7 +29,8 @@
 #define SUMMARY_TOKENS 16 /* later tokens of a subject are not indexed */
 #define SUMMARY_RECENT 8192
 
-/* The item of a key is its hash. These two functions keep a subject or token with the same bytes distinct from it. */
+/* A key is entered into the Bloom filter as its plain hash. These two functions alter the hashes of subjects and
+ * tokens, so that they differ from that of a key with the same bytes. */
 static inline uint64_t subject_item(uint64_t hash) { return hash ^ XXH64_P1; }
 static inline uint64_t token_item(const uint8_t *token, size_t length, uint64_t place)
 {
@@ -37,8 +38,8 @@ static inline uint64_t token_item(const uint8_t *token, size_t length, uint64_t 
 }
 
 /*
- * Writes the items for the tokens of a subject, and returns their number. It skips the wildcards of a pattern, and
- * tokens that lie, with their dot, within the first `known` bytes.
+ * Writes the Bloom filter items for the tokens of a subject, and returns their number. Skips the wildcards of a
+ * pattern, and tokens whose closing dot is within the first `known` bytes, because those were already added.
  */
 static inline size_t token_items(const uint8_t *p, size_t length, size_t known, int is_pattern,
                                  uint64_t items[SUMMARY_TOKENS])
@@ -75,7 +76,7 @@ static inline void block_begin(summary_block *b)
     b->count = b->records = b->stored = 0;
     b->overflows = 0;
     memset(b->recent, 0, sizeof b->recent);
-    b->recent[0] = 1; /* item 0 belongs in this slot, and must not look as if it was added */
+    b->recent[0] = 1; /* otherwise the zeroed slot would make item 0 look like a repeat */
 }
 
 static inline void block_add(summary_block *b, uint64_t item)
@@ -197,7 +198,7 @@ static inline int block_admits_subjects(const block_ref *block, const filter_rul
     return rules->subjects.count == 0 && rules->patterns.count == 0;
 }
 
-/* Whether the block may have a record that passes. */
+/* Whether the block may contain a record that passes the filter. */
 static int block_admits(const block_ref *block, const filter_rules *rules)
 {
     return block->size == 0 || (block_admits_keys(block, rules) && block_admits_subjects(block, rules));

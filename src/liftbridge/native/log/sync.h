@@ -7,7 +7,7 @@
  * each file gets its own fdatasync.
  *
  * Invariant: the first error of a file is its result. The kernel reports a failed write only once for each descriptor.
- * syncfs does not use up that report, but sync_file_range does.
+ * After a syncfs, the next fdatasync still returns that error, but after a sync_file_range it does not.
  */
 #ifndef LIFTBRIDGE_SYNC_H
 #define LIFTBRIDGE_SYNC_H
@@ -95,7 +95,7 @@ static int dirty_data_is_below(unsigned long long most) {
            strtoull(strchr(dirty, ':') + 1, NULL, 10) + strtoull(strchr(writeback, ':') + 1, NULL, 10) <= most;
 }
 
-/* Calls sync_file_range for all files. Returns whether that has worked for each. */
+/* Calls sync_file_range for all files. Returns whether every call succeeded. */
 static int sync_ranges(sync_job *job, unsigned flags) {
     int worked = 1;
     for (size_t i = 0; i < job->count; i++) {
@@ -113,12 +113,12 @@ static int sync_together(sync_job *job) {
     if (job->count < SYNCFS_FILES || !syncfs_reports_errors() ||
         !dirty_data_is_below(job->count * SYNCFS_KIB_PER_FILE) || !share_file_system(job))
         return 0;
-    /* The first call reports a failure to allocate blocks, and the last a failure to write them. */
+    /* The first sync_ranges reports errors in allocating blocks, and the second reports errors in writing them. */
     if (!sync_ranges(job, SYNC_FILE_RANGE_WRITE) || syncfs(job->files[0].fd) < 0 ||
         !sync_ranges(job, SYNC_FILE_RANGE_WAIT_BEFORE))
         return 0;
-    /* syncfs succeeds on a file system that an error has made read-only. And ext4 without a journal writes inodes after
-     * it has emptied the cache of the drive. One fdatasync covers both. */
+    /* One more fdatasync covers two gaps of syncfs: it reports success on a file system that an error has made
+     * read-only, and on ext4 without a journal it writes inodes only after flushing the drive's cache. */
     job->files[0].error = sync_data(job->files[0].fd);
     return job->files[0].error == 0;
 }
@@ -172,7 +172,7 @@ static int sync_start(int jobs, int results) {
         return ENOMEM;
     pipes->jobs = jobs;
     pipes->results = results;
-    /* The main thread of Python handles signals. */
+    /* Block all signals in the new thread, because Python's main thread must handle them. */
     sigfillset(&all);
     pthread_sigmask(SIG_SETMASK, &all, &before);
     failed = pthread_create(&thread, NULL, sync_jobs, pipes);

@@ -64,7 +64,7 @@ cdef class SyncThread:
         """Wait for the sync, and return 0 or the errno for each file."""
         cdef sync_job* job = NULL
         cdef bytes pointer = os.read(self.results, sizeof(job))
-        assert len(pointer) == sizeof(job), "the thread has ended"
+        assert len(pointer) == sizeof(job), "the sync thread has exited"
         memcpy(&job, PyBytes_AS_STRING(pointer), sizeof(job))
         try:
             return [job.files[i].error for i in range(job.count)]

@@ -3,7 +3,7 @@
  *
  * All integers are little-endian. A batch is an 80-byte header and its records:
  *
- *    0  u32  magic. Zeros instead of it are the end of the data
+ *    0  u32  magic. Zeros here mark the end of the data
  *    4  u32  length of the batch with its header
  *    8  u32  CRC-32C of everything after this field, with the body
  *   12  u16  attributes: bits 0-2 codec of the body (0 none, 1 lz4, 2 zstd), 3 encrypted, 4 control,
@@ -24,9 +24,9 @@
  *   72  u32  CRC of the batch before this one in the log; 0 without one, or if it may have been removed
  *   76  u32  length of the records, before compression and encryption
  *
- * The two timestamps of the header never go back, because searches by time use them. Those of records go back if the
- * clock of a leader is set back. Until it catches up, the timestamps of the header are larger than those of the
- * records.
+ * The two timestamps of the header never go back, because searches by time use them. The timestamps of records do go
+ * back if the clock of a leader is set back. Until the clock catches up, the timestamps of the header are larger than
+ * those of the records.
  *
  * The body has the records, first compressed and then encrypted, if the attributes say so (log/batch_codec.py). The
  * checksum is that of the stored body, so a file can be checked without a key.
@@ -53,7 +53,8 @@
  *            value (3, unless empty), entries of headers (9)
  *
  * All subscribers get the same payload. The server only adds a few bytes before it, and two header entries after it:
- * "subject" and "reply". In protobuf, the last entry of a map counts, so these replace the same headers of a publisher.
+ * "subject" and "reply". In protobuf, the last entry of a map counts, so these two override a publisher's headers with
+ * the same names.
  *
  * Invariant: batch_check accepts a batch before anything except its length is used, and record_check accepts each
  * record. Both are safe on arbitrary bytes. Decompressed and decrypted bodies are checked in the same way.
@@ -198,7 +199,8 @@ typedef struct {
     uint64_t epoch;
 } batch_info;
 
-/* Encodes the header field at byte 70, rounding up. The value 65535 means that the count is unknown. */
+/* Encodes a count of unsynced records for byte 70 of the batch header, rounding up. The value 65535 means that the
+ * count is unknown. */
 static inline uint16_t unsynced_encode(int64_t records)
 {
     if (records < 32768)
@@ -207,7 +209,8 @@ static inline uint16_t unsynced_encode(int64_t records)
     return steps < 32767 ? (uint16_t)(32768 + steps) : 65535;
 }
 
-/* Decodes that field: returns the offset below which everything was on disk when the batch was written. */
+/* Decodes the count of unsynced records: returns the offset below which everything was on disk when the
+ * batch was written. */
 static inline int64_t unsynced_proof(uint16_t number, int64_t base_offset)
 {
     if (number == 65535)
@@ -221,7 +224,7 @@ static inline int64_t batch_next(const batch_info *info)
     return info->base_offset + info->last_delta + (info->attributes & BATCH_CONTROL ? 0 : 1);
 }
 
-/* Makes sure that the timestamps of the header do not go back. */
+/* Raises the header's timestamps to at least `latest`, so that they never decrease along the log. */
 static inline void raise_timestamps(batch_info *info, int64_t latest)
 {
     if (info->base_timestamp < latest)
@@ -319,7 +322,7 @@ typedef struct {
     uint32_t subject_at; /* in the payload */
     uint32_t reply_at;
     uint16_t subject_len, reply_len;
-    uint16_t numbered;   /* whether the payload follows a producer and a place */
+    uint16_t numbered;   /* whether a producer id and number precede the payload */
 } record_ref;
 
 static inline const uint8_t *field_skip(const uint8_t *p, const uint8_t *end, uint8_t tag, size_t length)
@@ -400,8 +403,8 @@ static inline int record_list_reserve(record_list *list, size_t more)
 
 /*
  * Adds the records of a checked batch with first <= offset < limit to the list, except those that have expired
- * at `now`. All of them were stored before `bound`. Returns NULL, or an error of the batch, in which case the
- * list is unchanged.
+ * at `now`. `bound` is a time before which all records were stored. Returns NULL, or an error message if the batch is
+ * invalid, in which case the list is unchanged.
  */
 static const char *batch_records(const uint8_t *records, const batch_info *info, int64_t first, int64_t limit,
                                  int64_t now, const clock_errors *clock, int64_t bound, record_list *list)
@@ -451,8 +454,8 @@ static int64_t batch_first_since(const uint8_t *records, const batch_info *info,
     return -1;
 }
 
-/* The time at which the last record expires. INT64_MAX if one never does, -1 for an invalid record. All of them were
- * stored before `bound`. */
+/* The latest expiry time of a batch's records: INT64_MAX if any never expires, -1 if any is invalid. `bound` is a time
+ * before which all records were stored. */
 static int64_t batch_last_expiry(const uint8_t *records, const batch_info *info, const clock_errors *clock,
                                  int64_t bound)
 {
@@ -505,7 +508,7 @@ static inline uint8_t *frame_write(uint8_t *out, const record_ref *ref, const ui
         *out++ = 0x08;
         out = varint_write(out, (uint64_t)ref->offset);
     }
-    if (prefix_len) /* an empty one may be NULL, which memcpy does not allow */
+    if (prefix_len) /* an empty prefix may be NULL, which memcpy does not allow */
         memcpy(out, prefix, prefix_len);
     out += prefix_len;
     memcpy(out, ref->payload, ref->payload_len);

@@ -4,7 +4,8 @@
  * Stored timestamps never change. The server knows in which periods the clock of this machine was wrong, and by how
  * much (log/clock.py).
  *
- * Invariant: if a timestamp can have two meanings, the later one counts. So no record expires too early.
+ * Invariant: if the clock showed the same time twice, a timestamp is taken to mean the later moment, so that no record
+ * expires too early.
  */
 #ifndef LIFTBRIDGE_CLOCK_H
 #define LIFTBRIDGE_CLOCK_H
@@ -24,7 +25,7 @@ typedef struct {
     clock_error errors[CLOCK_ERRORS_MAX];
 } clock_errors;
 
-/* The time at which a record was stored, by the current clock. At most `bound`. */
+/* Corrects a record's timestamp for the known clock errors. The result is at most `bound`. */
 static inline int64_t clock_stored(const clock_errors *clock, int64_t timestamp, int64_t bound)
 {
     int known = bound > INT64_MAX - CLOCK_TOLERANCE || timestamp <= bound + CLOCK_TOLERANCE;
@@ -42,7 +43,7 @@ static inline int64_t clock_stored(const clock_errors *clock, int64_t timestamp,
     return known ? stored : bound;
 }
 
-/* The time at which a record expires, by the current clock. */
+/* Corrects a record's expiry time by the same amount as its timestamp. */
 static inline int64_t clock_expiry(const clock_errors *clock, int64_t timestamp, int64_t expiry, int64_t bound)
 {
     int64_t moved = clock_stored(clock, timestamp, bound), corrected;

@@ -5,8 +5,8 @@
  * The rules see a message as subscribers do: a missing key is an empty one, "subject" and "reply" are headers, and of
  * two headers with one name the last counts. protocol/filters.py has the same rules in Python.
  *
- * Keys and subjects without wildcards are found by their hash in a sorted list, so their number hardly matters, and no
- * choice of them makes the search slow.
+ * Keys and subjects without wildcards are found by their hash in a sorted list, so a lookup takes logarithmic time,
+ * whichever keys and subjects a client chooses.
  *
  * Invariant: all functions are safe on arbitrary bytes.
  */
@@ -143,7 +143,7 @@ static inline int subject_passes(const filter_rules *filter, const uint8_t *subj
 
 /* The locations of a message's headers. */
 typedef struct {
-    const uint8_t *fields, *end; /* fields of protobuf, among them the entries of the headers */
+    const uint8_t *fields, *end; /* encoded protobuf fields, including the header entries */
     filter_field subject, reply;
 } filter_headers;
 
@@ -164,7 +164,8 @@ static inline int header_find(const filter_headers *headers, const filter_text *
     while ((p = filter_field_read(p, end, &entry)) != NULL) {
         if (entry.tag != TAG_HEADERS)
             continue;
-        /* An entry is stored as its publisher has encoded it: in any order, and perhaps without empty parts. */
+        /* A header is stored as its publisher encoded it, so name and value may be in either order, or
+         * omitted if empty. */
         filter_field its_name = {0, p, 0}, its_value = {0, p, 0};
         for (const uint8_t *q = entry.data; (q = filter_field_read(q, p, &field)) != NULL;) {
             if (field.tag == 0x0A)

@@ -40,7 +40,7 @@ enum { ARROW_NULLABLE = 2 };
 typedef enum {
     KIND_BOOL, KIND_INT32, KIND_INT, KIND_UINT, KIND_FLOAT, KIND_TIME, KIND_BYTES, KIND_TEXT, KIND_BASE64, KIND_JSON,
     KIND_LIST, KIND_MAP, KIND_STRUCT,
-    KIND_NUMBER,  /* a float that was inferred, which must not round integers */
+    KIND_NUMBER,  /* an inferred float column, which rejects integers that it would round */
     KIND_UNKNOWN, /* text for a field without a value in the sample: strings as they are, other values as JSON */
     KIND_SKIPPED, /* a known JSON field that has no column */
 } column_kind;
@@ -88,7 +88,7 @@ static void column_add_validity(column *c, bool valid)
     c->null_count += !valid;
 }
 
-/* End a row. Its bytes, or its items in the child, were appended before. */
+/* Ends a row. The caller has already appended its bytes, or its items to the child column. */
 PER_FIELD void column_end_row(column *c, bool valid)
 {
     if (LAYOUTS[c->kind].has_offsets) {

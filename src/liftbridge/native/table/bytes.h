@@ -25,7 +25,8 @@ typedef struct {
     bool *failed;
 } buffer;
 
-/* Most names and values are short. For those, two words that may overlap are faster than a call of memcmp or memcpy. */
+/* Most names and values are short. For those, handling the first and last few bytes as two possibly overlapping machine
+ * words is faster than calling memcmp or memcpy. */
 PER_FIELD bool bytes_equal(const uint8_t *a, const uint8_t *b, size_t size)
 {
     if (size > 16)
@@ -86,7 +87,7 @@ __attribute__((noinline)) static bool buffer_grow(buffer *b, size_t more)
     return true;
 }
 
-/* Where `more` bytes can be written, or NULL. The writer adds what it has used to `size`. */
+/* Returns space for `more` bytes, or NULL if out of memory. The caller adds the bytes that it writes to `size`. */
 PER_FIELD uint8_t *buffer_room(buffer *b, size_t more)
 {
     return more < b->capacity - b->size || buffer_grow(b, more + 1) ? b->data + b->size : NULL;

@@ -59,14 +59,15 @@ static inline uint8_t json_escaped(uint8_t letter)
     }
 }
 
-/* The first byte that is a quote, a backslash, a control character or not ASCII, or one of the last seven. */
+/* Skips ordinary string bytes, eight at a time. Stops at a quote, a backslash, a control character or a non-ASCII byte,
+ * or when fewer than eight bytes remain. */
 PER_FIELD const uint8_t *json_skip_plain(const uint8_t *p, const uint8_t *end)
 {
 #if __BYTE_ORDER__ == __ORDER_LITTLE_ENDIAN__
     const uint64_t ones = 0x0101010101010101u;
     for (uint64_t word; end - p >= 8; p += 8) {
         memcpy(&word, p, 8);
-        /* Only such a byte borrows or has its top bit set, so the lowest bit of the result is exact. */
+        /* Set the top bit of each special byte. A borrow can also flag later bytes, but never an earlier one. */
         uint64_t found = word | (word - ones * ' ') | ((word ^ ones * '"') - ones) | ((word ^ ones * '\\') - ones);
         if ((found &= ones * 0x80))
             return p + __builtin_ctzll(found) / 8;
@@ -170,7 +171,7 @@ PER_FIELD bool json_next(json_items *items, int depth)
             return json_fail(items);
         p = json_space(p + 1, end);
     }
-    if (p < end && *p == '"') /* the most common values need no call */
+    if (p < end && *p == '"') /* skip strings and numbers inline, without calling json_skip */
         items->at = json_skip_string(p, end);
     else
         items->at = p < end && is_digit(*p) ? json_skip_number(p, end) : json_skip(p, end, depth + 1);
@@ -290,7 +291,7 @@ static void json_write_string(buffer *out, slice text)
 
 /* ---- numbers ---- */
 
-/* The digits of a number without its point, times ten to the power of `exponent`. */
+/* Returns the double nearest to `digits` * 10^`exponent`, ignoring any decimal point in `digits`. */
 static double json_round(slice digits, int64_t exponent, buffer *scratch)
 {
     /* strtod rounds correctly. The decimal point is removed, because its character depends on the locale. */
@@ -333,7 +334,7 @@ static inline bool json_double(slice value, buffer *scratch, double *result)
         if (is_digit(*q) && written < INT64_C(1) << 40)
             written = written * 10 + (*q - '0');
     exponent += end - p > 1 && p[1] == '-' ? -written : written;
-    if (whole < EXACT_IN_DOUBLE && exponent >= -22 && exponent <= 22) /* both are exact, so one rounding remains */
+    if (whole < EXACT_IN_DOUBLE && exponent >= -22 && exponent <= 22) /* exact operands, so only one rounding */
         *result = exponent < 0 ? (double)whole / powers[-exponent] : (double)whole * powers[exponent];
     else
         *result = json_round(digits, exponent, scratch);
@@ -342,7 +343,7 @@ static inline bool json_double(slice value, buffer *scratch, double *result)
     return !isinf(*result);
 }
 
-/* Whether a number is written as an integer, and is beyond the range in which a double has all integers. */
+/* Whether a number is written as an integer, and exceeds 2^53, above which a double may round it. */
 static inline bool json_is_large_integer(slice value)
 {
     size_t sign = value.at[0] == '-', digits = value.size - sign;
@@ -351,7 +352,7 @@ static inline bool json_is_large_integer(slice value)
            (digits > 16 || memcmp(value.at + sign, "9007199254740992", 16) > 0);
 }
 
-/* Converts a number to a 64-bit integer. Forms such as 3.0 and 1e3 are accepted while a double is exact. */
+/* Converts a number to a 64-bit integer. Forms such as 3.0 and 1e3 are accepted below 2^53. */
 static inline bool json_integer(slice value, bool is_signed, buffer *scratch, uint64_t *result)
 {
     bool negative = value.size && value.at[0] == '-';

@@ -105,7 +105,7 @@ static inline int frame_next(slice *rest, size_t limit, slice *body)
     return 1;
 }
 
-/* Whether an entry of the headers is exactly this name and a short value. `begin` is all bytes before its length. */
+/* Whether a header entry consists of `begin` (the encoded name and the value's tag) and a value below 128 bytes. */
 PER_FIELD bool entry_begins(slice entry, const char *begin)
 {
     size_t size = strlen(begin);
@@ -152,7 +152,8 @@ static int header_order(const void *left, const void *right)
 
 /* Put the headers of a message into `list`, sorted, each name once. False if one is invalid.
  *
- * `subject` and `reply` are left out: the server adds them to what it sends, and backups do not have them. */
+ * `subject` and `reply` are left out: the server adds these two headers on delivery, so messages from a
+ * backup lack them. */
 static inline bool message_headers(const message *m, buffer *list)
 {
     proto_field field, part;

@@ -1,7 +1,7 @@
 /* Appends messages to the columns of a table.
  *
  * Invariants: after each message, all columns of the table have the same length. A value that does not fit its column
- * becomes null, and is counted there.
+ * becomes null, and is counted in the column's `misfits`.
  */
 #ifndef LIFTBRIDGE_TABLE_ROWS_H
 #define LIFTBRIDGE_TABLE_ROWS_H
@@ -111,7 +111,7 @@ static inline bool rows_add_container(table_rows *t, column *c, slice value)
     return true;
 }
 
-/* Append a value that is not null. False if it does not fit; nothing was appended then. */
+/* Append a value that is not null. Returns false, and appends nothing, if it does not fit the column's type. */
 static inline bool rows_add_converted(table_rows *t, column *c, slice value)
 {
     slice text;
@@ -276,7 +276,7 @@ static inline void rows_add_message(table_rows *t, const message *m)
     t->root.length++;
 }
 
-/* Take the next message that passes the filter from whole gRPC messages. 0 at their end, -1 if one is invalid. */
+/* Reads the next message in `rest` that passes the filter. Returns 1, 0 at the end, or -1 for an invalid message. */
 static inline int rows_next_message(table_rows *t, slice *rest, message *m)
 {
     while (rest->size) {

@@ -32,7 +32,7 @@ cdef class PartitionRange:
         self.notice_follows = False
 
     def skip_to(self, int64_t offset):
-        """Continue at an offset. Returns the offsets of the span that this leaves out, as a range."""
+        """Move the read position forward to `offset`. Returns the range of offsets that were skipped."""
         cdef int64_t first = self.next_offset
         self._move(offset)
         return range(first, self.next_offset)
@@ -42,7 +42,7 @@ cdef class PartitionRange:
         self.done = self.done or self.next_offset > self.last
 
     def take(self, const uint8_t[::1] data not None):
-        """Return the gRPC messages in `data` that belong to the span, the number of bytes that are used up, and the
+        """Return the gRPC messages in `data` that lie in the range, the number of bytes consumed, and the
         ranges of offsets that the server has announced as removed.
 
         An incomplete message at the end is not consumed. A progress report from a server-side filter advances the
@@ -67,8 +67,7 @@ cdef class PartitionRange:
         return taken, data.shape[0] - rest.size, gaps
 
     cdef int _copy(self, slice_t* rest, uint8_t* out, size_t* size) noexcept nogil:
-        """Copy messages in the range to `out`. Returns 1 after a gap, 0 at the end, -1 or -2 for a bad
-        prefix or body."""
+        """Copy the range's messages to `out`. Returns 1 after a gap, 0 at the end, -1 (bad prefix) or -2 (bad body)."""
         cdef slice_t body
         cdef message m
         cdef int found
@@ -126,7 +125,7 @@ def frames_of_backup(const uint8_t[::1] encoded not None):
         if failed:
             raise MemoryError
         if not valid:
-            raise ValueError("a block is not valid protobuf")
+            raise ValueError("a block of the backup is not valid protobuf")
         return PyBytes_FromStringAndSize(<char*>out.data, out.size)
     finally:
         free(out.data)

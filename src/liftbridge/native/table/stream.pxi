@@ -63,8 +63,7 @@ cdef int _fill(stream_state* state, ArrowArray* out) noexcept with gil:
 
 
 cdef void _end(stream_state* state, bint interrupted) noexcept:
-    """Close and release the scan. An Arrow reader cannot propagate exceptions, so Ctrl-C is re-raised
-    after it returns."""
+    """Close the scan. Arrow readers cannot propagate exceptions, so Ctrl-C is raised after the reader returns."""
     scan = <object>state.scan
     Py_XDECREF(state.scan)
     state.scan = NULL
@@ -74,7 +73,7 @@ cdef void _end(stream_state* state, bint interrupted) noexcept:
         interrupted = True
     scan = None
     if interrupted:
-        PyErr_SetInterrupt()  # last, because a finalizer would swallow it
+        PyErr_SetInterrupt()  # do this last, because a finalizer would swallow the KeyboardInterrupt
 
 
 cdef void _forget(stream_state* state) noexcept with gil:
@@ -101,7 +100,7 @@ cdef int _get_next(ArrowArrayStream* stream, ArrowArray* out) noexcept nogil:
     cdef stream_state* state = <stream_state*>stream.private_data
     cdef int status
     memset(out, 0, sizeof(ArrowArray))
-    if state.status:  # an error must never look like the end
+    if state.status:  # repeat the error, so that the reader cannot mistake it for the end of the data
         return state.status
     if not call_enter():
         return EIO
@@ -113,7 +112,7 @@ cdef int _get_next(ArrowArrayStream* stream, ArrowArray* out) noexcept nogil:
 cdef const char* _get_last_error(ArrowArrayStream* stream) noexcept nogil:
     cdef stream_state* state = <stream_state*>stream.private_data
     if state.error == NULL:
-        return b"the table cannot be read: Python is ending, or memory is short"
+        return b"the table cannot be read: Python is ending, or there is not enough memory"
     return state.error
 
 
@@ -143,7 +142,7 @@ def stream_capsule(scan):
     cdef ArrowArrayStream* stream
     cdef stream_state* state
     if not isinstance(scan.rows, ArrowBatchBuilder):
-        raise TypeError("the scan has no rows")
+        raise TypeError("scan.rows must be an ArrowBatchBuilder")
     stream = <ArrowArrayStream*>calloc(1, sizeof(ArrowArrayStream))
     state = <stream_state*>calloc(1, sizeof(stream_state))
     try:

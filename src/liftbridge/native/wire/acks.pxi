@@ -7,7 +7,7 @@ cdef class AckRouter(SubscriptionSink):
 
     All inboxes of a server are `<prefix>.<slot>.<generation>`, followed by the call's own numbers. So one wildcard
     subscription is enough for all calls. When a slot is reused, the generation changes, so late acks do not reach
-    another call. The router is the owner of its sink.
+    another call. Unlike other sinks, the router is its own `owner`.
     """
 
     cdef bytes prefix
@@ -87,7 +87,7 @@ cdef class AckRouter(SubscriptionSink):
             call.lose(reason)
 
     def refuse_larger(self, size_t limit, str reason, str doubt, str behind) -> None:
-        """Fail the unacked messages larger than `limit`, after NATS refused one and ignored everything after it.
+        """Fail the unacked messages larger than `limit`, after NATS refused one as too large and dropped the rest.
 
         If there is exactly one such message, the later messages of its call fail with the error `behind`. If there are
         several, NATS may have accepted some of them, so `doubt` is appended to their errors.
@@ -105,8 +105,8 @@ cdef class AckRouter(SubscriptionSink):
                     call.refuse_larger(limit, reason + doubt, None)
 
     def refuse_subject(self, bytes subject, str reason, str doubt) -> None:
-        """Fail the unacked messages to a subject that NATS has refused. If others were acked since the last refusal,
-        NATS may have accepted some of them, so `doubt` is appended to their errors."""
+        """Fail the unacked messages to a subject that NATS has refused. If the stream has acked any message since the
+        last refusal, NATS may have accepted some of the failed ones too, so `doubt` is appended to their errors."""
         cdef PublishCall call
         cdef StreamRoute route
         cdef set concerned = set()
@@ -129,7 +129,7 @@ cdef class AckRouter(SubscriptionSink):
         for call in calls:
             call.touched = False
         for call in calls:
-            if self.slots[call.slot] == <PyObject*> call:  # otherwise an earlier callback has ended it
+            if self.slots[call.slot] == <PyObject*> call:  # an earlier callback may have closed the call
                 call.send_answers()
 
     cdef int add(

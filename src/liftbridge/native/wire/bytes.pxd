@@ -5,7 +5,7 @@ cdef extern from "native/shared/varint.h" nogil:
 
 cdef enum:
     LARGE_BUFFER = 1048576  # `bytes_clear` frees a buffer above this capacity
-    IDLE_BUFFER_BYTES = 4096  # the capacity that an empty buffer of a connection or stream keeps; thousands may be idle
+    IDLE_BUFFER_BYTES = 4096  # an empty buffer above this capacity is freed, as thousands of streams may be idle
 
 cdef struct ByteBuffer:
     uint8_t* data

@@ -7,7 +7,7 @@
 # - After `ended` is set, nothing is appended.
 # - Only `commit` sends positive acks and moves the high watermark of a leader. It sends an ack only when its ack policy
 #   and the sync policy are satisfied.
-# - Each commit serves or wakes the subscribers that wait for it (`commit_waiters.py`), before the acks leave.
+# - Each commit serves or wakes the subscribers that wait for it (`commit_waiters.py`), before it sends the acks.
 #
 # Uses: partition, progress
 
@@ -38,7 +38,7 @@ cdef class BatchCommitter:
     cdef object model, stream
     cdef uint64_t epoch
     cdef bint enough_in_sync
-    # One batch at a time is timed, from the read that brought it until its last ack is released.
+    # Ack latency is sampled for one batch at a time, from the socket read that received it until its last ack.
     cdef DurationHistogram ack_latency
     cdef int64_t timed_end  # the offset after the timed batch, or 0 if none is being timed
     cdef double timed_since
@@ -141,7 +141,8 @@ cdef class BatchCommitter:
         return 0
 
     cpdef int commit_stored(self) except -1:
-        """Commit what this replica has stored according to the sync policy, and request a sync of the rest."""
+        """Commit the messages that are as durable as the sync policy requires, and request a sync if
+        any are unsynced."""
         self.commit(self.log.synced_offset if self.replica.acks_need_sync else self.log.next_offset())
         if self.log.synced_offset < self.log.next_offset():
             self.replica.request_sync_of(self.log)
@@ -165,7 +166,7 @@ cdef class BatchCommitter:
         return self.release(offset, high_watermark + 1, high_watermark)
 
     cdef int release(self, int64_t leader, int64_t committed, int64_t high_watermark) except -1:
-        """Move the high watermark, and send the acks below these offsets, according to their ack policies."""
+        """Advance the high watermark, and send the LEADER acks below `leader` and the ALL acks below `committed`."""
         cdef bytes released
         self.replica.commit_times.note(high_watermark + 1, wall_clock())
         self.replica.advance(high_watermark)

@@ -11,7 +11,7 @@ cdef struct JobDelay:
 
 # Classify an entry of a headers map as DELIVER_AT_HEADER, DELAY_HEADER, EXPIRY_HEADER or 0, and set its `value`.
 cdef int timing_header(const ProtoField* entry, ProtoField* value) noexcept nogil
-# Return the delay of an encoded message whose headers are the field `number`. `now` is its timestamp, or 0 for
+# Return the delay of an encoded message whose headers are in protobuf field `number`. `now` is its timestamp, or 0 for
 # the current time.
 cdef JobDelay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, int64_t now) noexcept nogil
 # Return an error message if a delayed message would be removed before it is due, otherwise None.

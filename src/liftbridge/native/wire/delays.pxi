@@ -87,8 +87,8 @@ cdef int64_t read_two_digits(const uint8_t** p, const uint8_t* end, const char* 
 
 
 cdef int64_t days_before(int64_t year, int64_t month) noexcept nogil:
-    """Return the days from 1970 to the first of a month, which may be the 13th."""
-    if month < 3:  # years begin with March here, so that the leap day is the last
+    """Return the days from 1970 to the first day of a month. Month 13 is January of the next year."""
+    if month < 3:  # years begin with March here, so that the leap day is the last day of the year
         year, month = year - 1, month + 12
     return year * 365 + year // 4 - year // 100 + year // 400 + (153 * (month - 3) + 2) // 5 - 719468
 
@@ -133,7 +133,7 @@ cdef int64_t parse_deliver_at(const uint8_t* p, size_t length) noexcept nogil:
 
 
 cdef bint is_no_delay(const uint8_t* p, const uint8_t* end) noexcept nogil:
-    """Return whether a duration is zero or negative, which is normal for a delay that a publisher computed."""
+    """Return whether a duration is zero or negative, as when a publisher computes a delay to a past time."""
     cdef uint8_t highest = c"9" if p < end and p[0] == c"-" else c"0"
     if p < end and (p[0] == c"-" or p[0] == c"+"):
         p += 1

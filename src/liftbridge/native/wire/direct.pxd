@@ -3,7 +3,7 @@ cdef enum:
     MARK_BYTES = 43  # with tag and length
     MARKED_START = 31  # the prefix shared by a partition's copies: envelope header, tag, length, stream, partition
 
-# Take the producer number of another stream's copy from its mark, so that a resent copy is deduplicated.
+# Read the producer number from the mark of a NATS copy that another stream sent, so that a resent copy is deduplicated.
 cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept nogil
 
 
@@ -34,7 +34,7 @@ cdef class DirectPath:
     cdef CopyQueue copies
     cdef uint64_t producer
     cdef uint64_t number  # of the next copy
-    cdef uint64_t returning  # the number of the copy that has to return next
+    cdef uint64_t returning  # the number of the next copy that NATS should deliver back
     cdef ByteBuffer awaited  # the inbox of the last message through NATS, until it has arrived
     cdef size_t awaited_size
     cdef uint64_t generation  # `copies.generation` when the awaited message was sent
@@ -45,11 +45,11 @@ cdef class DirectPath:
     cdef bint admitted  # whether the owner of the sink takes the requests of the current read
 
     cpdef void close(self) noexcept
-    # Close the path until the message with this unique inbox has arrived through NATS.
+    # Close the direct path until the message with this unique inbox has arrived through NATS.
     cdef int await_arrival(self, const uint8_t* inbox, size_t length, size_t size) except -1
-    # Record that NATS delivered a message with this inbox, and open the path if it was the awaited one.
+    # Record that NATS delivered a message with this inbox, and open the direct path if it is the awaited message.
     cdef inline void arrived(self, const uint8_t* inbox, size_t length, int64_t now) noexcept nogil
-    # Record that NATS delivered a copy with this mark, and close the path if an earlier copy is missing.
+    # Record that NATS delivered a copy with this mark, and close the direct path if an earlier copy is missing.
     cdef inline void returned(self, const uint8_t* mark, int64_t now) noexcept nogil
     # Return whether NATS would deliver a message of this size now, as far as is known.
     cdef inline bint takes(self, size_t size, int64_t now) noexcept

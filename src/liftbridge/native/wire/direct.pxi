@@ -26,7 +26,7 @@ MAX_UNCONFIRMED_BYTES = UNCONFIRMED_LIMIT
 
 def copy_mark(bytes stream_id, uint32_t partition) -> bytes:
     """Return the bytes with which the NATS copy of every message of a partition begins."""
-    assert len(stream_id) == 16, "a stream is named by its UUID"
+    assert len(stream_id) == 16, "the stream id must be a 16-byte UUID"
     return MAGIC[:4] + b"\x00\x08\x00\x00\xe2\x44%c" % MARK_CONTENT + stream_id + partition.to_bytes(4, "little")
 
 
@@ -74,7 +74,7 @@ cdef class CopyQueue:
 
     cdef int send_soon(self) except -1:
         if self.data.length - self.sent >= MAX_UNSENT_COPY_BYTES:
-            # The socket would not take much more at once, so the rest would be copied again.
+            # Send now: the socket would not accept much more in one write, and the excess would have to be buffered.
             self.send()
         elif not self.due:
             self.due = True
@@ -112,8 +112,8 @@ cdef class CopyQueue:
         self.generation += 1
 
     cdef void drop_larger(self, size_t limit) noexcept:
-        """Remove the copies that exceed a lowered payload limit, because NATS would close the
-        connection on each attempt."""
+        """Drop the copies above NATS's payload limit, which may have been lowered since they were queued. NATS would
+        close the connection on every attempt to send one."""
         cdef uint8_t* p = self.data.data
         cdef uint8_t* end = p + self.data.length
         cdef uint8_t* line_end
@@ -163,7 +163,7 @@ cdef class DirectPath:
         bytes_free(&self.awaited)
 
     cpdef void close(self) noexcept:
-        """Close the path for a message that goes through NATS and whose arrival cannot be recognised."""
+        """Close the direct path, because a message is going through NATS and must not be overtaken."""
         self.is_open = False
         self.awaited.length = 0
 

@@ -56,5 +56,5 @@ cdef const uint8_t* envelope_payload(const uint8_t* data, size_t length, uint8_t
 cdef void get_numbered(const ProtoField* field, ProducerNumber* numbered) noexcept nogil
 cdef size_t numbered_size(const ProducerNumber* numbered) noexcept nogil
 cdef void put_numbered(ByteBuffer* b, const ProducerNumber* numbered) noexcept nogil
-# Pack the number and the count of unacked messages into 64 bits, as the log stores them.
+# Pack the producer number and the count of unacked messages into 64 bits, as the log stores them.
 cdef uint64_t number_place(const ProducerNumber* numbered) noexcept nogil

@@ -90,7 +90,7 @@ cdef int decode_message(const uint8_t* p, size_t length, Envelope* envelope, Byt
                 envelope.value = field.data
                 envelope.value_length = field.length
             elif field.number == 2:
-                # An empty key is no key.
+                # An empty key is treated as a missing key.
                 envelope.key = field.data
                 envelope.key_length = <Py_ssize_t> field.length if field.length else -1
             elif field.number == 9:

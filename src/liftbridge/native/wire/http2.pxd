@@ -57,7 +57,7 @@ cdef class ConnectionFlow:
     cdef public int64_t send_window  # how many bytes the client accepts
     cdef public size_t frame_size  # the maximum size of a frame for the client
     cdef readonly int64_t held  # bytes of requests that no handler has read
-    cdef public int64_t partial_bytes  # bytes of incomplete messages beyond the window, at most `max_partial_bytes`
+    cdef public int64_t partial_bytes  # bytes of incomplete messages whose window was returned early
     cdef public int64_t max_partial_bytes
     cdef public int64_t due_updates  # how many window updates the client may send before they count as a flood
     cdef public bint answered  # set whenever a frame of a call is sent; the owner resets it

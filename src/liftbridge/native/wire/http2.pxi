@@ -111,7 +111,7 @@ cdef class InboundStream:
             self.inbound.length -= self.start
             self.start = 0
         if bytes_reserve(&self.inbound, size) < 0:
-            raise MemoryError("no memory for what a client sends")
+            raise MemoryError("no memory to buffer data received from a client")
         put(&self.inbound, data, size)
         self.fresh += size
         self.padding += padding
@@ -177,7 +177,8 @@ cdef class InboundStream:
         return taken
 
     def drop(self) -> int:
-        """Remove everything. Returns the number of bytes, without those that `take_fresh` still has to return."""
+        """Discard the buffered data. Returns the number of bytes removed, excluding those that `take_fresh` has
+        not yet reported."""
         cdef size_t size = self.inbound.length - self.start - self.fresh
         bytes_free(&self.inbound)
         self.start = self.fresh = self.padding = 0
@@ -219,7 +220,7 @@ cdef class Http2FrameReader:
         view = PyMemoryView_GET_BUFFER(self.received)
         self.progress = False
         self.p, self.size, self.position, self.taken = <const uint8_t*> view.buf, view.len, 0, 0
-        if self.rest.length:  # only the frame that the last read has begun is copied
+        if self.rest.length:  # copy only enough bytes to complete the previous read's partial frame
             self.fill_rest(FRAME_HEADER)
             if self.rest.length >= FRAME_HEADER and (length := frame_length(self.rest.data)) <= self.max_frame_size:
                 self.fill_rest(FRAME_HEADER + length)
@@ -232,7 +233,7 @@ cdef class Http2FrameReader:
         if self.rest.length < wanted:
             count = min(wanted - self.rest.length, self.size - self.taken)
             if bytes_reserve(&self.rest, count) < 0:
-                raise MemoryError("no memory for what a client sends")
+                raise MemoryError("no memory to buffer data received from a client")
             put(&self.rest, self.p + self.taken, count)
             self.taken += count
         return 0
@@ -282,8 +283,7 @@ cdef class Http2FrameReader:
         raise StopIteration
 
     cdef int put_data(self, InboundStream stream, uint8_t flags, const uint8_t* data, size_t length) except -1:
-        """Append the payload of a DATA frame to a stream. Returns 0, with no effect, if Python has to
-        handle the frame."""
+        """Append a DATA frame's payload to a stream. Returns 0, with no effect, if Python must handle the frame."""
         cdef size_t size = length
         if flags & FLAG_PADDED:
             if length == 0 or data[0] >= length:
@@ -317,7 +317,7 @@ cdef class Http2FrameReader:
         cdef size_t left = self.size - self.position
         if left and not self.rest.length:
             if bytes_reserve(&self.rest, left) < 0:
-                raise MemoryError("no memory for what a client sends")
+                raise MemoryError("no memory to buffer data received from a client")
             put(&self.rest, self.p + self.position, left)
         if not self.rest.length and self.rest.capacity > IDLE_BUFFER_BYTES:
             bytes_free(&self.rest)
@@ -345,12 +345,13 @@ cdef class ConnectionFlow:
         self.full_window = reader.window
 
     cpdef int64_t send_room(self) noexcept:
-        """Return how many bytes of DATA may be written now: the minimum of window and buffer."""
+        """Return how many bytes of DATA may be written now: the smaller of the send window and the
+        free buffer space."""
         cdef int64_t room = self.account.write_room(self.writer.queued)
         return room if room < self.send_window else self.send_window
 
     cpdef bint hold(self, int64_t change) noexcept:
-        """Count bytes of requests that wait for a handler. Returns whether this connection holds too many."""
+        """Adjust the count of buffered request bytes. Returns whether this connection now exceeds its share."""
         self.held += change
         self.account.held += change
         return change > 0 and self.account.exceeds_share(self.held)
@@ -378,8 +379,7 @@ cdef class ConnectionFlow:
         return 0
 
     def respond(self, uint32_t stream_id, bytes head, bytes data, bytes trailers) -> None:
-        """Send a whole response: the header block, one DATA frame, and the trailers. The caller
-        has checked `send_room`."""
+        """Send a whole response: headers, one DATA frame and trailers. The caller has checked `send_room`."""
         cdef size_t size = 3 * FRAME_HEADER + len(head) + len(data) + len(trailers)
         cdef bytes frames = PyBytes_FromStringAndSize(NULL, size)
         cdef uint8_t* p = <uint8_t*> PyBytes_AS_STRING(frames)
@@ -391,10 +391,10 @@ cdef class ConnectionFlow:
         self.write(frames)
 
     cpdef int expect_updates(self, int64_t size, bint whole) except -1:
-        """Allow the client the window updates that it will send for `size` bytes of DATA.
+        """Exempt from flood detection the WINDOW_UPDATE frames that the client will send for `size` bytes of DATA.
 
-        A write of `whole` messages allows one however small it is. A write that the window cut short does not, so that
-        a client cannot keep the server busy with one-byte updates.
+        A write of `whole` messages always earns an exemption, however small it is. A small write that the window cut
+        short earns none, so that a client cannot keep the server busy with one-byte updates.
         """
         self.due_updates += 2 * whole + size // TYPICAL_WINDOW_UPDATE
         self.due_ping = True

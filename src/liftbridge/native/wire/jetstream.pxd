@@ -17,15 +17,16 @@ cdef struct PublishConditions:
     const uint8_t* named
     size_t named_length
 
-# Append the headers like `add_nats_headers`, and collect the conditions among them.
+# Append the headers like `add_nats_headers`, and collect JetStream's `Nats-Expected-` headers in `conditions`.
 cdef int add_conditional_headers(
     const uint8_t* block, size_t length, ByteBuffer* headers, PublishConditions* conditions,
 ) noexcept nogil
 # Return whether the value of a header is this number in decimal digits.
 cdef bint is_number(const NatsHeader* header, uint64_t expected) noexcept nogil
 # Append a JetStream-style ack or error. Returns -1 if out of memory. `stream` is the JSON-encoded stream name.
-# `sequence` is that of the message, or of the last one when the message was refused. `reason` explains ACK_UNKNOWN. For
-# UNSUPPORTED_HEADER it is the header, for WRONG_ID the id of the last message.
+# `sequence` is the message's sequence number, or that of the last stored message if it was refused. `reason`
+# is the error text for ACK_UNKNOWN, the header name for UNSUPPORTED_HEADER, and the id of the last stored
+# message for WRONG_ID.
 cdef int put_jetstream_ack(
     ByteBuffer* b, const uint8_t* stream, size_t stream_length, int error, uint64_t sequence, bint duplicate,
     const uint8_t* reason, size_t reason_length,

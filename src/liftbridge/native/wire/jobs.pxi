@@ -8,8 +8,9 @@
 def jobs_in(bytes frames not None):
     """Convert gRPC messages of type Message to encoded jobs. Raises ValueError if they are malformed.
 
-    Returns the encoded jobs, their offsets, the position of each job and of the end, and for each job with a delay its
-    offset, its timestamp, and the values of Liftbridge-Deliver-At and Liftbridge-Delay or None.
+    Returns (encoded, offsets, positions, delays). `positions` has the start of each job in `encoded`, and the end of
+    the last. `delays` has (offset, timestamp, Liftbridge-Deliver-At, Liftbridge-Delay) for each delayed job, with None
+    for a missing header.
     """
     cdef size_t size = len(frames), at = 0, length
     cdef bytes encoded = PyBytes_FromStringAndSize(NULL, size)

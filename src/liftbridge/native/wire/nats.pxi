@@ -79,8 +79,7 @@ cdef class SubscriptionSink:
         self, const uint8_t* subject, size_t subject_length, const uint8_t* reply, size_t reply_length,
         const uint8_t* data, size_t header_size, size_t size,
     ) except -1 nogil:
-        """Hold a message unchanged for later. `data` is the header block and the payload. Returns
-        whether it was held."""
+        """Hold a message for later. `data` is its header block and payload. Returns whether the message was held."""
         return 0
 
     cdef void reject(self) noexcept nogil:
@@ -90,7 +89,7 @@ cdef class SubscriptionSink:
         """Handle a message that the parser skipped because it begins with `mark`."""
 
     cpdef on_messages(self):
-        """Handle the new messages, if the sink is its own owner."""
+        """Handle the messages of a socket read. The parser calls this on `owner`, which may be the sink itself."""
 
 
 cdef class CollectingSink(SubscriptionSink):
@@ -188,7 +187,7 @@ cdef class NatsParser:
         self.sinks[sid] = <PyObject*> sink
 
     def detach(self, uint64_t sid) -> None:
-        """Remove the sink of subscription `sid`. Later messages of it are counted as unknown."""
+        """Remove the sink of subscription `sid`. Later messages for that subscription are counted as unknown."""
         cdef SubscriptionSink sink = self.by_sid.pop(sid)
         self.sinks[sid] = NULL
         self.forget(sink)
@@ -225,7 +224,6 @@ cdef class NatsParser:
         return 0
 
     def feed(self, data) -> None:
-        """Add a copy of `data`."""
         cdef Py_buffer view
         PyObject_GetBuffer(data, &view, PyBUF_SIMPLE)
         try:

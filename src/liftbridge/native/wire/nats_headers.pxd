@@ -1,5 +1,6 @@
 cdef enum:
-    # Joining values takes quadratic time. A message with more headers is stored without them, and a metric counts it.
+    # Limited because merging repeated headers takes quadratic time. A message with more headers is stored without any
+    # of them, and is counted in a metric.
     MAX_NATS_HEADERS = 128
 
 cdef struct NatsHeader:

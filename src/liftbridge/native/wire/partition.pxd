@@ -44,7 +44,7 @@ cdef class ReceiveCounters:
     cdef readonly uint64_t copies_dropped  # copies of messages that a leader had stored directly
     cdef readonly ReceiveCounters total
     cdef readonly StoredDelays delays
-    cdef readonly bint has_delays  # whether this partition, or any in this total, stored a delay
+    cdef readonly bint has_delays  # whether any counted partition has stored a delayed message
 
     # Internal to this part:
     cdef void delayed(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil
@@ -68,7 +68,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef size_t json_length
     cdef bytes stream
     cdef bytes base_subject
-    cdef bytes local_inboxes  # their prefix, None without `router`
+    cdef bytes local_inboxes  # the prefix of this server's ack inboxes; None without `router`
     cdef bytes internal  # prefix of the subjects of skipped messages
     cdef const uint8_t* internal_data
     cdef size_t internal_length

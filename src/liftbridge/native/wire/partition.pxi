@@ -29,8 +29,8 @@ cdef class AckQueue:
     """Encoded acks of one partition that wait until the log has synced or committed their offset.
 
     An ack is encoded as a complete NATS PUB command when its message is added to a batch. `release` returns the acks in
-    the order of their offsets, and adds the commit timestamp. `router` gets the acks for calls of this server directly,
-    so they do not pass NATS.
+    the order of their offsets, and adds the commit timestamp. Acks for publish calls on this server go straight to
+    `router`, bypassing NATS.
 
     Positions are counted from the first byte ever queued, and `base` is the position of data[0]. So they stay valid
     when released bytes are removed.
@@ -114,8 +114,7 @@ cdef class AckQueue:
         return released
 
     cdef bytes deliver(self, size_t first, size_t rest, int64_t now):
-        """Pass the local acks among the entries from `first` to `head` to `router`. Returns the other
-        acks (`rest` bytes)."""
+        """Give `router` this server's acks among entries `first` to `head`. Returns the other acks (`rest` bytes)."""
         cdef bytes others = PyBytes_FromStringAndSize(NULL, rest)
         cdef char* p = PyBytes_AS_STRING(others)
         cdef const uint8_t* data = self.data.data - self.base
@@ -239,14 +238,15 @@ cdef class PartitionSink(SubscriptionSink):
         stream, base_subject: the stream name and subject to put in acks.
         max_message_bytes: the largest accepted NATS payload.
         check_offsets: a message is stored only at the offset that it expects (optimistic concurrency control).
-        router: gets the acks for calls of this server.
+        router: gets the acks for publish calls on this server.
         known: the log's deduplication state. A message with a known id is not stored again. Its ack carries the offset
             of the original, and waits until all earlier messages are committed.
         json_name: the JSON-encoded stream name, or empty. If set, plain messages with a reply subject get
             JetStream-style acks, and their conditions are checked (jetstream.pxi).
         internal: messages on subjects with this prefix are skipped, so that a stream on `>` does not store the messages
             between servers. Streams whose subject begins with a wildcard need it.
-        mark: the result of `copy_mark` for this partition. Its copies are skipped.
+        mark: the result of `copy_mark` for this partition. NATS copies with this mark are skipped, because the
+            partition has already stored them.
 
     With a `path`, publish calls of this server add messages directly, if `admits` of the owner returns True. They call
     `on_messages` of the owner afterwards, as the parser does.
@@ -257,11 +257,11 @@ cdef class PartitionSink(SubscriptionSink):
     While `readonly`, every message is refused. `reason` says why the partition stores nothing, and negative acks
     contain it.
 
-    Messages get the current time. If the clock is set back by up to a second, as time servers do, they get the time of
-    the message before until the clock catches up. After a larger step, timestamps go back.
+    Messages get the current time. If the clock is set back by up to a second, as time servers do, they get the previous
+    message's time until the clock catches up. After a larger step, timestamps go back.
 
     While `holding`, messages are kept unchanged, up to MAX_HELD bytes, and refused beyond that. `take_held` returns
-    them in the NATS protocol, for subscription 1 of a parser here or on another server.
+    them as NATS protocol bytes with subscription id 1, to be replayed into a parser on this or another server.
     """
 
     def __init__(
@@ -411,7 +411,7 @@ cdef class PartitionSink(SubscriptionSink):
         return 0 < self.private_length < length and memcmp(subject, self.private_data, self.private_length) == 0
 
     cdef int other_stream_acks(self, const NatsHeader* expected, const uint8_t* subject, size_t length) except -1 nogil:
-        """Return whether a JetStream publisher expects another stream, which will send the ack."""
+        """Return whether the header Nats-Expected-Stream names another stream that will ack this message."""
         if not expected.value_length or bytes_equal(
             expected.value, expected.value_length, self.stream_data, self.stream_length
         ):
@@ -501,7 +501,7 @@ cdef class PartitionSink(SubscriptionSink):
             if status == 0:
                 self.counts.dropped_headers()
         if envelope.key_length < 0 and envelope.value == NULL:
-            envelope.value = payload  # only with a key, a missing value differs from an empty one
+            envelope.value = payload  # without a key, a missing value is stored as empty, not as a tombstone
         if envelope.ttl == TTL_NONE:
             envelope.ttl = self.ttl
         status = ACK_OK
@@ -546,7 +546,7 @@ cdef class PartitionSink(SubscriptionSink):
                 if refusal != NULL:
                     return self.refuse_number(&envelope, subject, subject_length, refusal, now)
             elif place == NUMBER_PASSED:
-                envelope.numbered.producer = 0  # later numbers are stored already, so store it without one
+                envelope.numbered.producer = 0  # later numbers are already stored, so store it unnumbered
         if status == ACK_OK and conditional:
             status = self.check_conditions(&conditions, offset)
         if status == ACK_OK and self.check_offsets and envelope.expected_offset not in (-1, offset):
@@ -580,7 +580,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.last_timestamp = now
         if self.headers.length:
             delay = find_delay(self.headers.data, self.headers.data + self.headers.length, 9, now)
-            # A job that was published to another stream on the same subject has been checked for that one.
+            # Ignore jobs published to another stream on the same subject: only that stream's retention matters to them.
             if delay.delay and not (enveloped and self.is_for_another(&envelope)):
                 self.counts.delayed(delay, offset, now)
         if envelope.numbered.producer:
@@ -608,7 +608,7 @@ cdef class PartitionSink(SubscriptionSink):
             number_copy(envelope.mark, &envelope.numbered)
 
     cdef int check_conditions(self, PublishConditions* conditions, int64_t offset) noexcept nogil:
-        """Check the conditions of a JetStream publisher against the last message, the one before `offset`."""
+        """Check a JetStream publisher's `Nats-Expected-` headers against the last stored message, at `offset - 1`."""
         if conditions.message_id.value_length and not self.known.window:
             conditions.unsupported = conditions.message_id
         if conditions.unsupported.value_length:
@@ -639,10 +639,11 @@ cdef class PartitionSink(SubscriptionSink):
         """Return why a message with this number cannot be stored, or NULL. `place` is the result of `find_number`."""
         if place == NUMBER_PASSED:
             return NUMBER_IN_DOUBT
-        if place == NUMBER_UNKNOWN and numbered.age:  # a first attempt is new regardless of the clock
+        if place == NUMBER_UNKNOWN and numbered.age:  # only a resent message can be a duplicate
             if not self.known.knows_since(now - <int64_t> numbered.age * 1000000):
                 return NUMBER_IN_DOUBT
-        # If the producer has no unacked older message, the missing numbers were acked and lost, or abandoned.
+        # Accept a gap in the numbers if the producer has no older unacked message, because it will never resend the
+        # missing ones. They were either acked and then lost, or abandoned.
         return NULL if place == NUMBER_NEXT or numbered.unacked == 0 else NUMBER_TOO_EARLY
 
     cdef void pass_number(self, const ProducerNumber* numbered, int64_t now) noexcept nogil:
@@ -665,8 +666,8 @@ cdef class PartitionSink(SubscriptionSink):
         self, Envelope* envelope, const uint8_t* subject, size_t subject_length, int64_t first, int64_t now,
         bint by_id,
     ) except -1 nogil:
-        """Ack a duplicate of the message at offset `first`. The ack is flagged as a duplicate only `by_id`, because a
-        client that numbers its messages knows which ones it resent."""
+        """Ack a duplicate of the message at offset `first`. The ack gets the duplicate flag only if the message id
+        matched (`by_id`). A client that uses producer numbers already knows which messages it resent."""
         self.counts.duplicate()
         if envelope.inbox_length and envelope.policy in (POLICY_LEADER, POLICY_ALL):
             if self.push_ack(self.commit_acks, envelope, subject, subject_length, first, now, by_id) < 0:
@@ -797,7 +798,7 @@ cdef class PartitionSink(SubscriptionSink):
         ) < 0 or bytes_reserve(b, envelope.inbox_length + self.answer.length + 64) < 0:
             return -1
         put(b, b"PUB ", 4)
-        # A refusal needs the inbox only.
+        # If this ack is later replaced with a negative one, only its inbox is needed.
         entry.inbox = entry.subject = entry.correlation = entry.payload = base + b.length
         entry.inbox_length = <uint32_t> envelope.inbox_length
         entry.subject_length = entry.correlation_length = 0
@@ -811,10 +812,9 @@ cdef class PartitionSink(SubscriptionSink):
         return 1
 
     cpdef bytes release(self, int64_t leader, int64_t committed, int64_t now):
-        """Return the acks of messages below these offsets, by ack policy, as NATS protocol bytes. `now` is the commit
-        timestamp.
+        """Return the LEADER acks below `leader` and the ALL acks below `committed`, as NATS protocol bytes.
 
-        Publish calls on this server have received their acks when this returns.
+        `now` is the commit timestamp. Acks for publish calls on this server are delivered directly instead.
         """
         cdef bytes released = b""
         if self.leader_acks.count > self.leader_acks.head:
@@ -827,7 +827,6 @@ cdef class PartitionSink(SubscriptionSink):
 
     @property
     def acks_wait(self) -> bool:
-        """Whether messages wait for an ack."""
         return self.has_acks()
 
     cdef inline bint has_acks(self) noexcept:

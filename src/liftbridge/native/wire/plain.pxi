@@ -6,8 +6,8 @@
 #
 #   Liftbridge-Copy-Of: <UUID of the stream>:<CRC-32C of the subject and the value>
 #
-# The stream drops messages with this header, because it stores their envelopes instead. The checksum ensures that a new
-# message is not dropped when a subscriber publishes it with the headers of a received one.
+# The stream drops messages with this header, because it stores their envelopes instead. A subscriber may reuse the
+# headers of a received copy for a new message. The checksum then does not match, so the new message is stored.
 #
 # Uses: bytes, nats_headers
 
@@ -36,7 +36,7 @@ cdef class PlainRoute:
     def __init__(self, bytes prefix not None, bytes stream_id not None):
         self.prefix = prefix
         self.mark = b"\r\nLiftbridge-Copy-Of: %s:" % stream_id.hex().encode()
-        assert len(self.mark) == PLAIN_MARK, "a stream is named by its UUID"
+        assert len(self.mark) == PLAIN_MARK, "the stream id must be a 16-byte UUID"
 
     cdef void put_prefix(self, ByteBuffer* b, size_t partition) noexcept:
         put(b, PyBytes_AS_STRING(self.prefix), len(self.prefix))

@@ -2,14 +2,15 @@
 #
 # One iteration of Trio's run loop costs more than a single message, and the next message often follows soon. So after
 # handling its events, the loop waits for more, unless Trio has a task to run, an expired deadline or a call from a
-# thread. It cannot see Trio's own sockets, nor threads that finish while it waits. So it also returns after IDLE_NS
-# without an event, and after SLICE_NS in any case. If waits time out, it backs off and leaves the waiting to Trio.
+# thread. While it waits, the loop cannot see Trio's own sockets or finishing threads, so it also returns to Trio
+# after IDLE_NS without an event, and after SLICE_NS in any case. If waits time out, it backs off and leaves the
+# waiting to Trio.
 #
 # Waking a CPU takes about as long as storing a message. While a publisher sends each message right after the
 # previous ack, the poller therefore spins, yielding to other processes, before it blocks. If a spin finds no
-# event, the poller skips spinning for twice as many waits as the last time, so other publishers and slow disks
-# cost little. Successful spins reduce this backoff only slowly, because a leader hears from its followers soon
-# even if the next message is far off.
+# event, the poller skips spinning for twice as many waits as the last time, so little CPU is wasted on slower
+# publishers and slow disks. A successful spin reduces this backoff only slightly, because it may have caught just a
+# follower's response, which does not mean that the next message will come soon.
 #
 # Uses: read_cycle
 
@@ -34,9 +35,10 @@ cdef enum:
     REPLICA_SPIN_NS = 600000
     SYNC_SPIN_NS = 400000
     MAX_BACKOFF = 63
-    # A spin that overruns by DISPLACED_NS has lost its CPU to a busy process, which a blocked poller would have
-    # preempted. Up to DISPLACED_BACKOFF waits without spinning follow. The backoff starts small, because the host of a
-    # virtual machine also takes the CPU now and then, and blocking does not help against that.
+    # A spin that overruns by DISPLACED_NS has lost its CPU to a busy process. Blocking is then faster, because
+    # a process that wakes up preempts a busy one, so the poller skips spinning for up to DISPLACED_BACKOFF
+    # waits. This backoff starts small, because a hypervisor also takes the CPU now and then, and blocking does
+    # not help against that.
     DISPLACED_NS = 1000000
     DISPLACED_BACKOFF = 255
 
@@ -95,7 +97,6 @@ cdef class EpollLoop:
         self.readers[fd] = (on_readable, read_cycle, on_end)
 
     def remove(self, int fd) -> None:
-        """Remove the reader of a descriptor."""
         poll_change(self.set, fd, self.interest(fd), self.interest(fd) & ~POLL_READ)
         del self.readers[fd]
 
@@ -125,7 +126,7 @@ cdef class EpollLoop:
         while count or self.resting:
             self.dispatch(events, count)
             if self.syncing or not count:
-                self.rest()  # uses the wait for the disk, and finishes before the acks that need the sync
+                self.rest()  # run the idle callbacks while the disk syncs, so that they do not delay the acks
             if idle_seconds is None or poll_now() >= until or (idle := idle_seconds()) <= 0:
                 break
             count = self.wait(events, <long> min(idle * 1e9, IDLE_NS), len(self.resting) > 0 and not self.lingers)
@@ -155,8 +156,7 @@ cdef class EpollLoop:
         return count
 
     cdef int spin_if_useful(self, PollEvent* events) noexcept nogil:
-        """Spin if a request, a replica's message or the end of a sync is expected soon. Returns the
-        number of events."""
+        """Spin if a request, a replica's message or the end of a sync is expected soon. Returns the event count."""
         if not self.syncing:
             if self.lingers:
                 return self.spin(events, REPLICA_SPIN_NS, &self.for_requests)

@@ -18,7 +18,7 @@ cdef inline int64_t wall_clock() noexcept nogil:
 
 @cython.final
 cdef class OffsetTimeline:
-    """The history of an advancing offset of a replica, such as the synced offset, for `liftbridge explain`.
+    """The times at which a replica's synced or committed offset advanced, for `liftbridge explain`.
 
     The times are kept only in memory. There is one entry per advance, however many messages it covers, and no time for
     an offset whose advance was not observed. A timeline has at most MAX_ENTRIES entries, and those beyond its
@@ -42,14 +42,14 @@ cdef class OffsetTimeline:
         return 0
 
     def continue_at(self, int64_t end) -> None:
-        """Forget the times of offsets from `end` on. Earlier offsets keep their times, or never get one."""
+        """Forget the times of offsets from `end` on. Earlier offsets without a time stay unknown."""
         while self.count and self.moves[self.count - 1].end > end:
             self.count -= 1
         self.end = self.moves[self.count - 1].end if self.count else 0
         self.note(end, 0)
 
     def time_of(self, int64_t offset) -> int:
-        """Return when an offset was passed, in ns since the epoch, or 0 if that is unknown."""
+        """Return when the tracked offset advanced past `offset`, in ns since the epoch, or 0 if that is unknown."""
         cdef size_t low = 0, high = self.count, middle
         while low < high:
             middle = (low + high) // 2
@@ -66,7 +66,7 @@ cdef class OffsetTimeline:
         if capacity > MAX_ENTRIES or self.capacity > shared_entries_left:
             self.count //= 2
             memcpy(self.moves, self.moves + self.count, self.count * sizeof(TimelineEntry))
-            self.moves[0].time = 0  # it covers the forgotten offsets now
+            self.moves[0].time = 0  # the first entry now also covers the dropped offsets, whose times are unknown
             return 0
         grown = <TimelineEntry*> realloc(self.moves, capacity * sizeof(TimelineEntry))
         if grown == NULL:
@@ -81,14 +81,14 @@ cdef class OffsetTimeline:
 cdef class TrafficMeter:
     """The message and byte rates of a partition in one direction. `now` is a time of the monotonic clock.
 
-    A meter keeps two readings, at least METER_SECONDS apart. So it needs no task, and an idle partition costs nothing.
+    The rates are computed on demand from two samples at least METER_SECONDS apart, so no background task is needed, and
+    an idle partition costs nothing.
     """
 
     def __init__(self, now=None):
         self.before.time = self.latest.time = time.monotonic() if now is None else now
 
     cpdef void add(self, int64_t messages, int64_t size, double now) noexcept:
-        """Count messages and their bytes."""
         if now - self.latest.time >= 2 * METER_SECONDS:  # there was no traffic in the last period
             self.latest = self.total
             self.latest.time = now - METER_SECONDS
@@ -116,7 +116,6 @@ cdef class EventTimes:
     """The first and the latest time of an event since the start of the server, in ns. 0 means never."""
 
     cpdef void note(self, int64_t now) noexcept:
-        """Record an event at `now`."""
         self.first = self.first or now
         self.latest = now
 
@@ -130,7 +129,6 @@ cdef class DurationHistogram:
         self.counts = [0] * (len(bounds) + 1)
 
     cpdef int note(self, double seconds) except -1:
-        """Count a duration."""
         cdef Py_ssize_t bucket = 0
         while bucket < len(self.bounds) and <double> self.bounds[bucket] < seconds:
             bucket += 1
@@ -186,7 +184,7 @@ cdef class ReplicaProgress:
         return 0
 
     def request_sync(self, log) -> None:
-        """Request a sync according to the policy. Even under `never`, some changes need one."""
+        """Request a sync as the sync policy requires. Rolled segments are synced even under the policy `never`."""
         self.request_sync_of(<LogAppender?> log.writer)
 
     cdef int request_sync_of(self, LogAppender log) except -1:

@@ -5,7 +5,7 @@ cpdef enum PublishObstacle:
     PAYLOAD_LIMIT  # the message exceeds the last known max_payload of NATS, which may have been raised
     QUOTA_EXCEEDED
 
-cdef uint64_t NO_NUMBER  # the message number of an inbox that has none
+cdef uint64_t NO_NUMBER  # stands for the message number if an ack inbox contains none
 
 cdef struct Destination:
     size_t stream  # the number of the stream in the call
@@ -49,12 +49,12 @@ cdef class PublishCall(InlineRequestHandler):
     cdef public QuotaMeter meter  # charges the messages to quotas; None without quotas
     cdef readonly PublishObstacle obstacle  # why the call has stopped at a request
     cdef readonly tuple blocked  # the stream, partition and correlation id of that request
-    cdef public bint limit_checked, inbox_checked  # set by the owner when it has dealt with these obstacles
+    cdef public bint limit_checked, inbox_checked  # set after handling PAYLOAD_LIMIT and ACK_INBOX_UNCHECKED
     cdef readonly bint failed  # whether any response was an error
     cdef readonly uint64_t acks_of_others  # the number of acks from other streams on the same subject
     cdef ByteBuffer other_name
     cdef StreamRoute subject_route  # see `use_subject`
-    cdef dict known  # by name: a route, None without a stream, or the text of a refusal
+    cdef dict known  # stream name -> its route, None if it does not exist, or a permission error text
     cdef uint64_t known_version
     cdef StreamRoute route  # the result of the last lookup
     cdef dict streams  # the numbers of the streams by name

@@ -3,7 +3,7 @@
 # `PublishCall.publish` runs the steps. Each step accepts a request, refuses it, or stops the call because it has to
 # wait for something. broker/api/publish_servicer.py does the waiting and then submits the same request again.
 #
-# Invariant: a request at which the call has stopped has had no effect, and has taken nothing from a quota.
+# Invariant: a request that has to wait has had no effect yet and has not been charged to a quota.
 #
 # Uses: bytes, grpc, ttl, delays, envelope, reasons, plain, request, read_cycle, stream, direct, partition, unacked,
 # quota, routes
@@ -35,8 +35,8 @@ cdef class PublishCall(InlineRequestHandler):
     A message whose partition has an open `DirectPath` goes to its sink instead of `upstream`, the connection to NATS.
 
     As an `InlineRequestHandler`, the call publishes requests inline, within the limits on outstanding messages.
-    Responses go straight to `outlet` if it is set and has room and `awaited` is false. Otherwise `owner.answered` is
-    called.
+    Responses are written straight to the HTTP/2 stream `outlet` if it is set and has room, unless `awaited` is true.
+    Otherwise `owner.answered` is called.
 
     A `unary` call has one message and at most one answer, and its request may name an ack inbox.
     """
@@ -76,7 +76,7 @@ cdef class PublishCall(InlineRequestHandler):
 
     @property
     def published(self) -> bool:
-        """Whether a message has passed all steps."""
+        """Whether this call has sent or stored at least one message."""
         return self.sent is not None
 
     @property
@@ -90,20 +90,21 @@ cdef class PublishCall(InlineRequestHandler):
         `plain_recorders` has the `PlainRoute` and the id of each partition with `nats-plain` that records the subject.
         """
         self.subject_route = StreamRoute(b"", subject, 1, False)
-        self.subject_route.acked = True  # unknown, so an error from NATS must say that the outcome is in doubt
+        self.subject_route.acked = True  # assume earlier acks, so that a NATS error reports the outcome as unknown
         if plain_recorders:
             self.subject_route.marks = b"".join([plain.mark for plain, _ in plain_recorders])
             self.subject_route.prefixes = [b"%s%d." % (plain.prefix, each) for plain, each in plain_recorders]
 
     def inherit(self, PublishCall template not None) -> None:
-        """Share the cached permissions and the meter of another call. None of these calls may wait for a quota."""
+        """Reuse the cached permissions and the quota meter of `template`. Calls that share a meter must not wait
+        for a quota."""
         self.permit, self.meter = template.permit, template.meter
         self.known, self.known_version = template.known, template.known_version
 
     # -- entering the pipeline
 
     def feed(self, frames, str failure=None) -> int:
-        """Publish whole gRPC messages with publish requests, up to an `obstacle`. Returns how many bytes were used.
+        """Publish the requests in `frames` until one has to wait (see `obstacle`). Returns the bytes consumed.
 
         If `failure` is given, waiting for the partition of the first request has failed, and that request gets
         `failure` as its error. Also stops before an invalid request, and raises ValueError if it is the first one.
@@ -285,7 +286,7 @@ cdef class PublishCall(InlineRequestHandler):
         layout.subject_length = len(route.subject) + (decimal_size(request.partition) + 1 if request.partition else 0)
         if request.inbox_length or (self.unary and not layout.waits):
             layout.inbox_length = request.inbox_length
-        else:  # a message without an ack needs an inbox too, because the leader may refuse it
+        else:  # even with ack policy NONE, the leader needs an inbox for a negative ack
             layout.inbox_length = len(self.inbox) + 1 + decimal_size(layout.stream)
             if layout.waits:
                 layout.inbox_length += 1 + decimal_size(self.unacked.next_number())
@@ -300,7 +301,7 @@ cdef class PublishCall(InlineRequestHandler):
         return 0
 
     cdef Py_ssize_t number_of(self, StreamRoute route) except -1:
-        """Return the number of a stream in this call."""
+        """Return the number that identifies a stream in this call's ack inboxes, assigning one if necessary."""
         cdef StreamName* grown
         cdef size_t capacity
         cdef object number = self.streams.get(route.name)
@@ -322,9 +323,9 @@ cdef class PublishCall(InlineRequestHandler):
         return self.count - 1
 
     cdef int send(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1:
-        """Append a PUB command with the request as a publish envelope, to the messages for NATS or to the copies."""
+        """Encode the request as a NATS PUB command. On the direct path, store it and queue the command as a copy."""
         cdef PartitionSink sink = route.sinks.get(request.partition) if route.sinks else None
-        # `DirectPath` recognizes a message by its inbox, but an inbox of the client need not be unique.
+        # `DirectPath` recognizes a message by its inbox, but an inbox that the client chose may not be unique.
         cdef bint traceable = layout.waits and not request.inbox_length
         cdef bint direct = (
             sink is not None and sink.path.is_open and not request.inbox_length
@@ -405,10 +406,10 @@ cdef class PublishCall(InlineRequestHandler):
             put_decimal(b, <size_t> self.unacked.next_number())
 
     cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1:
-        """Return whether a message of this size goes to the sink, whose path is open. If so, `store` has to follow."""
+        """Return whether a message of this size may take the sink's open direct path. If so, call `store` later."""
         cdef DirectPath path = sink.path
         if self.publishes.length:
-            return False  # its copy would overtake these messages
+            return False  # this message's NATS copy would overtake the unsent ones in `publishes`
         if self.filled is None:
             self.now = time.time_ns()
         if not path.takes(size, self.now):
@@ -437,8 +438,9 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int store(self) except -1:
         """Ask the owners of the sinks in `filled` to append the messages that were added directly.
 
-        All calls in a read cycle share a batch. The exception is a unary call that comes first: it gets its own batch,
-        because a response during the read spares it a stream object.
+        All calls in a read cycle share a batch. The exception is a unary call that is the first to store in its
+        cycle. Its batch is appended at once, because responding within the cycle avoids creating an HTTP/2 stream
+        object for the call.
         """
         cdef ReadCycle read_cycle
         cdef bint at_once
@@ -501,7 +503,7 @@ cdef class PublishCall(InlineRequestHandler):
         return 0
 
     cdef bint counts(self, uint64_t number, const uint8_t* stream, size_t length) noexcept nogil:
-        """Return whether an ack from `stream` counts for a message to the stream with this number."""
+        """Return whether `stream`, the sender of an ack, is the stream `number` to which the message was published."""
         if self.count == 0 or self.subject_route is not None:
             return True
         if number < self.count and length == self.names[number].length \

@@ -10,7 +10,7 @@ BURST_SECONDS = BURST
 
 @cython.final
 cdef class QuotaBucket:
-    """The token bucket of one client or stream. It is empty until `spent_until`, and `waiting` calls queue for it."""
+    """The token bucket of a client or stream. It is empty until `spent_until`. `waiting` counts the queued calls."""
 
     cdef readonly double spent_until
     cdef public int waiting
@@ -39,7 +39,6 @@ cdef class QuotaBuckets:
         return -1 if bucket.waiting else min(now - bucket.spent_until, BURST) * self.rate
 
     cpdef int charge_at(self, str owner, int64_t amount, double now) except -1:
-        """Take `amount` tokens from an owner's bucket."""
         cdef QuotaBucket bucket = self.buckets.get(owner)
         if bucket is None:
             bucket = self.buckets[owner] = QuotaBucket()
@@ -53,8 +52,8 @@ cdef class QuotaMeter:
     """The quota state of one publish call, which charges each message to the quotas of its client and its stream.
 
     If a quota is exhausted, `due` holds that quota, the owner and the amount. The call's task then queues for the
-    bucket, takes the amount, and calls `note_paid`. The rest of the batch may take up to one slice without queueing, so
-    that the task is not woken for each message.
+    bucket, takes the amount, and calls `note_paid`. The rest of the batch may then use up to `slice` more tokens
+    without queueing, so that the task is not woken for each message.
     """
 
     def __init__(self, tuple quotas not None, str client not None, clock):

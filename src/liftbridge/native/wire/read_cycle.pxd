@@ -19,7 +19,7 @@ cdef class ReadCycle:
 cdef class SendBuffer:
     cdef ReadCycle read_cycle
     cdef SocketCore connection
-    cdef BufferAccount account  # also counts `queued`, if it is set
+    cdef BufferAccount account  # the account to which the `queued` bytes are charged, or None
     cdef ByteBuffer data
     cdef bint due  # whether the end of the read cycle will flush this buffer
     cdef dict waiters

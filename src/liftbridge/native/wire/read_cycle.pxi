@@ -101,8 +101,8 @@ cdef class ReadCycle:
 cdef class SendBuffer:
     """The outgoing bytes of one connection.
 
-    Writing never blocks or fails: the writers limit the size, with `has_room` or flow control. A buffer can outlive
-    its connection and continue on another one, as that of a NATS connection does.
+    Writing never blocks or fails: writers must limit the buffer's size themselves, with `has_room` or flow control. A
+    buffer can outlive its connection: after a reconnect to NATS, it continues on the new connection.
     """
 
     def __cinit__(self, ReadCycle read_cycle not None, *args, **kwargs):
@@ -121,8 +121,7 @@ cdef class SendBuffer:
         return self.send(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
 
     def write_urgent(self, bytes data not None) -> None:
-        """Send bytes ahead of those that are queued behind a full socket, but never in the
-        middle of an earlier write."""
+        """Send `data` ahead of the bytes that wait for a full socket, but never inside an earlier write."""
         if self.connection is not None and self.connection.unsent.length:
             self.connection.send(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
         else:
@@ -130,8 +129,8 @@ cdef class SendBuffer:
 
     cdef int send(self, const uint8_t* data, size_t length) except -1:
         if length >= DIRECT_WRITE_BYTES and self.connection is not None and not self.connection.unsent.length:
-            # The queued bytes may end with the frame header of `data`. So `data` follows them to the connection even
-            # if they fill the socket; otherwise `write_urgent` could get between the two.
+            # The queued bytes may end with the frame header for `data`. Pass both to the connection, even if the socket
+            # fills up, so that `write_urgent` cannot insert bytes between the header and `data`.
             self.hand_over()
             return self.connection.send(data, length)
         if bytes_reserve(&self.data, length) < 0:
@@ -198,9 +197,9 @@ cdef class SendBuffer:
 cdef class BufferAccount:
     """The request and response bytes that all connections of a server buffer, and the limits on them.
 
-    Below a limit, a connection may use any part of it. Above the limit, only connections that hold more than an equal
-    share are refused. The total therefore stays below roughly the limit plus MIN_SHARE_BYTES per connection, and a
-    connection that holds little is never refused.
+    While the total is below its limit, any connection may buffer more. Above the limit, only connections that hold more
+    than their share are refused. The total therefore stays below roughly the limit plus MIN_SHARE_BYTES per connection,
+    and a connection that holds little is never refused.
     """
 
     def __init__(self, limits):

@@ -24,15 +24,14 @@ cdef enum:
     MAX_CACHED_REFUSALS = 256
 
 # Return the PublishAsyncError code of a negative ack, and set `text` to its message. `reason` is the text that
-# the leader wrote into the ack. The caller appends it to `text`, unless `length` is set to 0. Acks have few
-# error codes, so the cause is recognised by the wording of partition.pxi (invalid messages) and of the leader
-# role (a readonly partition).
+# the leader wrote into the ack. The caller appends it to `text`, unless `length` is set to 0. Most causes share the
+# code ACK_UNKNOWN, so invalid messages and readonly partitions are recognised by how `reason` begins.
 cdef int refusal_of(uint64_t error, const uint8_t* reason, size_t* length, const char** text) noexcept nogil
-# Return the reason of a PublishAsyncError whose message is `text` followed by `rest`.
+# Return the reason code of a PublishAsyncError whose message is `text` followed by `rest`.
 cdef const char* reason_code(int code, const char* text, const uint8_t* rest, size_t rest_length) noexcept nogil
 # Return the reason code for an Ack with the given `ackError` and `reason` fields, or NULL for a positive ack.
 cdef const char* reason_code_of_ack(uint64_t error, const uint8_t* reason, size_t length) noexcept nogil
-# Return the size of the encoded field. Reasons are shorter than 128 bytes.
+# Return the size of the encoded `reasonCode` field. Reason codes are shorter than 128 bytes.
 cdef size_t reason_code_size(const char* reason) noexcept nogil
-# Append the field, for which the caller has reserved `reason_code_size` bytes.
+# Append the `reasonCode` field, for which the caller has reserved `reason_code_size` bytes.
 cdef void put_reason_code(ByteBuffer* b, const char* reason) noexcept nogil

@@ -9,7 +9,7 @@ cdef class StreamRoute:
     cdef readonly bytes subject  # of partition 0; partition N has `subject.N`
     cdef readonly int partitions
     cdef readonly bint check_offsets  # optimistic concurrency control, which requires publishes to request an ack
-    cdef readonly bint internal  # whether only servers may publish; they do not use this route
+    cdef readonly bint internal  # whether clients are refused, because only servers publish to the stream
     cdef readonly dict sinks  # of the partitions that this server leads, for the direct path
     cdef readonly PlainRoute plain  # if set, subscribers get plain copies and envelopes go to private subjects
     cdef bytes marks  # for plain copies; None if subscribers get envelopes

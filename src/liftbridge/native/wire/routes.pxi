@@ -41,9 +41,9 @@ cdef class StreamRoute:
         return <int> number
 
     def mark(self, int partition, *, bint readonly, bint waiting) -> None:
-        """Change the state of a partition, also for calls that already know the route."""
+        """Set the state of a partition. Publish calls that have cached this route see the change too."""
         if not 0 <= partition < self.partitions:
-            raise IndexError(f"{self.name!r} has {self.partitions} partitions, not {partition}")
+            raise IndexError(f"stream {self.name!r} has no partition {partition}; it has {self.partitions} partitions")
         if self.flags == NULL:
             if not readonly and not waiting:
                 return
@@ -66,7 +66,6 @@ cdef class RouteTable:
         self.version = 1
 
     def put(self, StreamRoute route) -> None:
-        """Add or replace the route of a stream."""
         cdef StreamRoute before = self.routes.get(route.name)
         if before is not None:
             route.acked = before.acked
@@ -75,12 +74,10 @@ cdef class RouteTable:
         self.version += 1
 
     def remove(self, bytes name) -> None:
-        """Remove the route of a stream."""
         self.routes.pop(name, None)
         self.version += 1
 
     def get(self, bytes name):
-        """Return the route of a stream, or None."""
         return self.routes.get(name)
 
     def touch(self) -> None:

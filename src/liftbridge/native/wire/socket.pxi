@@ -9,13 +9,13 @@
 
 cdef enum:
     MAX_READ_BYTES = 524288
-    # The size of a read, unless the previous read returned this much. It limits how long one busy peer
-    # delays the others.
+    # The usual read size, which limits how long one busy peer delays the others. A read is larger only if the previous
+    # one returned at least this many bytes.
     SMALL_READ_BYTES = 65536
     TLS_RECORD_BYTES = 16384
     # The maximum number of bytes written to a memory BIO at a time, because a BIO never shrinks.
     TLS_SLICE_BYTES = 65536
-    # A read may also complete a record that the previous one has begun.
+    # The space for decrypted data. It exceeds a read, which may also complete a TLS record from the previous read.
     PLAINTEXT_BYTES = MAX_READ_BYTES + 2 * TLS_RECORD_BYTES
 
 
@@ -71,7 +71,7 @@ cdef class SocketCore:
             self.read_cycle.buffer = memoryview(mmap(-1, PLAINTEXT_BYTES + MAX_READ_BYTES, flags=MAP_PRIVATE))
         buffer = self.read_cycle.buffer
         target = <uint8_t*> PyMemoryView_GET_BUFFER(buffer).buf + offset
-        if self.session is None or not self.tls_input.pending:  # otherwise records came with the handshake
+        if self.session is None or not self.tls_input.pending:  # first decrypt TLS data left from the handshake
             with nogil:
                 count = read_file(self.fd, target, most)
             if count < 0 and (errno == EAGAIN or errno == EINTR):
@@ -83,7 +83,7 @@ cdef class SocketCore:
         return buffer[:count] if self.session is None else self.decrypt(buffer, offset, offset + count)
 
     cdef object decrypt(self, buffer, size_t position, size_t end):
-        """Decrypt the bytes of the buffer from `position` to `end` into its beginning."""
+        """Decrypt `buffer[position:end]`, and write the plaintext to the start of `buffer`."""
         cdef size_t size = 0, count
         while not self.at_eof:
             if not self.tls_input.pending:
@@ -99,8 +99,8 @@ cdef class SocketCore:
             else:
                 size += count
                 self.at_eof = count == 0  # close_notify
-        # TLS may have produced an alert or a key update. The reader is then called even without data,
-        # to apply back-pressure.
+        # Reading may make TLS send an alert or a key update. In that case, return an empty view rather than None, so
+        # that the caller runs and can stop reading if the send buffer is full.
         return buffer[:size] if self.send_tls_output() or size else None
 
     cdef void end_input(self, error):
@@ -159,8 +159,7 @@ cdef class SocketCore:
         self.output.notify()
 
     cdef ssize_t write_socket(self, const uint8_t* data, size_t length) except -1:
-        """Write to the socket and return the number of bytes it accepted. After an error, all bytes
-        count as accepted."""
+        """Return how many bytes the socket accepted. After a write error, all bytes count as accepted."""
         cdef ssize_t sent
         with nogil:
             sent = write_file(self.fd, data, length)

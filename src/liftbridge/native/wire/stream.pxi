@@ -4,7 +4,7 @@
 # Invariants:
 # - The receive window is replenished only for bytes that the handler has read, except while the handler waits for the
 #   rest of a message, which may be longer than the window. A stream thus buffers at most one window and one message.
-# - The bytes of a call also count for its connection, and those of a connection for the server.
+# - A call's buffered bytes also count towards the limits of its connection and of the server.
 #
 # Uses: grpc, read_cycle, http2
 
@@ -36,14 +36,13 @@ cdef class CallStream(InboundStream):
         self.id = stream_id
 
     def open_windows(self, int64_t send_window, int64_t receive_window) -> None:
-        """Set the initial windows."""
         self.send_window = send_window
         self.receive_window = self.full_window = receive_window
 
     # -- receiving --
 
     cpdef on_data(self):
-        """Count new DATA. Let `intake` handle it, or wake the handler if it waits for it."""
+        """Account for newly received DATA. If the handler task waits for it, pass it to `intake` or wake the task."""
         cdef int64_t size = self.fresh, padding = self.padding
         self.fresh = self.padding = 0
         if padding:
@@ -88,7 +87,7 @@ cdef class CallStream(InboundStream):
         return 0
 
     cpdef int give_back_ahead(self) except -1:
-        """Give back the window of an incomplete message, so that the client can send the rest."""
+        """Replenish the receive window for the buffered part of a message, so that the client can send the rest."""
         cdef int64_t size = self.inbound.length - self.start - self.ahead
         if not size:
             return 0
@@ -109,7 +108,7 @@ cdef class CallStream(InboundStream):
         return 0
 
     def release(self) -> None:
-        """Give back the window for bytes that the handler did not read."""
+        """Discard the bytes that the handler did not read, and return them to the connection's receive window."""
         cdef int64_t dropped, unread
         self.flow.partial_bytes -= self.ahead
         dropped = self.drop()
@@ -136,8 +135,8 @@ cdef class CallStream(InboundStream):
         return self.free_room()
 
     def send_at_once(self, bytes data not None) -> bool:
-        """Send whole messages if windows and buffer have space for all of them. Otherwise return False without any
-        effect: then use `send`. No other task may be sending."""
+        """Send whole messages if windows and buffer have space for all of them. Otherwise send nothing and return
+        False; the caller then uses `send`. No other task may be sending."""
         return self.put_at_once(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
 
     def flush(self) -> None:

@@ -18,14 +18,11 @@ cdef class UnackedMessages:
     cdef size_t base  # the position of correlations.data[0]
     cdef size_t waiting
 
-    # Return the number that the next message will get.
     cdef uint64_t next_number(self) noexcept
-    # Add the next message.
     cdef int add(self, const DecodedRequest* request, size_t stream, size_t size) except -1
     # Return a message that waits for its ack, or NULL.
     cdef SentMessage* find(self, uint64_t number) noexcept nogil
     # Remove a message because it was answered. Returns whether it was still waiting.
     cdef bint take(self, uint64_t number) noexcept nogil
-    # Remove all messages.
     cdef void forget(self) noexcept nogil
     cdef const uint8_t* correlation(self, SentMessage* message) noexcept nogil
