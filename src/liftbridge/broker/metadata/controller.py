@@ -287,7 +287,7 @@ class Controller:
                     if leads and not needs_upgrade:
                         return (await self._commit(operation)).take()
                 if needs_upgrade:
-                    await self.require_level(level_of(operation), "this")
+                    await self.require_level(level_of(operation), "this change")
                     deadline = max(deadline, trio.current_time() + CONTROLLER_TIMEOUT)
                     continue
                 # The controller commits the operation. Wait until it is applied here too.

@@ -297,12 +297,12 @@ class Replicator:
     async def _send(self, follower: FollowerLink) -> None:
         link = follower.link
         while True:
-            read_cycle = link.turns.next()
-            if read_cycle is None:
+            turn = link.turns.next()
+            if turn is None:
                 follower.wake = trio.Event()
                 await follower.wake.wait()
                 continue
-            key, size = read_cycle
+            key, size = turn
             followers = self._led.partitions.get(key)
             if followers is None:
                 link.turns.remove(key)
@@ -324,9 +324,9 @@ class Replicator:
         if follower is None:
             return  # the link was lost during this read cycle
         for _ in range(PARTITIONS_PER_SLICE):
-            if follower.wake.is_set() or (read_cycle := link.turns.next()) is None:
+            if follower.wake.is_set() or (turn := link.turns.next()) is None:
                 return
-            key, size = read_cycle
+            key, size = turn
             followers = self._led.partitions.get(key)
             if followers is None:
                 link.turns.remove(key)
