@@ -1,8 +1,9 @@
 """The leader epochs of a log: which epoch starts at which offset.
 
-An epoch starts at the first offset that can belong to it. That is where the log ended when its leader took
-over, and where the control batch of the epoch is. The list is read from the batches, segment by segment.
-Index files repeat it only as part of their summary, so no file can contradict the log.
+An epoch starts at the first offset that can belong to it. That is where the log ended when the epoch's leader
+took over, and where that leader wrote a control batch. The list of epochs is derived from the batches,
+segment by segment. Index files only cache it, so there is no separate epoch file that could contradict the
+log.
 
 Invariant: epochs increase, and their start offsets never decrease.
 """

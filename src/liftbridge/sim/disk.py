@@ -1,11 +1,11 @@
 """A simulated disk that loses what was not synced.
 
 A file is a sequence of records, the units in which its owner writes. A damaged record reads as `DAMAGED`,
-which stands for a wrong checksum. A process sees its own writes at once. What survives a crash depends on its
-kind:
+which stands for a wrong checksum. A process sees its own writes at once. What survives depends on the kind of
+crash:
 
-- **The process is killed**: nothing is lost, and nothing more becomes durable. Writes without a sync still
-  need one. So a process that starts has to sync what it reads before it relies on it.
+- **The process is killed**: nothing is lost, and nothing more becomes durable. Unsynced writes stay in the
+  page cache, so a restarted process has to sync the data that it reads before relying on it.
 - **The power fails**: each write after the last sync has reached the medium or not, in any combination. A
   lost record before a kept one is a hole, and the last kept one may be incomplete. Both read as `DAMAGED`. A
   replaced file is the old or the new one, never a mixture. If the replacement is lost, so are the later

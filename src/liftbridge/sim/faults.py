@@ -1,8 +1,8 @@
 """The fault scheduler that all simulated workloads share, and the faults that need no protocol knowledge.
 
-Each run enables a random subset of the faults of its profile, with random weights, because faults that all
-happen all the time mask each other. The fault `<name>` is injected by the method `_<name>`. Faults are drawn
-in the order of their names, so renaming one changes the run of every seed.
+Each run enables a random subset of the faults of its profile, with random weights, because faults would mask
+each other if all were always enabled. The fault `<name>` is injected by the method `_<name>`. Faults are
+drawn in the order of their names, so renaming one changes the run of every seed.
 
 Invariant: every fault can be repaired. After `heal`, the cluster has to work again.
 """

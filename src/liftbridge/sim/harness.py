@@ -36,7 +36,7 @@ class Simulation(ABC):
     PROCESS: ClassVar[str]  # what reports call a simulated process
     RECOVERY_TIMEOUT: ClassVar[int]
     POLL_INTERVAL: ClassVar[int]
-    SEED_OFFSET: ClassVar[int] = 0  # keeps the random numbers of different workloads apart
+    SEED_OFFSET: ClassVar[int] = 0  # gives each workload different random numbers for the same seed
     LIVENESS_LABEL: ClassVar[str] = ""  # the prefix of the violation when recovery times out
 
     def __init__(self, world: SimulatedWorld, profile: str) -> None:

@@ -1,7 +1,7 @@
 """Virtual time: a queue of future events.
 
-Times are whole microseconds, because sums of floats depend on their order. Events with the same time happen
-in the order in which they were scheduled, so a run has only one order.
+Times are whole microseconds, because floating-point sums depend on the order of addition. Events with the
+same time happen in the order in which they were scheduled, so a run has only one order.
 
 Invariant: time never goes back, and advances only in `run`.
 """

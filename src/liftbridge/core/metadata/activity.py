@@ -22,7 +22,7 @@ from liftbridge.proto.api_pb2 import ActivityStreamEvent
 
 
 def event_of(index: int, operation: Operation) -> ActivityStreamEvent | None:
-    """Return the event for an operation and its index, or None if it has none."""
+    """Return the activity event for the operation at Raft index `index`, or None if it causes no event."""
     match operation:
         case CreateStream(name=name, partitions=placements):
             created = api_pb2.CreateStreamOp(stream=name, partitions=range(len(placements)))

@@ -5,15 +5,15 @@ assignment therefore starts from the current one, hands out the unassigned parti
 partitions from heavily to lightly loaded members. It ends when no member has two partitions more than another
 member that could take one of them.
 
-Invariants, as long as the budget lasts (the first one always):
+Invariants (the last two hold only if the `RebalanceBudget` is not exhausted):
 - Every partition of a stream that a member wants belongs to exactly one member that wants it.
 - A member with a partition of a stream has, over all its streams, at most one partition more than any other
   member that wants that stream.
 - Members that want the same streams differ by at most one partition in each of these streams.
 
-Each move reduces the sum of squares of the members' partition counts, or keeps that sum and reduces the one
-per stream, so the process terminates. A budget limits it nevertheless, because members choose their streams
-and could create long chains of moves.
+Balancing terminates, because each move reduces the sum of squares of the members' total partition counts or,
+failing that, of their counts per stream. A budget still limits the work, because clients choose their streams
+and could cause very long chains of moves.
 
 The result depends on the arguments alone, and is part of the meaning of a stored operation. All brokers, and
 later versions that replay the journal, must compute the same assignment. If you change the result, give the
@@ -33,7 +33,7 @@ Share = Mapping[str, tuple[int, ...]]
 
 @dataclass
 class RebalanceBudget:
-    """The work limit for rebalancing in one operation. `left` members may still be examined."""
+    """The work limit for one group rebalance. `left` is the number of member checks that remain."""
 
     left: int
 

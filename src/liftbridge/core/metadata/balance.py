@@ -12,12 +12,13 @@ The goals, in this order:
 4. The partitions of one stream are spread over the brokers.
 5. Brokers are the preferred leader of equally many partitions. This moves no data.
 
-A broker that is down or drained gets no replicas, and keeps those that it has until it is removed. Only a
-removal moves a partition that has a replica on a broker that is down: moving its other replicas would not
-restore the lost copy, and might never end. A partition without a leader has no source to copy from.
+A broker that is down or drained gets no replicas, and keeps those that it has until it is removed. A
+partition with a replica on a broker that is down is moved only to remove a broker. Moving its other replicas
+would not restore the lost copy, and might never finish. A partition without a leader has no source to copy
+from.
 
 Invariants:
-- A step improves one goal and worsens none before it, so the plan ends.
+- A step improves one goal and worsens no goal of higher priority, so the plan ends.
 - No partition gets two replicas on one broker, and the number of its replicas stays the same.
 - Only as many replicas move as are needed to make brokers equal. Beyond that, two replicas swap places if
   this spreads a stream.
@@ -33,7 +34,7 @@ from typing import TypeAlias
 from liftbridge.core.metadata.brokers import Broker
 from liftbridge.core.metadata.model import PartitionKey, Stream
 
-# Partitions that change together: the replicas of each, the preferred leader first.
+# One step of a plan: the new replicas of each partition that it changes, the preferred leader first.
 Step: TypeAlias = Mapping[PartitionKey, tuple[str, ...]]
 
 
@@ -56,12 +57,12 @@ class ReplicaPlanner:
         self._numbers: dict[PartitionKey, int] = {}  # created on demand
         self._stream_of: list[int] = []
         self._replicas: list[tuple[str, ...]] = []
-        self._fixed: set[int] = set()  # partitions that only a removal changes
-        self._lost: dict[int, list[str]] = {}  # by moving partition, the dead replicas to replace
+        self._fixed: set[int] = set()  # partitions that move only to remove a broker
+        self._lost: dict[int, list[str]] = {}  # dead replicas to replace, per moving partition
         self._leaderless: set[int] = set()
         self._held: Counter[str] = Counter()
         self._gains: dict[tuple[str, str], int] = {}
-        # The partitions by broker and stream.
+        # The indices of the partitions on each broker, keyed by broker and then by stream.
         self._on: defaultdict[str, defaultdict[int, dict[int, None]]] = defaultdict(lambda: defaultdict(dict))
         dead = {broker.id for broker in brokers if not broker.alive}
         for number, stream in enumerate(streams):
@@ -141,7 +142,7 @@ class ReplicaPlanner:
     def replace(self, where: PartitionKey, broker: str) -> tuple[str, ...]:
         """Move a broker's replica to the best other broker, if any. Return the partition's replicas."""
         index = self._number(where)
-        if broker not in self._replicas[index]:  # it is moving away from there already
+        if broker not in self._replicas[index]:  # the replica is already leaving this broker
             broker = self._replicas[index][0]
         if place := self._place_for(index, broker):
             self._put(index, self._replaced(index, broker, place))
@@ -222,8 +223,9 @@ class ReplicaPlanner:
     def _best_to_move(self, old: str, new: str) -> int | None:
         """Return a partition that can move from one broker to another, of the stream that benefits most.
 
-        Streams are tried in rotation. The first one that gains as much as the previous move did is as good as
-        any other, so all streams are examined only once per rotation.
+        A stream's gain is how many more of its replicas `old` has than `new`. To avoid scanning all streams
+        for every move, they are tried round robin, and the search stops at the first one whose gain is at
+        least that of the previous move.
         """
         found: tuple[int, int, int] | None = None
         for stream in self._on[old]:
@@ -262,7 +264,7 @@ class ReplicaPlanner:
         return None
 
     def _swap_candidate(self, stream: int, old: str, new: str) -> int | None:
-        """Return a replica of another stream that can move without a worse distribution of that stream."""
+        """Return a partition of another stream that can move to `new` without unbalancing its stream."""
         for other in self._on[old]:
             if other != stream and self._count(old, other) > self._count(new, other):
                 index = self._movable(other, old, new)
@@ -271,8 +273,8 @@ class ReplicaPlanner:
         return None
 
     def _leader_steps(self) -> Iterator[Step]:
-        """Reorder replicas until each broker is the preferred leader equally often. If two brokers have no
-        common partition, the change goes through other brokers."""
+        """Reorder replicas until each broker is the preferred leader equally often. If two brokers share no
+        partition, leaderships are shifted along a chain of other brokers."""
         preferred: Counter[str] = Counter()
         passes: defaultdict[tuple[str, str], dict[int, None]] = defaultdict(dict)
         places = set(self.open)

@@ -1,8 +1,8 @@
 """Operations on brokers: registration, fencing and unfencing, removal, and the marks that operators set.
 
-Applying such an operation also changes all partitions of the broker. So one operation is one batch of
-changes, and none can be forgotten. The controller may suggest new leaders, because it knows more than the
-state, such as which replica has synced most. A suggestion that violates a rule is ignored.
+Applying such an operation also changes all partitions of the broker. These changes are therefore atomic, and
+no partition can be missed. The controller may suggest new leaders, because it knows more than the state, such
+as which replica has synced most. A suggestion that violates a rule is ignored.
 """
 
 from __future__ import annotations
@@ -43,8 +43,8 @@ class RegisterBroker:
         rack: "" for none.
         feature_level: the highest level that it supports.
         ended: how its last run ended. A replica that may have lost committed messages cannot lead before it
-            has caught up. After an unclean end, this does not apply to streams for which only synced messages
-            count as replicated.
+            has caught up. An unclean shutdown loses no committed messages of streams that fsync before they
+            commit.
         node_id: its Raft node id; a wiped disk gets a new one.
         lost: (stream UUID, partition id) of the replicas that cannot be read.
         returns: whether a removed broker may register again, as a new Raft node with empty storage.
@@ -190,7 +190,7 @@ class WithdrawReplicas:
 class OperatorMark(Enum):
     """An operator's mark on a broker, which persists across restarts."""
 
-    DRAINED = 1  # the broker leads only what no other can lead, and gets no new partitions
+    DRAINED = 1  # the broker gets no new partitions, and leads only if no other replica can
     REMOVED = 2  # like DRAINED, but its replicas also move away, and then it is unregistered
 
 

@@ -40,9 +40,9 @@ REMOVED_KEPT = 1024
 
 
 class BrokerState(Enum):
-    FENCED = 1  # it has just started or sends no heartbeats, and may not lead or join an ISR
+    FENCED = 1  # the broker has just started or sends no heartbeats, and may not lead or join an ISR
     ACTIVE = 2
-    DRAINING = 3  # it is about to stop: it follows, and leads only what no other broker can lead
+    DRAINING = 3  # the broker is about to stop, and leads a partition only if no other replica can
     REMOVED = 4  # it was removed permanently
 
 
@@ -145,8 +145,8 @@ class BrokerRegistry:
             return
         if record.epoch != operation.broker_epoch:
             raise _failed(
-                f"broker {operation.broker!r} has a newer registration, with epoch {record.epoch}; this was "
-                f"meant for epoch {operation.broker_epoch}"
+                f"broker {operation.broker!r} has a newer registration, with epoch {record.epoch}; the "
+                f"operation was meant for epoch {operation.broker_epoch}"
             )
         if isinstance(operation, DrainBroker) and not record.alive:
             raise _failed(f"broker {operation.broker!r} is fenced and leads nothing")
@@ -214,7 +214,7 @@ class BrokerRegistry:
             del self._by_id[broker]
 
     def encode(self) -> list[internal_pb2.BrokerRecord]:
-        """Return the encoded registry. Equal registries have equal encodings."""
+        """Return the registry as protobuf messages. Equal registries have equal encodings."""
         return [
             internal_pb2.BrokerRecord(
                 broker=record.id,

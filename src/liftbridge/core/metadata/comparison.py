@@ -5,9 +5,10 @@ lost since. A server often cannot detect such a loss itself, because a log that 
 that was never longer. The controller therefore asks all replicas where their logs end, and the one with the
 longest log leads, whether or not the metadata lists it as eligible.
 
-This loses no committed message. A log that ends in the same leader epoch as a complete log, and not earlier,
-contains that log. A log that ends in a later epoch was copied from the leader of that epoch, which had
-everything, and nothing was committed in that epoch without the complete replica.
+This loses no committed message. Suppose that replica R has every committed message, and that another log is
+chosen. If that log ends in the same leader epoch as R's, it is at least as long and so contains R's log. If
+it ends in a later epoch, it was copied from that epoch's leader, which had all earlier commits, and that
+epoch committed nothing that R lacks.
 
 Invariant: the wait for replicas is limited. After the timeout, an eligible replica leads without comparison.
 """
@@ -42,7 +43,7 @@ class LogEndPosition:
 
 
 def suffices(partition: Partition, positions: Mapping[str, LogEndPosition]) -> bool:
-    """Whether the known positions are enough to elect a leader.
+    """Whether enough replicas have reported their log ends to elect a leader.
 
     This is the case if all replicas have reported, or if the eligible replicas that have reported are a
     majority of all replicas.

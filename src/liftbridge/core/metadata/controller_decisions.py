@@ -9,28 +9,28 @@ The decisions:
 
 - A broker without a heartbeat for the session time is fenced. One that sends heartbeats again is unfenced.
   Applying these operations changes its partitions (`replicas.py`).
-- A broker that shuts down is drained: others take over its partitions, then it is fenced, so that no message
-  has to wait for it.
+- A broker that shuts down is drained: other brokers take over its partitions, and then it is fenced, so that
+  commits do not wait for its replicas.
 - A partition without a leader gets one as soon as a replica with every committed message is available.
-  If it has several replicas, their logs are compared first (`comparison.py`), and missing ones are awaited
-  for a while.
-- If no such replica is left, and the last known ones are all back, or the stream allows an unclean election,
-  the available replicas are asked for their positions (`wanted`, `stated`), and the most complete one leads.
-  An operator can force this for a stream that does not allow it (`force`).
+  If it has several replicas, their logs are compared first (`comparison.py`), and the election waits a
+  limited time for replicas that are down.
+- If no such replica is left, the available replicas are asked for their log ends (`wanted`, `stated`), and
+  the most complete one leads. This requires that all of `Partition.last_known` are back, that the stream
+  allows unclean elections, or that an operator forces the election (`force`).
 - Partitions move away from brokers that an operator has marked, and from replicas that are about to be
   removed, if another replica can lead.
-- Preferred leaders take over again, a few at a time, after they have been available for a while. One whose
-  followers could not fetch from it waits longer, because it may still be unreachable.
+- Preferred leaders take over again, a few at a time, after they have been available for a while. A broker
+  that its followers have reported as stalled waits longer, because it may still be unreachable.
 - A consumer group gets a new coordinator if the old one is gone or drained.
 
 Invariants:
-- A broker is not fenced within the session time after a heartbeat, unless it is shutting down and drained. A
-  new controller, or one that was paused itself, counts from its own start.
-- While a fence operation is pending, no heartbeat of that broker is confirmed. A confirmed heartbeat is a
-  lease, and the fence elects another leader.
+- A broker is not fenced within the session time after a heartbeat, unless it is shutting down and drained.
+  All session timeouts restart when a controller is elected or resumes after being suspended.
+- While a fence operation is pending, no heartbeat of that broker is confirmed. A confirmation would extend
+  the broker's leader lease while the fence elects other leaders.
 - At most one operation about a broker is pending, and at most one about the leader of a partition.
 - A broker that is silent or about to be fenced is not elected.
-- Every returned list has a maximum length. The rest is in the next one.
+- Every returned list has a maximum length. Whatever does not fit is returned by the next call.
 """
 
 from __future__ import annotations
@@ -65,11 +65,11 @@ _SUSPENDED_AFTER = 1 / 2  # a longer time without a call means that this control
 _PROPOSAL_TIMEOUT = 1.0  # until an operation with unknown outcome is proposed again
 _RETRY_DELAY = 1 / 8  # until a refused operation is proposed again
 _MIN_UPTIME = 4.0  # time that a broker must be active before leaderships move back to it
-_MAX_HEARTBEAT_AGE = 1 / 4  # for a broker to which a leadership moves back
-_STALL_PENALTY = 200.0  # no leadership moves back to a broker for so long after it was reported as stalled
+_MAX_HEARTBEAT_AGE = 1 / 4  # a leadership moves back to a broker only if its heartbeat is this recent
+_STALL_PENALTY = 200.0  # time after a stall report during which no leadership moves back to the broker
 _MOVE_INTERVAL = 1 / 8  # between two batches of moves back to preferred leaders
-_UNCLEAN_ELECTION_DELAY = 1.0  # wait for other replicas and their positions before an unclean election
-_COMPARISON_TIMEOUT = 1.0  # wait for the positions of other replicas before an eligible one leads
+_UNCLEAN_ELECTION_DELAY = 1.0  # time to wait for other replicas' log ends before an unclean election
+_COMPARISON_TIMEOUT = 1.0  # time to wait for other replicas' log ends before an eligible replica leads
 _DRAIN_TIMEOUT = 4.0  # time that a stopping broker waits for other replicas to be in sync
 
 # Validity of an operator's request for an unclean election, in units of the session timeout.
@@ -115,7 +115,7 @@ class _BrokerSession:
 
 @dataclass(slots=True)
 class _PendingProposal:
-    """An operation that `due` has returned.
+    """An operation that the controller has proposed and that has not taken effect yet.
 
     Attributes:
         kind: its type.
@@ -145,8 +145,9 @@ class ControllerDecisions:
     Each new controller creates a new instance, after it has applied all earlier operations. Sessions
     therefore start afresh, and the earlier silence of a broker does not count.
 
-    The answer to a confirmed heartbeat has the applied index of the state. It extends leases only at brokers
-    that have applied the state up to there, because a broker may have been fenced and unfenced in between.
+    The response to a confirmed heartbeat carries the controller's applied index. A broker extends its lease
+    only after it has applied the metadata up to that index, because it may have been fenced, and so have lost
+    its leaderships, without knowing it yet.
 
     Arguments:
         state: the metadata; read only.
@@ -226,7 +227,7 @@ class ControllerDecisions:
                 self._due_now = True
 
     def wanted(self) -> Mapping[str, Sequence[PartitionKey]]:
-        """Return the partitions by broker whose positions are needed and not yet known."""
+        """Return, for each broker, the partitions whose log ends it still has to report for an election."""
         self._refresh_partitions(self._last_poll)
         found: dict[str, list[PartitionKey]] = {}
         for where, (stream, partition) in self._pending_work.leaderless.items():
@@ -249,7 +250,7 @@ class ControllerDecisions:
                 self._due_now = True
 
     def forced(self, now: float) -> KeysView[PartitionKey]:
-        """Return the requested partitions that still have no leader and whose request has not expired."""
+        """Return the leaderless partitions for which an operator's forced election is still pending."""
         self._refresh_partitions(now)
         held = FORCED * self._session
         self._forced = {
@@ -334,7 +335,7 @@ class ControllerDecisions:
             if now < proposed.retry_at:
                 return None
             if proposed.unknown and proposed.kind is FenceBroker:
-                # A fence cannot be withdrawn.
+                # The earlier fence proposal may still be committed, so repeat it until it is.
                 return self._fence(record, now)
             del self._broker_proposals[record.id]
         if session is None or session.epoch != record.epoch or record.state is BrokerState.REMOVED:
@@ -352,7 +353,7 @@ class ControllerDecisions:
         return None
 
     def _admit(self, record: Broker) -> AdmitBroker | UnfenceBroker:
-        """Return the operation that unfences a broker, with a log comparison if it shares partitions."""
+        """Return the operation that unfences a broker. It defers elections if logs have to be compared."""
         shares = any(
             record.id in partition.replicas and len(partition.replicas) > 1
             for _, partition in self._partitions()
@@ -368,8 +369,8 @@ class ControllerDecisions:
     def _drained(self, record: Broker, session: _BrokerSession, now: float) -> bool:
         """Whether a stopping broker may be fenced now.
 
-        It must lead nothing that another broker could lead, and no partition may fall below its minimum ISR
-        while another replica could still join.
+        The broker must lead no partition that another broker could lead, and no partition may fall below its
+        minimum ISR while another replica could still join.
         """
         if session.leaving is None or record.state is not BrokerState.DRAINING:
             return False
@@ -523,7 +524,7 @@ class ControllerDecisions:
         electorate: CandidateRanking,
         now: float,
     ) -> tuple[str, ElectionMode]:
-        """Return the new leader, chosen from eligible replicas and those with longer logs; "" to wait."""
+        """Choose a leader among the eligible replicas and any with longer logs. "" means to keep waiting."""
         positions = {
             broker: position
             for broker, position in self._positions(where, partition).items()
@@ -531,8 +532,8 @@ class ControllerDecisions:
         }
         if self._compares(partition) and not suffices(partition, positions):
             begun = [self._sessions[each].begun for each in partition.replicas if each in self._sessions]
-            # A replica that has just returned may be complete, so it gets time to report. Repeated restarts
-            # do not extend this time without limit.
+            # A replica that has just restarted may have the longest log, so wait for it to report its log
+            # end. The wait is capped, so that repeated restarts cannot delay the election forever.
             since = max(min(begun, default=now), self._leaderless_since[where])
             until = min(
                 max([since, *begun]) + _COMPARISON_TIMEOUT * self._session,
@@ -560,7 +561,7 @@ class ControllerDecisions:
         whole = {each: position for each, position in fit.items() if not position.lost}
         unclean = stream.guarantees.unclean_election
         if where in self._forced:
-            # The wait for answers is limited.
+            # A forced election waits only a limited time for the replicas to report their log ends.
             if len(fit) < len(asked) and now < self._forced[where] + _UNCLEAN_ELECTION_DELAY * self._session:
                 return "", ElectionMode.FORCED
             return _longest_log(whole or fit), ElectionMode.FORCED
@@ -628,14 +629,14 @@ class ControllerDecisions:
                     return
 
     def _questioned(self, stream: Stream, partition: Partition) -> tuple[str, ...]:
-        """Return the replicas that report their positions for a partition without leader."""
+        """Return the replicas of a leaderless partition that are asked for their log ends."""
         alive = self._state.registry.alive
         if self._compares(partition) and any(map(alive, partition.elr)):
             return tuple(filter(alive, partition.replicas))
         return self._recovery_candidates(stream, partition)
 
     def _recovery_candidates(self, stream: Stream, partition: Partition) -> tuple[str, ...]:
-        """Return the replicas whose positions decide an election; empty if positions do not matter."""
+        """Return the replicas whose log ends decide an election that may lose data; empty if none is due."""
         brokers = self._state.registry
         if recoverable(partition, brokers):
             return partition.last_known
@@ -645,7 +646,7 @@ class ControllerDecisions:
         return tuple(each for each in partition.replicas if brokers.alive(each))
 
     def _positions(self, where: PartitionKey, partition: Partition) -> dict[str, LogEndPosition]:
-        """Return the reported positions that are valid for the current epochs of partition and brokers."""
+        """Return the log ends that were reported in the current partition epoch and broker epochs."""
         brokers = self._state.brokers
         return {
             broker: stated.position
@@ -658,7 +659,7 @@ class ControllerDecisions:
     # -- consumer groups
 
     def _coordinators(self, now: float) -> Iterator[Operation]:
-        """Replace the coordinators of groups that are not alive or are marked."""
+        """Replace group coordinators that are dead, or that an operator is draining or removing."""
         brokers = self._state.brokers
         staying = [broker for broker in brokers if self._stays(broker, now)]
         serving = [broker for broker in staying if brokers[broker].serves]
@@ -683,7 +684,7 @@ class ControllerDecisions:
     # -- the state
 
     def _refresh_partitions(self, now: float) -> None:
-        """Update the partitions without leader or with an unwanted one, if the state has changed."""
+        """Update the sets of partitions that need a new leader, if the metadata has changed."""
         if not self._pending_work.update():
             return
         leaderless = self._pending_work.leaderless
@@ -697,7 +698,7 @@ class ControllerDecisions:
                 yield stream, partition
 
     def _led(self) -> dict[str, int]:
-        """Return the number of partitions that each broker leads. The caller may change it."""
+        """Return a new dict with the number of partitions that each broker leads."""
         return {broker: self._state.load(broker).leaders for broker in self._state.brokers}
 
     def _retry_time(self, now: float) -> float:
@@ -705,7 +706,7 @@ class ControllerDecisions:
 
 
 def _done(proposed: _PendingProposal, record: Broker, in_sync: bool) -> bool:
-    """Whether a proposal about a broker has taken effect or is obsolete. `in_sync`: it is in some ISR."""
+    """Whether a proposal about a broker is applied or obsolete. `in_sync`: the broker is in some ISR."""
     if record.epoch != proposed.epoch or record.state is BrokerState.REMOVED:
         return True
     if proposed.kind in (UnfenceBroker, AdmitBroker):

@@ -6,9 +6,10 @@ Pure functions from one immutable partition to the next. The candidates, in this
 2. Eligible leader replicas (ELR, KIP-966). A replica that leaves the ISR while the ISR is too small to commit
    still has every committed message, and stays eligible until the ISR is large enough again. Its disk may
    have lost data since, so the controller first compares it with the other replicas (`comparison.py`).
-3. The most complete of the last known replicas, if both sets are empty because all members came back without
-   their unsynced messages. If there was one, it leads again by itself. If there were several, all have to be
-   active and report their positions (`most_complete`), as in KIP-966's balanced recovery.
+3. The most complete of the last known replicas, if the ISR and the ELR are empty because all their members
+   restarted and may have lost unsynced messages. A single last known replica is re-elected automatically. If
+   there are several, all have to be active and report their log ends (`most_complete`), as in KIP-966's
+   balanced recovery.
 4. Any replica, only if the stream or an operator allows it: the most complete one (`most_complete`).
 
 Cases 3 and 4 may lose committed messages. The partition records them (`unclean_epoch`).
@@ -17,7 +18,7 @@ Invariants:
 - A leader is alive (`Broker.alive`: active or draining) and in sync. Without a leader, the ISR is empty.
 - A leader epoch is the index of the operation that elected the leader, even if the same replica led before.
 - A replica that may lack committed messages is neither in sync nor eligible.
-- With `min_isr` in-sync replicas nobody else is eligible, because they commit without the others.
+- Once the ISR has `min_isr` members, the ELR is empty, because the ISR can commit without the other replicas.
 """
 
 from __future__ import annotations
@@ -138,7 +139,7 @@ def offline(partition: Partition, index: int, guarantees: Guarantees) -> Partiti
 
 
 def running(partition: Partition, index: int, guarantees: Guarantees) -> Partition:
-    """Return a paused partition after it resumes. It has no leader yet if its logs must be compared."""
+    """Return the partition as resumed. It stays leaderless if its replicas' logs must be compared first."""
     partition = partition._replace(paused=False)
     if not partition.compares_on_resume:
         return partition
@@ -206,8 +207,8 @@ def restarted(
 ) -> Partition:
     """Return the partition after a replica has restarted without loss, or the same object if unchanged.
 
-    The replica loses its leadership but stays in the ISR, so nothing is committed without it. If all replicas
-    restart and one does not return, the others therefore have every committed message.
+    The replica loses its leadership but stays in the ISR, so nothing is committed without it. So if all
+    replicas go down and one of them never returns, the others still have every committed message.
     """
     if partition.leader != broker:
         return partition

@@ -1,9 +1,10 @@
 """The erased messages of a partition, as the metadata remembers them.
 
-Each replica hides the remembered offsets and removes their messages from its files, whenever it gets them.
-The metadata must not grow without bound. So it forgets the oldest erasures, once every replica has confirmed
-that they are complete. Erasures are counted, and each log stores how many it has completed. A log with fewer
-than were forgotten is an old copy, and is replaced (`broker/partitions/eraser.py`).
+The metadata lists the erased offsets. Each replica hides the messages at these offsets and removes them from
+its files, even if it receives them only later. To keep the list bounded, the oldest erasures are forgotten
+once every replica has confirmed that it has completed them. Erasures are counted, and each log stores how
+many it has completed. A log that has not completed all forgotten erasures must be an outdated copy, and is
+replaced (`broker/partitions/eraser.py`).
 
 Invariants:
 - A partition remembers its latest `KEPT` erasures, and at most `MAX_REMEMBERED`.
@@ -21,7 +22,7 @@ from liftbridge.core.metadata.stream_operations import EraseMessages
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
 from liftbridge.util.quantities import INT64_MAX
 
-# Applying an operation depends on these numbers, so they never change.
+# Never change these limits: all versions must get the same result when they apply an operation.
 KEPT = 1000  # erasures that a partition remembers even after all replicas have completed them
 MAX_AT_ONCE = 1000  # offsets in one request
 MAX_REMEMBERED = KEPT + MAX_AT_ONCE
@@ -30,7 +31,7 @@ MAX_REMEMBERED = KEPT + MAX_AT_ONCE
 def check_offsets(offsets: Collection[int]) -> None:
     """Check the offsets of one request or operation. Raises MetadataError INVALID_ARGUMENT."""
     if not 1 <= len(offsets) <= MAX_AT_ONCE:
-        raise invalid(f"name between 1 and {MAX_AT_ONCE} offsets at a time, not {len(offsets)}")
+        raise invalid(f"specify between 1 and {MAX_AT_ONCE} offsets at a time, not {len(offsets)}")
     for offset in offsets:
         if not 0 <= offset < INT64_MAX:
             raise invalid(f"{offset} is not the offset of a message")
@@ -62,7 +63,7 @@ def _after(partition: Partition, operation: EraseMessages) -> Erasures:
     offsets = tuple(dict.fromkeys((*before.offsets, *operation.offsets)))
     if offsets == before.offsets:
         return before
-    # A replica may have been added since the others have confirmed.
+    # Ignore the confirmation if it does not cover every replica, since one may have been added meanwhile.
     confirmed = operation.confirmed if set(partition.replicas) <= set(operation.confirmed_by) else 0
     dropped = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
     return Erasures(offsets[dropped:], before.forgotten + dropped, max(before.end, max(offsets) + 1))

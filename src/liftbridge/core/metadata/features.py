@@ -53,9 +53,9 @@ EXPLICIT_UPGRADE_LEVEL = 5
 COMPARISON_LEVEL = 2
 # From this level on, the replicas of paused partitions stay in sync like others.
 PAUSED_REPLICATION_LEVEL = 4
-# From this level on, logs may have the numbers of producers.
+# From this level on, logs may contain producer sequence numbers, which deduplicate retried publishes.
 NUMBERS_LEVEL = 4
-# From this level on, leaders drop the copies of messages that a leader has stored directly.
+# From this level on, a leader ignores the NATS copy of a message that was already stored from a gRPC publish.
 MARKS_LEVEL = 4
 # From this level on, servers keep the state of queues and store their dead letters.
 QUEUES_LEVEL = 4
@@ -64,10 +64,11 @@ MIRRORS_LEVEL = 4
 # From this level on, mirrors follow the settings and consumers of their sources, and queues can be imported.
 FOLLOWING_LEVEL = 5
 
-# The releases that have raised the level, by their levels.
+# The first release that supported each feature level.
 _RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0"}
 
-# The features that are off below each level. A guarantee needs its level in effect, a feature only usable.
+# What each feature level enables. `_GUARANTEES` require the level to be in effect, whereas `_FEATURES` only
+# require it to be usable (`ClusterState.usable_level`).
 _GUARANTEES = {
     COMPARISON_LEVEL: "comparison of the logs before a restarted replica leads",
     NUMBERS_LEVEL: "exactly-once publishing and the direct path",
@@ -79,7 +80,7 @@ _FEATURES = {
     "state, settings and erasures",
 }
 
-# Every version supports the operations that are not listed.
+# The feature level that each operation type needs. Every version supports the types that are not listed.
 _LEVELS: dict[type[object], int] = {
     MarkBroker: 1,
     AddPartitions: 1,
@@ -106,7 +107,7 @@ def level_of(operation: Operation) -> int:
     if isinstance(operation, JoinGroup) and (operation.instance or operation.replaced):
         return 4  # earlier versions refuse a consumer that is a member already
     if isinstance(operation, WithdrawReplicas) and operation.leader_epochs:
-        return 1  # the first version ignored them
+        return 1  # the first version ignored `leader_epochs`
     if isinstance(operation, CreateStream) and operation.more_subjects:
         return 4  # earlier versions would record only the first subject
     if isinstance(operation, EditStream) and (operation.add_subjects or operation.remove_subjects):
@@ -181,7 +182,7 @@ def replicates_paused(brokers: Iterable[Broker]) -> bool:
 
 
 def _is_removed(operation: Operation, broker: Broker) -> bool:
-    """Whether the operation removes this dead broker, which then does not need to support it."""
+    """Whether the operation removes this dead broker, whose feature level then does not matter."""
     return (
         isinstance(operation, MarkBroker)
         and operation.mark is OperatorMark.REMOVED

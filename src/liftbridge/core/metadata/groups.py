@@ -2,18 +2,18 @@
 
 Each member subscribes to some streams, whose partitions are distributed among the members (`assignment.py`).
 Every change of the assignment gives the group a new epoch, the index of the operation that caused it. A
-member sends the epoch that it knows, and a rejection makes it fetch its assignment again.
+member includes the epoch in its requests. If that epoch is outdated, the request is rejected and the member
+fetches its assignment again.
 
 A `Group` is an immutable value. Only `ClusterState` changes `ConsumerGroupTable`, the table of all groups,
-when it
-applies an operation: a member joins or leaves, the coordinator changes, or a stream is created or deleted. So
-all brokers that have applied the same operations have the same assignments with the same epochs.
+when it applies an operation: a member joins or leaves, the coordinator changes, or a stream is created or
+deleted. So all brokers that have applied the same operations have the same assignments with the same epochs.
 
 Invariants:
 - The epoch of a new group is 0, as clients of the original server expect, and increases with each change.
 - A group has at least one member. It ends when the last one leaves.
 - Assignments are computed once, when the operation is applied, and are part of the snapshot.
-- A member still wants a stream after its deletion, and gets the partitions of a new stream with that name.
+- A member stays subscribed to a deleted stream, and is assigned partitions again if the stream is recreated.
 - Everything that clients can enlarge has a limit, and a request that exceeds it is refused as a whole.
 """
 
@@ -40,12 +40,11 @@ MAX_ID_BYTES = 256
 MAX_MEMBER_STREAMS = 500
 MAX_MEMBERS = 1_000
 MAX_GROUPS = 10_000
-# Limits over all groups: streams that members want, and assigned partitions. Together they bound the memory,
-# the size of the snapshot (some MB), and the time of one operation: 0.2 s with everything in one group, or
-# with every group waiting for one stream.
+# Cluster-wide limits on the members' stream subscriptions and on assigned partitions. They bound memory use,
+# the snapshot size (a few MB), and the time to apply one operation (0.2 s in the worst case).
 MAX_SUBSCRIPTIONS = 50_000
 MAX_ASSIGNED = 250_000
-# Number of members that balancing may examine for one operation: 0.1 s.
+# The number of members that a rebalance may examine for one operation, which takes about 0.1 s.
 BALANCING = 400_000
 
 
@@ -100,7 +99,7 @@ def check_ids(**ids: str) -> None:
 def check_join(group_id: str, consumer_id: str, streams: Collection[str]) -> tuple[str, ...]:
     """Check a request to join a group without the cluster state; MetadataError INVALID_ARGUMENT.
 
-    Returns the streams in the form that the operation needs.
+    Returns the stream names sorted and without duplicates, as `JoinGroup` requires.
     """
     check_ids(groupId=group_id, consumerId=consumer_id)
     if not streams:
@@ -109,7 +108,7 @@ def check_join(group_id: str, consumer_id: str, streams: Collection[str]) -> tup
     if len(wanted) > MAX_MEMBER_STREAMS:
         raise invalid(
             f"consumer {shown(consumer_id)} wants {len(wanted)} streams, at most {MAX_MEMBER_STREAMS} are "
-            "allowed; share them out among several groups"
+            "allowed; divide the streams among several groups"
         )
     return tuple(wanted)
 
@@ -135,20 +134,20 @@ def not_a_member(group: Group, consumer_id: str) -> MetadataError:
 def check_instance(group: Group, member: Member, instance: str) -> None:
     """Refuse a call from an earlier run of a member that has since been replaced.
 
-    Clients that send no instance get FAILED_PRECONDITION, as if the consumer were no member. Others get
+    Clients that send no instance id get FAILED_PRECONDITION, as if the consumer were not a member. Others get
     ABORTED.
     """
     if member.instance in ("", instance):
         return
     text = (
         f"another run of consumer {shown(member.consumer_id)} has taken its place in group "
-        f"{shown(group.group_id)}; end this one, or give each a consumerId of its own"
+        f"{shown(group.group_id)}; stop this process, or give each process a consumerId of its own"
     )
     raise MetadataError(MetadataCode.ABORTED if instance else MetadataCode.FAILED_PRECONDITION, text)
 
 
 def refused(text: str) -> MetadataError:
-    """Return the error for a request that does not fit the state of a group."""
+    """Return the error for a request that conflicts with the current state of a group."""
     return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
 
 
@@ -157,7 +156,7 @@ class ConsumerGroupTable:
 
     def __init__(self) -> None:
         self._groups: dict[str, Group] = {}
-        # Derived from the groups: the groups that want each stream, in the order of their first request.
+        # An index from each stream name to the groups that subscribe to it, in subscription order.
         self._wanting: dict[str, dict[str, None]] = {}
         self._coordinated: Counter[str] = Counter()
         self._subscriptions = 0
@@ -212,13 +211,13 @@ class ConsumerGroupTable:
         return self._put(_balanced(replace(changed, epoch=index), streams, RebalanceBudget(BALANCING)))
 
     def check_stream(self, name: str, partitions: int) -> None:
-        """Refuse a stream with more partitions than can be assigned to the groups that wait for its name."""
+        """Refuse new partitions if assigning them to the stream's groups would exceed `MAX_ASSIGNED`."""
         groups = len(self._wanting.get(name, ()))
         if groups and self._assigned + groups * partitions > MAX_ASSIGNED:
             raise _exhausted(
                 f"{groups} consumer groups wait for a stream named {name!r}, and {partitions} partitions for "
-                f"each are more than the {MAX_ASSIGNED} that may be assigned in all; choose fewer, or "
-                "another name"
+                f"each are more than the {MAX_ASSIGNED} that may be assigned across all groups; choose "
+                "fewer partitions, or another name"
             )
 
     def stream_changed(self, index: int, name: str, streams: Mapping[str, Stream]) -> None:
@@ -261,15 +260,15 @@ class ConsumerGroupTable:
             if name not in streams:
                 raise refused(f"there is no stream {shown(name)} to consume; create it first")
         if group is None and len(self._groups) >= MAX_GROUPS:
-            raise _exhausted(f"there are {MAX_GROUPS} consumer groups already; no more can begin")
+            raise _exhausted(f"there are {MAX_GROUPS} consumer groups already, which is the limit")
         if group is not None and member is None and len(group.members) >= MAX_MEMBERS:
             raise _exhausted(
                 f"group {shown(group.group_id)} has {MAX_MEMBERS} members already; no more can join"
             )
         if self._subscriptions + len(operation.streams) > MAX_SUBSCRIPTIONS:
             raise _exhausted(
-                f"the consumers of all groups want {MAX_SUBSCRIPTIONS} streams already, counted for each; "
-                "let some leave"
+                f"the consumers of all groups want {MAX_SUBSCRIPTIONS} streams already, counted for each "
+                "consumer; stop some consumers first"
             )
         new = sum(
             len(streams[name].partitions)

@@ -1,4 +1,4 @@
-"""Operations on mirrors. `CreateStream` creates one, and `mirrors.py` has the effects.
+"""Operations on mirrors. `CreateStream` creates a mirror, and `mirrors.py` applies these operations.
 
 All fail with NOT_FOUND like `DeleteStream`, and with FAILED_PRECONDITION if the stream is not a mirror.
 """
@@ -47,8 +47,8 @@ class FollowSource:
     Attributes:
         settings: all settings that the mirror is to have. None stands for the server's default.
         guarantees: those that follow from `settings`.
-        followed: the mirror's new copied state. Its `own` is used only if the mirror has no such state yet,
-            because an edit may have been applied since this operation was proposed.
+        followed: the new value of `Mirror.followed`. If the mirror already has one, it keeps its overrides
+            (`own`), because an edit may have changed them since this operation was proposed.
     """
 
     name: str
@@ -87,7 +87,7 @@ class PromoteMirror:
     Attributes:
         next_offsets: where the partitions end, by id. Everything below is committed.
         leader_epochs: the epochs of the leaders that reported these offsets.
-        state_ns: the time of the consumer state that the mirror has. 0 if none was copied.
+        state_ns: when the mirror's consumer state was copied from the source; 0 if it never was.
     """
 
     name: str

@@ -7,7 +7,7 @@ records these offsets, and makes the stream an ordinary one.
 Invariants:
 - All partitions of a mirror are readonly, and only a promotion changes that.
 - A mirror that has stopped never copies again, and neither does a partition that has diverged.
-- A setting that was chosen for the mirror does not follow the source until it is reset.
+- A setting that is overridden on the mirror is not copied from the source until the override is reset.
 - A promotion begins a new leader epoch in each partition. No epoch has both copied and new messages.
 """
 
@@ -31,7 +31,7 @@ from liftbridge.protocol.stream_settings import FIELDS
 
 
 def created(stream: Stream, mirror: Mirror) -> Stream:
-    """Return a new stream as a mirror."""
+    """Return a newly created stream with its mirror state set and all partitions read-only."""
     partitions = tuple(each._replace(readonly=True) for each in stream.partitions)
     return replace(stream, partitions=partitions, mirror=mirror)
 
@@ -64,7 +64,7 @@ def check_change(stream: Stream, operation: MirrorOperation) -> None:
     if isinstance(operation, PromoteMirror):
         epochs = tuple(each.leader_epoch for each in stream.partitions)
         if not mirror.stopped or epochs != operation.leader_epochs:
-            text = f"the leaders of mirror {stream.name!r} have changed since they were asked; ask again"
+            text = f"the leaders of mirror {stream.name!r} have changed during the promotion; ask again"
             raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
 
 
@@ -92,7 +92,7 @@ def changed(index: int, stream: Stream, operation: MirrorOperation) -> Stream:
 
 
 def edit_for(stream: Stream, operation: FollowSource) -> EditStream:
-    """Return the changes of the source that apply to a mirror."""
+    """Return the edit that applies the source's changed settings and subjects to a mirror."""
     before, after = mirror_of(stream).followed or Followed(own=operation.followed.own), operation.followed
     differing = {
         name: getattr(operation.settings, name)

@@ -33,14 +33,13 @@ class ChangeTimes:
         return ChangeTimes(self.first_ns or now_ns, now_ns)
 
 
-# Shared by all unchanged partitions, which are most of them.
+# One shared instance for the many partitions that were never paused or made read-only.
 NEVER = ChangeTimes()
 
 
 @dataclass(frozen=True, slots=True)
 class Guarantees:
-    """The settings that elections depend on. They are the same on all servers, independent of the
-    configuration.
+    """The stream settings that elections depend on, stored in the metadata so that all servers agree.
 
     Attributes:
         min_isr: nothing is committed with fewer in-sync replicas. A partition with fewer replicas than that
@@ -86,8 +85,8 @@ NO_ERASURES = Erasures()
 class Partition(NamedTuple):
     """A partition of a stream.
 
-    It is not a dataclass, whose `replace` takes six times as long: when a broker dies, thousands are replaced
-    at once.
+    This is a NamedTuple because `dataclasses.replace` takes six times as long as `_replace`, and thousands of
+    partitions are replaced at once when a broker dies.
 
     Attributes:
         id: its number in the stream, from 0.
@@ -149,8 +148,9 @@ class Partition(NamedTuple):
     def required_isr(self, guarantees: Guarantees) -> int:
         """Return the ISR size needed to commit: the stream's minimum ISR, capped by the replica count.
 
-        Replicas that a reassignment is adding do not count, unless a replica has left the ISR. That replica
-        may be eligible to lead, and nothing may then be committed without it.
+        The replica count normally excludes replicas that a reassignment is still adding. It includes them
+        while a former ISR member may be eligible to lead, because a lower minimum could allow commits that
+        this member lacks.
         """
         left = self.elr or self.last_known
         return min(guarantees.min_isr, len(self.replicas) - (0 if left else len(self.adding)))
@@ -170,7 +170,7 @@ class SourceCheck(NamedTuple):
     divergence: str = ""
 
 
-# In `Followed.own`: the mirror records other subjects than its source.
+# The entry in `Followed.own` which means that the mirror overrides its source's subjects.
 OWN_SUBJECTS = "subjects"
 
 
@@ -180,7 +180,7 @@ class Followed:
 
     Attributes:
         subjects: the source's subjects when last copied. Changes to them are applied to the mirror.
-        own: the settings that were chosen for the mirror, and so do not follow the source.
+        own: the names of the settings that the mirror overrides instead of copying them.
         state_ns: the consumer state is at least as recent as this time. 0 if it was never copied.
         all_state: whether the source exports all kinds of state. Older versions export only cursors.
         dead_letters: whether the mirror `<name>.dead` has the dead letters of this one.
@@ -236,7 +236,7 @@ class Stream:
         guarantees: the settings that elections depend on.
         mirror: the source that it copies; None for an ordinary stream.
         promoted_at: if it was a mirror, the next offsets of its partitions at the promotion.
-        promoted_state_ns: the time of the consumer state that it had then. 0 if none was copied.
+        promoted_state_ns: if it was a mirror, when its consumer state was last copied; 0 for never.
         after_deletion: index of the operation that deleted the previous stream of this name; 0 for none.
         more_subjects: further recorded subjects, which get the same partition suffixes.
     """
@@ -272,8 +272,7 @@ class Stream:
 
     @property
     def zero_subjects(self) -> tuple[str, ...]:
-        """The `<subject>.0` subjects of partition 0, for NATS's `partition()` mapping, which counts from
-        0."""
+        """The extra `<subject>.0` subjects of partition 0, which NATS's `partition()` mapping produces."""
         if not self.settings.nats_zero_suffix or len(self.partitions) == 1:
             return ()
         subjects = self.subjects
@@ -287,7 +286,7 @@ def is_unfinished(stream: Stream) -> bool:
 
 
 def subjects_of_request(request: api_pb2.CreateStreamRequest) -> tuple[str, ...]:
-    """Return the different subjects in a client's request. Without any, that is one empty subject."""
+    """Return the distinct subjects in a client's request, or `("",)` if it names none."""
     first = [request.subject] if request.subject or not request.moreSubjects else []
     return tuple(dict.fromkeys([*first, *request.moreSubjects]))
 
@@ -295,8 +294,8 @@ def subjects_of_request(request: api_pb2.CreateStreamRequest) -> tuple[str, ...]
 def settings_of_request(request: api_pb2.CreateStreamRequest) -> StreamSettings:
     """Return the settings in a client's request.
 
-    A wrapper message that is present counts, even with the value 0 or false. Strings have no wrapper, so an
-    empty one means that the setting is absent.
+    A setting is present if its protobuf wrapper message is, even with the value 0 or false. Strings have no
+    wrapper, so an empty one means that the setting is absent.
     """
     found: dict[str, Any] = {}
     for name, setting in FIELDS.items():
@@ -344,7 +343,7 @@ def encode_mirror(mirror: Mirror | None) -> internal_pb2.Mirror | None:
 
 
 def decode_mirror(message: internal_pb2.Mirror) -> Mirror | None:
-    """Decode the result of `encode_mirror`. An absent message has no source."""
+    """Decode the result of `encode_mirror`. Return None for an unset message, whose `source` is empty."""
     if not message.source:
         return None
     checks = tuple(

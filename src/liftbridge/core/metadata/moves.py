@@ -2,7 +2,7 @@
 
 Pure functions of the state. A request is accepted or refused as a whole, with the first error in it. New
 replicas get all messages before old ones are removed (`replicas.py`), so a move cannot lose any. A request is
-also refused if the controller would undo it, or if it could not end while a broker is down.
+also refused if the controller would undo it, or if a broker that is down would keep it from completing.
 
 The internal streams follow the size of the cluster automatically. They get more replicas when brokers join,
 up to a maximum, and fewer when a broker is removed and no other can replace it.
@@ -29,9 +29,9 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
 
-# Number of replicas that a broker gets at a time, because copying them competes with new messages.
+# The maximum number of replicas being copied to one broker at a time. Copying competes with live traffic.
 MOVES_PER_BROKER = 2
-# Number of partitions whose replicas only change their order, which is cheap.
+# The maximum number of partitions per operation. It can be high because merely reordering replicas is cheap.
 ORDERS_AT_ONCE = 64
 
 _NO_INTERNAL_STREAMS: Mapping[str, int] = MappingProxyType({})
@@ -109,7 +109,7 @@ def resized(
 def abandoned(
     state: ClusterState, broker: str, partitions: Iterable[tuple[Stream, Partition]]
 ) -> tuple[Reassignment, ...]:
-    """Return reassignments that replace a broker's replica by an empty one, where no replica is running."""
+    """For partitions with no running replica, reassign `broker`'s replica to another broker, empty."""
     layout = ReplicaPlanner(state.streams.values(), state.brokers.values())
     return tuple(
         Reassignment(
@@ -121,11 +121,11 @@ def abandoned(
 
 
 def check_not_balancing(state: ClusterState) -> None:
-    """Raise FAILED_PRECONDITION while the controller places replicas and leaders itself."""
+    """Raise FAILED_PRECONDITION during a cluster rebalance, which would undo manual changes."""
     if state.balancing:
         raise _failed(
-            "partitions are being spread evenly, which would undo this; wait with `liftbridge cluster status "
-            "--wait`, or run `liftbridge cluster rebalance --end`"
+            "partitions are being spread evenly, which would undo this change; wait with `liftbridge "
+            "cluster status --wait`, or run `liftbridge cluster rebalance --end`"
         )
 
 
@@ -198,7 +198,7 @@ def _within_move_limit(
 
     Later steps depend on earlier ones, so the list ends at the first step that exceeds the limit.
     """
-    # A move without a leader copies nothing, and must not hold up the others.
+    # A leaderless partition copies nothing, so its move does not count towards the limit.
     coming = Counter(broker for each in partitions.values() if each.leader for broker in each.adding)
     wanted: dict[PartitionKey, tuple[str, ...]] = {}
     for step in steps:
@@ -267,7 +267,7 @@ def _check_internal(state: ClusterState, stream: Stream, replicas: int, own: Map
 def _check_can_end(
     state: ClusterState, stream: Stream, partition: Partition, replicas: Sequence[str]
 ) -> None:
-    """Refuse to give up a running replica if too few of the remaining ones run to commit messages."""
+    """Refuse a move that drops a running replica and leaves too few running ones to commit messages."""
     down = [each for each in replicas if state.registry.known_dead(each)]
     gives_up = any(state.registry.alive(each) for each in partition.target if each not in replicas)
     if (

@@ -1,4 +1,4 @@
-"""The stored form of all operations: kind, layout version and body. Decodes messages between servers, too."""
+"""The stored form of metadata operations (kind, layout version and body), and shared decoding helpers."""
 
 from __future__ import annotations
 

@@ -76,10 +76,10 @@ class CreateStream:
     """The operation that creates a stream. Fails with ALREADY_EXISTS if the name is taken.
 
     The index of the operation becomes the leader epoch and the partition epoch of every partition. The ISR
-    has all replicas except those that are known to be fenced. Both follow from the operation, so it does not
-    contain them.
+    has all replicas except those that are known to be fenced. Epochs and ISR are computed when the operation
+    is applied, so it has no fields for them.
 
-    Attributes: as in `model.Stream`; `partitions` has the placement of each partition, by id.
+    Attributes: as in `Stream` of `model.py`; `partitions` has the placement of each partition, by id.
     """
 
     name: str
@@ -139,8 +139,8 @@ class DeleteStream:
     Attributes:
         stream_id: keeps a delayed request from deleting a later stream of the same name.
         request: 64 random bits, by which a caller that retries recognizes its own deletion.
-        noted: whether to remember the index of the deletion under the name, which distinguishes cursors in
-            the deleted stream from cursors in a later one.
+        noted: whether to record the index of this deletion under the stream's name. If the stream is
+            recreated, that index identifies the cursors that belong to the deleted stream.
     """
 
     name: str

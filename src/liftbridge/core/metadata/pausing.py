@@ -1,7 +1,7 @@
 """Applies the operations that pause and resume partitions, or make them read-only.
 
-Each of these operations names partitions, or none for all, and contains the time. A partition that already
-has the wanted state keeps its times, because they are those of changes, not of requests.
+Each of these operations names partitions, or none for all, and contains the time. A partition that is already
+in the requested state keeps its timestamps, which record changes rather than requests.
 
 Invariants:
 - The time of the first change never changes, and the latest one advances. Both survive snapshots. A pause

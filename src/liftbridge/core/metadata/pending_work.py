@@ -1,7 +1,8 @@
 """Finds the partitions that may need an action of the controller.
 
 Checking ten thousand partitions takes milliseconds, during which the event loop does nothing else, and the
-controller checks after every operation. So only streams that have changed since are checked. Pure.
+controller checks after every operation. So only the streams that have changed since the last check are
+examined.
 
 Invariant: after `update`, the result is what a check of all partitions would find, except for the order.
 """
@@ -17,7 +18,7 @@ from liftbridge.core.metadata.state import DELETED_IDS_KEPT, ClusterState
 
 PartitionsByKey: TypeAlias = dict[PartitionKey, tuple[Stream, Partition]]
 
-_NOTHING = -1  # before the index of every operation
+_NOTHING = -1  # lower than the index of any operation
 
 
 class PendingWork:
@@ -40,7 +41,7 @@ class PendingWork:
         self.displaced: PartitionsByKey = {}
 
     def update(self) -> bool:
-        """Examine the changes of the state. Returns whether there were any."""
+        """Catch up with the metadata changes since the last call, and return whether there were any."""
         state, since = self._state, self._index
         if since == state.applied_index:
             return False

@@ -1,7 +1,8 @@
-"""Places new partitions on the brokers with the least load, including earlier ones of the same request.
+"""Places each new partition on the least loaded brokers.
 
-Otherwise all partitions of a large stream would go to the broker that had the least load at first. If loads
-are equal, the broker id decides, so the same request and state always give the same result.
+The load includes the partitions already placed for the same request. Otherwise all partitions of a large
+stream would go to the broker that had the least load at first. If loads are equal, the broker id decides, so
+the same request and state always give the same result.
 """
 
 from __future__ import annotations

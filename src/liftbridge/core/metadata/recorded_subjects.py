@@ -43,7 +43,7 @@ class RecordedSubjects:
 
 
 def partition_counts(stream: Stream) -> dict[str, int]:
-    """Map each subject of partition 0 to the number of partitions that record it with their suffix."""
+    """Map each base subject of a stream to the number of partitions that record it or `<subject>.<N>`."""
     return dict.fromkeys(stream.subjects, len(stream.partitions)) | dict.fromkeys(stream.zero_subjects, 1)
 
 

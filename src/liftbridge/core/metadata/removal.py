@@ -54,9 +54,10 @@ def hindrance(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -
 
 
 def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> str:
-    """Return which streams have more replicas than the other brokers can take, and the remedy; or ""."""
+    """Return an error text if the remaining brokers are too few for some stream's replicas, else ""."""
     members = [each for each in brokers.by_id.values() if each.state is not BrokerState.REMOVED]
-    # A server proposes such a removal only when the level is in effect (`needs_shrinking_level`).
+    # Checking support is enough here: a removal that shrinks an internal stream below its minimum ISR is
+    # proposed only once `SHRINKING_LEVEL` is in effect (`needs_shrinking_level`).
     upgraded = all(each.feature_level >= SHRINKING_LEVEL for each in members if each.id != broker)
     crowded: dict[str, tuple[Partition, int]] = {}
     for stream, partition, possible in _with_places(broker, streams, brokers):
@@ -75,12 +76,15 @@ def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: BrokerRegis
             ended = f"run `liftbridge cluster drain {each.id} --end`"
             remedies.append(ended if each.drained else f"start {each.id}")
     if possible and name in RESERVED_NAMES:
-        remedies.append("upgrade all servers, so that it can have fewer than clustering.min.insync.replicas")
+        remedies.append(
+            "upgrade all servers, so that the stream can have fewer replicas than "
+            "clustering.min.insync.replicas"
+        )
     elif possible:
-        remedies.append(f"lower the number with `liftbridge cluster replicas {name} {possible}`")
+        remedies.append(f"lower the replica count with `liftbridge cluster replicas {name} {possible}`")
     return (
-        f"partition {partition.id} of stream {name!r} has {len(partition.target)} replicas, and without it "
-        f"there are too few brokers for them{others}; {', or '.join(remedies)}"
+        f"partition {partition.id} of stream {name!r} has {len(partition.target)} replicas, and without "
+        f"this broker there are too few brokers for them{others}; {', or '.join(remedies)}"
     )
 
 

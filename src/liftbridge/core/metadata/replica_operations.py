@@ -19,12 +19,12 @@ from liftbridge.proto import internal_pb2
 
 
 class ElectionMode(Enum):
-    """The kind of a partition leader election, which determines what it may lose."""
+    """The kind of a partition leader election, which determines whether committed messages may be lost."""
 
     CLEAN = 0  # no loss: the leader has every committed message
     UNCLEAN = 1  # may lose committed messages, which the stream allows
     FORCED = 2  # may lose committed messages, which an operator has accepted
-    RECOVERED = 3  # may lose what all last known replicas have lost; the most complete of them leads
+    RECOVERED = 3  # the most complete last known replica leads; messages that it lacks are lost
     COMPARED = 4  # no loss: the leader's log is at least as complete as those of the eligible replicas
 
 

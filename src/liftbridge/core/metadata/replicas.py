@@ -68,7 +68,7 @@ class PartitionChangeRefusal(Enum):
     """The reason why a change of one partition had no effect."""
 
     NO_PARTITION = "there is no such partition"
-    PARTITION_EPOCH = "the partition has changed since"
+    PARTITION_EPOCH = "the partition has changed since the proposal"
     LEADER = "another broker leads it"
     LEADER_EPOCH = "it has a newer leader epoch"
     NOT_A_REPLICA = "a broker holds no replica of it"
@@ -148,8 +148,8 @@ class PartitionChangeSet:
 
     def of_broker(self, operation: BrokerOperation, before: Broker | None, broker: Broker) -> Changed:
         """Apply an operation on a broker to its partitions. `before` is its record before the operation."""
-        # Marks do not change leaderships here. The controller proposes that, because it knows which brokers
-        # are alive.
+        # Marking a broker as drained or removed does not move its leaderships. The controller moves them in
+        # later operations, because only it knows which brokers are responsive.
         if isinstance(operation, UnregisterBroker | MarkBroker) or (
             isinstance(operation, RegisterBroker) and before is not None and before.epoch == broker.epoch
         ):
@@ -262,7 +262,7 @@ class PartitionChangeSet:
         self, change: PartitionChange, stream: Stream, partition: Partition
     ) -> PartitionChangeRefusal | None:
         if isinstance(change, IsrChange):
-            # The more specific reasons first, so that a deposed leader learns that it was deposed.
+            # Check the more specific reasons first, so that a deposed leader learns that it was deposed.
             if change.leader_epoch != partition.leader_epoch:
                 return PartitionChangeRefusal.LEADER_EPOCH
             if change.leader != partition.leader:
@@ -330,7 +330,7 @@ class PartitionChangeSet:
         return led_uncleanly_by(partition, change.leader, self._index)
 
     def _moving(self, change: Reassignment, partition: Partition) -> Partition:
-        """Begin a reassignment. Replicas that an unfinished one was adding are removed."""
+        """Begin a reassignment, which replaces any unfinished reassignment of the partition."""
         removing = tuple(broker for broker in partition.replicas if broker not in change.replicas)
         old = {broker for broker in partition.replicas if broker not in partition.adding}
         return partition._replace(

@@ -11,7 +11,8 @@ revisions.
 from __future__ import annotations
 
 RANDOM_BITS = 20
-# The number of revisions that a repaired directory skips, because not every server knows the latest one.
+# After an outdated directory is repaired, its revision jumps ahead by this much. That puts it above any
+# revision that a server may remember, including servers that could not be asked.
 _SKIPPED_REVISIONS = 1 << 20
 
 
@@ -29,7 +30,7 @@ class DataDirectoryRevision:
         self._issued: set[int] = set()  # by this process
 
     def compare(self, revision: int) -> None:
-        """Compare the current revision with the newest one of this directory that another server knows."""
+        """Set `newer` if another server remembers a `revision` that this copy of the directory never had."""
         if revision > self._inherited and revision not in self._issued:
             self.newer = max(self.newer, revision)
 

@@ -7,7 +7,7 @@ takes over, because these are evidently responsive.
 
 Invariants:
 - A report counts for the leader epoch that it names, and for the run of the broker that sent it.
-- It counts as long as it is repeated. If the next heartbeat does not contain it, it has ended.
+- A report counts only while the broker repeats it in every heartbeat.
 - Brokers that are not in sync, or not active, do not count.
 - The proposed operation names the leader epoch too, so it changes nothing if another replica leads by then.
 """
@@ -27,7 +27,7 @@ PARTITIONS_AT_ONCE = 256
 
 @dataclass(frozen=True, slots=True)
 class _StallReport:
-    """The last report of a broker: leader epochs by partition."""
+    """A broker's latest report of stalled leaders. `stalled` maps each partition to its leader epoch."""
 
     broker_epoch: int
     time: float

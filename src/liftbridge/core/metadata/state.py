@@ -10,8 +10,9 @@ Invariants:
 - The UUID of a stream is never reused while the cluster remembers it. The latest deleted ones are kept. So a
   broker that was down during a deletion can tell the directory of a deleted stream, which it may remove, from
   an unknown one.
-- For each name, the state knows when the last stream with that name was deleted. Whatever was set before,
-  such as a cursor, belongs to another stream. For names without a stream, only the latest deletions are kept.
+- For each name, the state knows when the last stream with that name was deleted. A cursor that was set before
+  that point belongs to the deleted stream, not to a recreated one. For names without a stream, only the
+  latest deletions are kept.
 - Counts per broker are computed from the streams and never stored.
 - A snapshot with a higher feature level than that of this version is refused, because this version does not
   know all of its content.
@@ -86,7 +87,8 @@ from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
 
 SNAPSHOT_VERSION = 1
-# So many UUIDs take 256 KiB in a snapshot. Far fewer streams are deleted while a broker is down.
+# The number of deleted streams whose UUIDs are remembered, so that a broker that was down can remove their
+# directories. This is far more than it is likely to miss, and takes 256 KiB in a snapshot.
 DELETED_IDS_KEPT = 16_384
 
 # The number of deleted stream names that are remembered, so that a cursor in a deleted stream is not mistaken
@@ -109,15 +111,15 @@ class ClusterState:
         self._streams: dict[str, Stream] = {}
         self._by_id: dict[uuid.UUID, Stream] = {}
         self._deleted: dict[uuid.UUID, None] = {}  # an ordered set, the oldest first
-        self._deletions: dict[str, int] = {}  # by names without a stream, the newest last
-        self._changed: dict[uuid.UUID, int] = {}  # of `_by_id` and `_deleted`, the latest change last
+        self._deletions: dict[str, int] = {}  # deletion index per unused name, the newest last
+        self._changed: dict[uuid.UUID, int] = {}  # index of each stream's last change, the newest last
         self._in_sync: Counter[str] = Counter()
         self._hosted: Counter[str] = Counter()
         self._led: Counter[str] = Counter()
         self._groups = ConsumerGroupTable()
         self._brokers = BrokerRegistry()
         self._feature_level = 0
-        self._inherited_level = 0  # of the last release without explicit upgrades, or of the first broker
+        self._inherited_level = 0  # level usable without `FinishUpgrade`; see `usable_level`
         self._upgraded_index = 0
         self._balancing = False
 
@@ -153,7 +155,7 @@ class ClusterState:
 
     @property
     def balancing(self) -> bool:
-        """Whether replicas are being spread evenly."""
+        """Whether a cluster rebalance is in progress."""
         return self._balancing
 
     @property
@@ -165,7 +167,8 @@ class ClusterState:
     def usable_level(self) -> int:
         """The highest feature level that can be used without preventing a rollback to the previous release.
 
-        It can be above `feature_level` after an upgrade from a release that raised the level only on demand.
+        Older releases raised `feature_level` only when a feature was first used. After an upgrade from such a
+        release, the usable level can therefore be higher than the level in effect.
         """
         supported = supported_level(self.brokers.values())
         inherited = supported if supported < EXPLICIT_UPGRADE_LEVEL else self._inherited_level
@@ -177,7 +180,7 @@ class ClusterState:
         return self._upgraded_index
 
     def in_effect(self, level: int) -> bool:
-        """Whether the formats and operations of a feature level may be used. This never becomes false."""
+        """Whether the formats and operations of a feature level may be used. Once true, it stays true."""
         return self._feature_level >= level
 
     def permits(self, operation: Operation) -> bool:
@@ -356,7 +359,7 @@ class ClusterState:
             if message.feature_level > FEATURE_LEVEL:
                 raise SnapshotError(
                     f"the snapshot has feature level {message.feature_level}, this version of liftbridge "
-                    f"{FEATURE_LEVEL}; start the version that wrote it, or a newer one"
+                    f"supports {FEATURE_LEVEL}; start the version that wrote it, or a newer one"
                 )
             for stored in message.streams:
                 stream = _decode_stream(stored)
@@ -418,7 +421,7 @@ class ClusterState:
                 )
             if len(set(placement.replicas)) != len(placement.replicas):
                 raise invalid(
-                    f"partition {partition_id} of stream {operation.name!r} has a replica twice on one broker"
+                    f"partition {partition_id} of stream {operation.name!r} has two replicas on one broker"
                 )
             if self._brokers.known_dead(placement.leader):
                 raise MetadataError(
@@ -437,7 +440,7 @@ class ClusterState:
         self,
         operation: PartitionsOperation | StreamOperation | MirrorOperation | AddPartitions | DeleteStream,
     ) -> Stream:
-        """Return the stream that an operation means, and not a later one of the same name."""
+        """Return the operation's stream. Raises NOT_FOUND if it was deleted, even if it was recreated."""
         stream = self.stream(operation.name)
         if stream.stream_id != operation.stream_id:
             raise _no_such_stream(operation.name)
@@ -520,7 +523,7 @@ class ClusterState:
     def _count(self, stream: Stream, change: int) -> None:
         """Update the counts of replicas and leaders for a change of a stream."""
         self._changed.pop(stream.stream_id, None)
-        self._changed[stream.stream_id] = self._applied_index + 1  # the operation is not counted yet
+        self._changed[stream.stream_id] = self._applied_index + 1  # `apply` advances the index later
         for partition in stream.partitions:
             for replica in partition.isr:
                 self._in_sync[replica] += change

@@ -44,7 +44,7 @@ def _check_offsets_hold(stream: Stream, partition: int, leader_epoch: int) -> No
         raise MetadataError(
             MetadataCode.FAILED_PRECONDITION,
             f"partition {partition} of stream {stream.name!r} has lost messages in an unclean "
-            "election since this was asked, and other ones may have their offsets; ask again",
+            "election since this request was made, and other messages may have their offsets now; ask again",
         )
 
 
@@ -86,7 +86,8 @@ def edited(settings: StreamSettings, changes: StreamSettings, reset: tuple[str, 
 def _guarantees(before: Guarantees, operation: EditStream) -> Guarantees:
     """Return the guarantees after an edit.
 
-    Those that depend on no edited setting are kept, because another edit may have changed them meanwhile.
+    Only the guarantees whose settings this edit changes are taken from the operation. Its other values may be
+    stale, because another edit may have been applied since it was proposed.
     """
 
     def edits(name: str) -> bool:

@@ -1,6 +1,6 @@
 """Operations that change an existing stream: its settings and subjects, and which messages it has.
 
-`stream_changes.py` has their effects.
+`stream_changes.py` applies them.
 """
 
 from __future__ import annotations
@@ -27,7 +27,8 @@ from liftbridge.proto import internal_pb2
 class EditStream:
     """The operation that changes the settings and subjects of a stream. It fails like `DeleteStream`.
 
-    Two edits of different settings do not undo each other, because an edit has only what it changes.
+    Two edits of different settings do not undo each other, because an edit contains only the changed
+    settings.
 
     Attributes:
         settings: the new values. None leaves a setting as it is.

@@ -6,8 +6,8 @@ Different partitions have different queue groups. So their subjects must not ove
 message.
 
 Invariants:
-- The first subject never changes. Servers publish the messages of gRPC clients to it, and they learn of an
-  edit at different times.
+- The first subject never changes. Servers publish the messages of gRPC clients to it, and a server that had
+  not yet applied the change would publish to a subject that is no longer recorded.
 - No NATS subject belongs to two partitions of a stream.
 """
 
@@ -20,7 +20,7 @@ from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.core.metadata.validation import MAX_PARTITIONS, check_subject_count, resolve_partitions, shown
 from liftbridge.protocol.metadata_errors import invalid
 
-# Each subject of each partition is a subscription at NATS.
+# The limit on a stream's NATS subscriptions. It needs one for each subject of each partition.
 MAX_SUBSCRIPTIONS = MAX_PARTITIONS
 
 

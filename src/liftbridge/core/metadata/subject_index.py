@@ -13,8 +13,7 @@ from liftbridge.core.metadata.recorded_subjects import partition_counts, partiti
 
 
 class _SubjectTrieNode:
-    """A node of the subject trie. `streams` has the partition counts of the streams whose subject ends
-    here."""
+    """A node of the subject trie. `streams` has the partition count of each stream that ends here."""
 
     __slots__ = ("children", "streams")
 
@@ -89,7 +88,7 @@ class SubjectIndex:
 
 
 def _later_partitions(node: _SubjectTrieNode, last: str) -> Iterator[tuple[str, int]]:
-    """Yield the partitions above 0 of the streams of a node whose numbers match a token."""
+    """Yield the partitions of a node's streams whose suffix `.<N>` matches the subject token `last`."""
     number = partition_of_token(last)
     for stream, count in node.streams.items():
         if last in ("*", ">"):

@@ -34,9 +34,9 @@ MAX_SUBJECT_BYTES = 2048
 MAX_SUBJECTS = 256
 MAX_GROUP_BYTES = 1024
 
-# Letters and digits of all scripts.
+# A valid stream name. `\w` matches Unicode letters and digits, not only ASCII.
 _NAME = re.compile(r"(?:[\w.:@-]|%[0-9A-Fa-f]{2})+")
-# Subjects on which NATS itself acts.
+# The first tokens of the subjects that NATS reserves for itself.
 _NATS_TOKENS = frozenset({"$SYS", "$JS", "$NRG"})
 # Spaces and control characters, which NATS does not allow in subjects and groups.
 _FORBIDDEN_CHARACTER = re.compile(r"[\x00-\x20\x7f]")
@@ -85,8 +85,8 @@ def check_subject_count(subjects: Collection[str]) -> None:
     """Check the number of subjects for one stream; MetadataError INVALID_ARGUMENT."""
     if len(subjects) > MAX_SUBJECTS:
         raise invalid(
-            f"a stream records at most {MAX_SUBJECTS} subjects, and these are {len(subjects)}; use wildcards "
-            "such as 'shop.*'"
+            f"a stream records at most {MAX_SUBJECTS} subjects, but {len(subjects)} were given; use "
+            "wildcards such as 'shop.*'"
         )
 
 
@@ -220,7 +220,7 @@ def check_publish_subject(subject: bytes) -> None:
 
 
 def belongs_to_servers(subject: str, namespace: str) -> bool:
-    """Whether the servers of a cluster use a NATS subject among themselves."""
+    """Whether a NATS subject is in the namespace reserved for the cluster's internal traffic."""
     return subject.split(".", 1)[0] == namespace
 
 

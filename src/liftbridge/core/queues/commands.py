@@ -40,7 +40,7 @@ def forget_lost(queue: QueueStateMachine) -> int:
 
 
 def count_below(queue: QueueStateMachine, offset: int) -> int:
-    """Count the open jobs below an offset that have been read. A span counts only if it is entirely below."""
+    """Count the open jobs below `offset`. A span of delayed jobs counts only if it lies entirely below."""
     state, jobs = queue.state, queue.state.jobs
     below = sum(each < offset and each not in jobs.dying for each in (*jobs.plain, *jobs.tracked))
     return below + sum(span.count for span in state.spans if span.end <= offset)
@@ -64,7 +64,7 @@ def seek(queue: QueueStateMachine, offset: int, *, dropped: int, absent: int) ->
 
 
 def state_of(queue: QueueStateMachine, offset: int) -> pb.JobState:
-    """Return the state of a job that is not in a span. A stored dead letter counts as finished."""
+    """Return the state of a job outside the delayed spans. It is FINISHED once its dead letter is stored."""
     jobs = queue.state.jobs
     if not queue.was_read(offset):
         return pb.WAITING
@@ -79,7 +79,7 @@ def state_of(queue: QueueStateMachine, offset: int) -> pb.JobState:
 
 
 def make_due(queue: QueueStateMachine, offset: int) -> None:
-    """Make a delayed job ready now, even if it is unread. A job that is about to die starts over."""
+    """Make a delayed job ready now, even if it is unread. A job awaiting its dead letter starts over."""
     state, jobs = queue.state, queue.state.jobs
     if not queue.was_read(offset):
         state.ahead.add(offset)

@@ -8,7 +8,7 @@ step it sends responses to the calls in `news`.
 Invariants:
 - A job's dead letter is stored only after the stored state marks the job as dying.
 - Delayed jobs do not count towards `max_open`.
-- A job's removal from its span is stored before the job is delivered.
+- A delayed job is delivered only after its removal from its span (`spans.py`) has been stored.
 
 Tests: tests/core/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
 """
@@ -27,7 +27,7 @@ from liftbridge.core.queues.leases import JobLeases
 from liftbridge.core.queues.spans import LEAD_TIME, DelayedJobSpan
 from liftbridge.core.queues.state import ClockReading, QueueState, WorkerCall
 
-# Deliveries stop while this many results wait to be stored, because workers must remember them until then.
+# Deliveries stop while this many job results are not yet stored, since workers keep each result until then.
 MAX_UNCONFIRMED = 20_000
 RECENTLY_DEAD = 256
 # Reading stops while this many delayed jobs are held in memory outside spans, at about 400 bytes each.
@@ -69,7 +69,7 @@ class QueueStateMachine(JobLeases):
 
     @property
     def congestion(self) -> float:
-        """The fraction of the job limits used by undeliverable jobs. At 1 or more, reading is blocked."""
+        """How close held, dying or delayed jobs are to their limits. At 1 or more, no new jobs are read."""
         jobs = self._jobs
         stuck = len(jobs) - len(jobs.delayed) - len(jobs.ready) - len(jobs.deferred)
         fullest = max(stuck / self.max_open, len(jobs.delayed) / MAX_DELAYED)
@@ -136,7 +136,7 @@ class QueueStateMachine(JobLeases):
         return self._assign(chosen, redelivery=False)
 
     def _offer_suspects(self, first: int, following: int, offsets: list[int]) -> list[JobAssignment] | None:
-        """Assign the crash suspects in a read to a worker in isolation. None if the read contains none."""
+        """Assign the jobs suspected of crashing workers to an isolated worker. None if none was read."""
         batch = self.isolation.next_batch(self.written) if self._delivers else None
         if batch is None or not (asked := between(batch[1], first, following)):
             return None
@@ -167,8 +167,8 @@ class QueueStateMachine(JobLeases):
         self._jobs.make_ready(due_now)
         for offset in taken.keys() - due_now:
             self._jobs.delay(offset, taken[offset])
-        # Store this first. A new leader that found a delivered job still in its span would confirm its result
-        # and later deliver it again.
+        # Deliver nothing until the span's change is stored. Otherwise a new leader could find a delivered job
+        # still in its span, treat it as finished when the worker reports it, and later deliver it again.
         self._awaited_write = self.begun + 1
         self.changed = self.urgent = True
 
@@ -207,7 +207,7 @@ class QueueStateMachine(JobLeases):
         return chosen
 
     def advance(self, following: int, read: int) -> int:
-        """Move the read position past `read` messages. Returns how many other jobs it skips."""
+        """Move the read position to `following` after `read` messages. Return how many jobs were skipped."""
         state = self.state
         skipped = following - state.next - read
         if skipped:
@@ -283,11 +283,11 @@ class QueueStateMachine(JobLeases):
         count = len(lost)
         for span in [each for each in state.spans if each.end > kept]:
             state.spans.remove(span)
-            left = max(0, min(span.count, kept - span.first))  # an upper bound, which the next read corrects
+            left = max(0, min(span.count, kept - span.first))  # an upper bound until the span is read again
             if left:
                 state.spans.add(replace(span, end=kept, count=left))
             count += span.count - left
-        if state.copied_end is None:  # a copied queue has lost nothing: its stream never had these messages
+        if state.copied_end is None:  # not a loss in a restored or mirrored stream, which never had them
             self._count_removed(count, lost=0)
         state.next, state.ahead = min(kept, state.next), {each for each in state.ahead if each < kept}
         self._reused_from, self.changed = kept, True
@@ -341,7 +341,7 @@ class QueueStateMachine(JobLeases):
         self.changed = True
 
     def buried(self, stored: Sequence[int], removed: Sequence[int], until: int) -> None:
-        """Close jobs whose dead letters are `stored` below `until` or whose messages are `removed`."""
+        """Close dying jobs: `stored` ones have dead letters below `until`, `removed` ones have no message."""
         letters = self.state.letters
         for offset in (*stored, *removed):
             del self._jobs.dying[offset]
@@ -380,7 +380,7 @@ class QueueStateMachine(JobLeases):
         self._dead_changed = self.changed = True
 
     def settle_letters(self, offsets: Iterable[int], dropped: int = 0) -> None:
-        """Record that the jobs of these dead letters were retried or, `dropped` of them, dropped."""
+        """Record that the jobs of these dead letters were retried or dropped. `dropped` counts the latter."""
         self.state.letters.settled.update(offsets)
         self._counts.dead = max(0, self._counts.dead - dropped)
         self.skip_letters(self.state.letters.first if self._counts.dead else self.state.letters.until)
@@ -393,7 +393,7 @@ class QueueStateMachine(JobLeases):
 
 
 def _nearby(offsets: list[int]) -> tuple[int, int]:
-    """Return the range to read for the first of the jobs, extended over those that follow closely."""
+    """Return one range to read: the first offset, and later ones until a gap exceeds `MAX_READ_GAP`."""
     last = offsets[0]
     for offset in offsets[1:]:
         if offset - last > MAX_READ_GAP:

@@ -17,8 +17,8 @@ _MAX_LONGEST = 16
 class LongestDelays:
     """The longest delays among the jobs that are not due yet, for comparison with the retention.
 
-    `pairs` holds (delay, due time) in ns, with decreasing delays and increasing due times: a job is
-    irrelevant if another one has a longer delay and is also due later.
+    `pairs` holds (delay, due time) in ns, with decreasing delays and increasing due times. A job is left out
+    if another job has a longer delay and is also due later, because its delay can never be the longest.
     """
 
     def __init__(self, pairs: Iterable[tuple[int, int]] = ()) -> None:

@@ -26,7 +26,7 @@ from liftbridge.core.queues.jobs import TrackedJob
 from liftbridge.core.queues.state import QueueState, WorkerState
 from liftbridge.util.quantities import SECOND
 
-# After a crash, the jobs of the worker are divided into this many batches.
+# When a worker crashes, its jobs are retried in this many separate batches to find the one that caused it.
 BATCHES = 4
 # The timeout of each trial phase after a job's first crash. Each further crash multiplies it by four.
 TRIAL_TIME = 30 * SECOND
@@ -71,7 +71,7 @@ class CrashIsolation:
         self.partition, self.partitions = 0, 1
         self.trials: dict[WorkerState, IsolationTrial] = {}
         self._state, self._jobs, self._changed = state, state.jobs, changed
-        # By partition: the workers that it has reserved, and the expiry.
+        # For each other partition, the workers that it has reserved for its trials, and until when.
         self._reserved: dict[int, tuple[set[str], int]] = {}
         for worker in state.workers.values():  # continue the trials of the previous leader
             tracked = {offset: self._jobs.tracked.get(offset) for offset in worker.started}
@@ -102,7 +102,7 @@ class CrashIsolation:
             self._advance(trial, first, now)
         if first is None:
             return
-        # Half of the workers continue with other jobs.
+        # Use at most half of the workers for trials, so that ordinary jobs keep running.
         free = max(1, len(self._state.workers) // 2) - len(self.trials)
         needed = -(-len(suspects) // first.batch) - sum(not each.is_running for each in self.trials.values())
         for _ in range(min(free, needed, len(available))):
@@ -115,7 +115,7 @@ class CrashIsolation:
         worker = trial.worker
         is_present = worker.call is not None and worker.active
         if trial.is_running:
-            # A missing worker may have died, which the trial must record.
+            # Keep the trial of a disconnected worker. If it has died, the trial shows which jobs it ran.
             if is_present and now > trial.deadline:
                 self.end(worker)
         elif first is None or not is_present:
@@ -131,7 +131,7 @@ class CrashIsolation:
                 trial.batch, trial.size, trial.deadline = set(), first.batch, now + _time_limit(first)
 
     def next_batch(self, written: int) -> tuple[IsolationTrial, list[int]] | None:
-        """Return a trial whose worker can take suspects as of write `written`, and those suspects."""
+        """Return a trial with room for suspect jobs, and those jobs. `written` is the last stored write."""
         for worker, trial in self.trials.items():
             count = min(trial.size - len(trial.batch), worker.room if worker.is_known(written) else 0)
             chosen = []
@@ -146,7 +146,7 @@ class CrashIsolation:
     # -- other partitions --------------------------------------------------------------------------------
 
     def poll(self) -> dict[str, bool]:
-        """Return the content of a poll: the workers in trials, each with whether its trial has begun."""
+        """Return the poll for the other partitions: for each worker in a trial, whether it has begun."""
         return {worker.id: trial.begun for worker, trial in self.trials.items()}
 
     def note_answers(self, polled: Collection[str], busy: Collection[str]) -> None:
@@ -157,7 +157,7 @@ class CrashIsolation:
                 trial.isolated &= trial.quiet
 
     def answer(self, partition: int, polled: dict[str, bool], now: int) -> list[str]:
-        """Replace another partition's reservations with the polled workers, and return the busy ones."""
+        """Reserve the `polled` workers for another partition's trials, and return those busy here."""
         before, _ = self._reserved.pop(partition, (set(), 0))
         if polled:
             self._reserved[partition] = set(polled), now + RESERVATION_TIME

@@ -1,8 +1,8 @@
 """The open jobs of a queue in one partition: those that were read and are not finished.
 
-Most jobs succeed on their first delivery. Such a "plain" job is just an offset in a set, so batches of them
-need no bytecode per job. A job that is delayed or has failed is "tracked", with a `TrackedJob`. Tracked
-jobs are stored in pages, and a write contains only the pages that have changed.
+Most jobs succeed on their first delivery. Such a "plain" job is just an offset in a set, so a batch of them
+is handled by set operations without a Python loop. A job that is delayed or has failed is "tracked", with a
+`TrackedJob`. Tracked jobs are stored in pages, and a write contains only the pages that have changed.
 
 Invariants:
 - An open job is either in `plain` or in `tracked`.
@@ -22,7 +22,7 @@ from itertools import takewhile
 PAGE_OFFSETS = 32
 PAGES = 4096
 NO_LETTER = -1
-# A job that has been released this many times after its start goes to the back of the queue.
+# A job goes to the back of the queue once workers have started it and given it back this many times.
 DEFERRING_RELEASES = 2
 
 

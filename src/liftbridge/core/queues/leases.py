@@ -9,7 +9,7 @@ Invariants:
 - Only one worker at a time holds a job, and only that worker's result counts.
 - A result is confirmed only after it is stored. A job whose `done` is confirmed is never reopened.
 - A worker gets jobs only while the stored state marks it as active.
-- A reserve is taken back only when the worker may no longer start it, and does not count as a delivery.
+- Reserved jobs are taken back only when the worker may no longer start them, and do not count as delivered.
 - The death of a worker counts as a failed delivery only if the job is the only one that it can have run.
 
 Tests: tests/core/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
@@ -31,7 +31,7 @@ from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
 DEFAULT_LEASE_MS = 10_000
 MAX_WORKERS = 2000
 MAX_REASON_BYTES = 1000
-# This many pending results trigger a write even if nobody is waiting for it.
+# The queue state is written once this many job results are pending, even if no worker waits for confirmation.
 MAX_UNHURRIED = 500
 # How long jobs that retention has removed are reported as lost.
 LOST_REPORT_TIME = 86_400_000 * MILLISECOND
@@ -72,10 +72,10 @@ class JobLeases:
         self._confirming: dict[WorkerCall, int] = {}  # the sequences that the write in progress will confirm
         self._results = self._results_writing = 0
         self._ticked = now
-        # Ready plain jobs that certainly have not been started by a silent worker.
+        # Ready jobs that were given back or never delivered, so sending them does not count as a redelivery.
         self._released: set[int] = set()
         self._reused_from: int | None = None
-        self._jobs.deferred = dict.fromkeys(self._jobs.deferred, end)  # the stored state lacks these offsets
+        self._jobs.deferred = dict.fromkeys(self._jobs.deferred, end)  # their queue positions are not stored
 
     # -- workers -----------------------------------------------------------------------------------------
 
@@ -84,7 +84,7 @@ class JobLeases:
         worker = self._worker(request.worker, request.lease_ms, now)
         self._end_call(worker, "a newer call has the same worker id; each run of a worker needs its own")
         call = worker.call = WorkerCall(worker)
-        worker.active = False  # the write that activates it proves that this leader is not deposed
+        worker.active = False  # forces a state write, which fails if this leader has been deposed
         self._end_reserve(worker, keep={each.offset for each in request.working})
         call.lost = self._claim(worker, request.working)
         settings = self.state.settings
@@ -99,7 +99,7 @@ class JobLeases:
         worker = self._worker(request.worker, request.lease_ms, now)
         if worker.call is None:
             return self._claim(worker, request.working)
-        # The call may have reported newer results than this request, so do not let the request reclaim jobs.
+        # This request may be older than results that arrived on the `Work` call, so it must not reclaim jobs.
         working = {each.offset for each in request.working}
         self._start(worker, working & worker.reserve)
         return {offset for offset in working - worker.started if not self._is_done(offset)}
@@ -186,7 +186,9 @@ class JobLeases:
         worker, lease_ms = self._workers.get(name), lease_ms or DEFAULT_LEASE_MS
         if worker is None:
             if len(self._workers) >= MAX_WORKERS:
-                text = f"the group has {MAX_WORKERS} workers in this partition; let each take more jobs"
+                text = (
+                    f"the group has {MAX_WORKERS} workers in this partition; let each worker take more jobs"
+                )
                 raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, text)
             worker = self._workers[name] = WorkerState(name, lease_ms, now.steady, now.steady)
             self._workers_changed = self.changed = True
@@ -249,7 +251,7 @@ class JobLeases:
     # -- results -----------------------------------------------------------------------------------------
 
     def _own(self, call: WorkerCall, offsets: Iterable[int]) -> set[int]:
-        """Return the jobs that the worker holds, and report other unfinished ones to it as lost."""
+        """Return the `offsets` that the worker holds. Other unfinished jobs are reported as lost."""
         own = set(offsets)
         if foreign := own - call.worker.started - call.worker.reserve:
             call.lost.update(offset for offset in foreign if not self._is_done(offset))
@@ -261,7 +263,7 @@ class JobLeases:
         return offset < self.state.next or offset in self.state.ahead
 
     def _is_done(self, offset: int) -> bool:
-        """Return whether a job is finished and certainly not dead, since a dead job could be retried."""
+        """Return whether a job is finished for good. One that may be a dead letter could still be retried."""
         letters = self.state.letters
         may_be_dead = offset < letters.unknown_below or offset in letters.recent
         return self.was_read(offset) and offset not in self._jobs and not may_be_dead
@@ -293,8 +295,8 @@ class JobLeases:
     def _release(self, worker: WorkerState, offsets: set[int]) -> None:
         """Take back jobs that a worker returns unfinished.
 
-        A job that is repeatedly released after its start goes to the back, so that it does not
-        hold up others.
+        A job that is repeatedly started and released goes to the back of the queue, so that it blocks no
+        others.
         """
         jobs = self._jobs
         for offset in sorted(offsets & worker.started):
@@ -376,7 +378,7 @@ class JobLeases:
     # -- storing -----------------------------------------------------------------------------------------
 
     def begin_write(self) -> dict[str, bytes]:
-        """Start write number `begun`, and return the changed parts. Only one write may be in progress."""
+        """Start the next write of the queue state, and return its changed parts. Writes must not overlap."""
         assert self.begun == self.written, "a write is running"
         parts = encode(self.state, workers=self._workers_changed, dead=self._dead_changed)
         self._jobs.changed_pages.clear()

@@ -19,12 +19,12 @@ from liftbridge.util.quantities import SECOND
 
 # A span lies within one aligned block of this many offsets, which limits the cost of reading it again.
 BLOCK_OFFSETS = 1024
-# The spans of neighbouring blocks are stored in one part. Part numbers wrap around, as page numbers do.
+# The spans in this many consecutive offsets share one stored record, a "part". Part numbers wrap at `PARTS`.
 PART_OFFSETS = 64 * BLOCK_OFFSETS
 PARTS = 4096
 # Jobs are taken out of their span this long before they are due.
 LEAD_TIME = SECOND
-# A read also takes out up to this many later jobs, so that a span is not read once per job.
+# Reading a span also loads up to this many jobs that are not due yet, to avoid rereading it for each job.
 READ_AHEAD = 32
 
 
@@ -97,7 +97,7 @@ class DelayedJobSpans:
         """
         span = self._growing
         if not wanted or due <= wall + LEAD_TIME:
-            # A later read would mistake this job for one of the span's.
+            # Close the span. If it grew past this job, rereading its range would wrongly include the job.
             if span is not None and due > span.after:
                 self._growing = None
             return False

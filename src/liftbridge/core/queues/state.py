@@ -113,7 +113,7 @@ class WorkerState:
         return 0 if self.call is None or self.call.blocked else max(0, self.call.credit - self.held)
 
     def is_known(self, written: int) -> bool:
-        """Return whether the worker is stored as active as of write `written`. Only then may it get jobs."""
+        """Whether the state writes up to number `written` record the worker as active, so it may get jobs."""
         return self.active and self.known_from <= written
 
 

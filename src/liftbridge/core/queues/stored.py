@@ -1,7 +1,8 @@
 """Encodes the state of a queue as parts (proto/queue_state.proto), and decodes it.
 
-Every write includes the head. It stores offsets as ranges, so its size depends on the gaps between open jobs
-rather than on their number. Reserves are not stored: a new leader waits for them to expire. No part contains
+Each part is one stored record, and every write includes the part called the head. The head stores offsets as
+ranges, so its size depends on the gaps between open jobs rather than on their number. Jobs that workers have
+received but not started are not stored: a new leader waits until those reservations expire. No part contains
 any content of a job, so erasing a message leaves no trace here.
 """
 
@@ -60,7 +61,7 @@ def offsets_of(pairs: Sequence[int]) -> set[int]:
 
 
 def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
-    """Encode the head, changed pages and spans, and requested parts. Empty values delete parts."""
+    """Encode the parts of a queue's state that have to be written. An empty value deletes its part."""
     jobs, letters = state.jobs, state.letters
     head = pb.Head(
         next=state.next,

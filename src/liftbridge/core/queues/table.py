@@ -33,7 +33,7 @@ class QueueTable:
     """The in-memory table of all queue state that is stored in one partition of `__cursors`."""
 
     def __init__(self) -> None:
-        # The parts by stream, partition and group.
+        # The stored parts of each queue's state, keyed by stream, partition, group and part name.
         self._streams: dict[str, dict[int, dict[str, dict[str, bytes]]]] = {}
 
     def apply(self, records: Iterable[Record]) -> None:
@@ -60,7 +60,7 @@ class QueueTable:
         return self._parts(pb.Name(stream=stream, partition=partition, group=group)).get(part, b"")
 
     def fences(self, stream: str = "") -> Iterator[pb.Fence]:
-        """Yield the fences of the queues of a stream, or of all."""
+        """Yield the fencing record of each queue of `stream`, or of all streams if none is given."""
         for partitions in [self._streams.get(stream, {})] if stream else self._streams.values():
             for groups in partitions.values():
                 yield from (pb.Fence.FromString(parts[FENCE]) for parts in groups.values() if FENCE in parts)
@@ -70,7 +70,7 @@ class QueueTable:
         return [(_key(name, part), b"") for part in self._parts(name)]
 
     def decide(self, request: Request) -> tuple[Answer, list[Record]]:
-        """Decide any request but LIST. Returns the response, and the records to append before it."""
+        """Handle any request except LIST. Return the response, and the records to commit first."""
         asked = request.fence
         parts = self._parts(asked.name)
         fence = pb.Fence.FromString(parts.get(FENCE, b""))

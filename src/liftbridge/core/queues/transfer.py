@@ -18,12 +18,13 @@ from liftbridge.core.queues.table import FENCE, Request
 from liftbridge.proto import backup_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 
-# The log of a copy has its own leader epochs, none of which indicates lost messages.
+# A queue rewinds if its log has a newer leader epoch than it has seen. The epochs of a copied stream are
+# unrelated to the original's, so an exported queue gets the highest possible epoch.
 _ANY_EPOCH = 2**64 - 1
 
 
 def read_request(name: pb.Name, stream_id: bytes) -> Request:
-    """Build the request that reads the stored parts of a queue without disturbing it."""
+    """Build the request that reads a queue's stored state without fencing its current leader."""
     return Request(kind=Request.READ, fence=pb.Fence(name=name, stream_id=stream_id))
 
 

@@ -27,7 +27,7 @@ from liftbridge.core.raft.messages import (
 )
 from liftbridge.proto import internal_pb2
 
-# Fields that are encoded unchanged, by the name of the body in a `RaftMessage`.
+# For each body type of a `RaftMessage`: the message class, and the fields that need no conversion.
 _PLAIN: dict[str, tuple[type[Message], tuple[str, ...]]] = {
     "vote_request": (VoteRequest, ("pre", "last_index", "last_term", "ballot", "forced")),
     "vote_reply": (VoteReply, ("pre", "granted", "to_incarnation", "ballot")),
@@ -55,7 +55,7 @@ _HEADER = ("source", "target", "term", "incarnation")
 _RANDOM_IDS = ("source", "target", "incarnation", "to_incarnation")  # may use all 64 bits
 
 MAX_MESSAGE_BYTES = 64 << 20
-"""Larger than any message: an entry has at most half this size (`broker/metadata/journal_format.py`)."""
+"""The message size limit, twice that of a Raft entry (`broker/metadata/journal_format.py`)."""
 MAX_NUMBER = (1 << 63) - 1
 """Maximum of terms, indexes and other counters."""
 

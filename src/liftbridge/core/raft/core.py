@@ -3,11 +3,12 @@
 It follows Raft (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014, and
 Ongaro's thesis), with the interface of etcd's implementation. The core does no I/O. The caller feeds `tick`,
 `step` and `propose`, takes a `Ready` and carries it out, and reports with `persisted` what is on the disk. It
-may take more readies while the disk works, and a leader's entries go to followers meanwhile.
+may take further `Ready` batches while a write is in progress, so a leader replicates entries while it stores
+them.
 
 The core has no clock and no randomness: time is counted in ticks, and `jitter` is an argument.
 
-Invariants, each with a test of its name:
+Invariants, each covered by a test:
 
 - A message that depends on stored state waits for the disk: a vote, a new term, an acknowledged entry. A node
   counts its own vote and its own entries only when they are on its disk.
@@ -101,7 +102,7 @@ class Raft:
         self._applied = max(self.log.base_index, applied)  # the last entry handed to the caller to apply
         self.log.commit = max(self.log.commit, applied)
         if self.log.members.voters == {node_id}:
-            # The disk of the only voter is a majority.
+            # A sole voter is a majority by itself, so every entry on its disk is committed.
             self.log.commit = self.log.last_index
         self._installing: Snapshot | None = None
         self._install_handed = True
@@ -177,7 +178,7 @@ class Raft:
                 self._follow(self.term, None)
         elif self._elapsed >= self._timeout:
             self._reset_timer()
-            self.leader = None  # otherwise nodes that cannot campaign would refuse votes forever
+            self.leader = None  # a node refuses votes while it has a leader, so forget a silent one
             if self._may_campaign:
                 self._campaign(pre=True)
 
@@ -349,8 +350,8 @@ class Raft:
 
     @property
     def _may_campaign(self) -> bool:
-        # A node that removes itself stays a voter until this is committed, because it may be the only one
-        # that has the entry.
+        # A node may campaign until its own removal is committed. It may be the only node that has the removal
+        # entry, in which case no other node could win an election.
         log = self.log
         votes = self.node_id in log.members.voters or self.node_id in log.members_before.voters
         return votes and not self.removed and self._installing is None
@@ -378,7 +379,7 @@ class Raft:
                 )
             )
         if pre:
-            self._count_vote(self.node_id, granted=True)  # a pre-vote has no consequences
+            self._count_vote(self.node_id, granted=True)  # a pre-vote need not be stored first
 
     def _on_vote_request(self, request: VoteRequest) -> None:
         # A node with a responsive leader does not help another node to replace it.
@@ -472,7 +473,7 @@ class Raft:
     def _on_leader(self, message: Append | SnapshotChunk) -> None:
         """Handle a message that only the leader of a term sends."""
         if message.term < self.term:
-            # The sender learns about the new term and steps down.
+            # The rejection carries the newer term, which makes the outdated leader step down.
             self._refuse_append(message)
             return
         if self._lead is not None:
@@ -488,7 +489,7 @@ class Raft:
         log = self.log
         prev, entries = message.prev_index, message.entries
         if prev < log.base_index:
-            # Entries before the base are committed, so the leader has the same ones.
+            # Skip the entries that this node has compacted. They are committed, so they match the leader's.
             entries = entries[log.base_index - prev :]
         elif log.term_at(prev) != message.prev_term:
             self._refuse_append(message)
@@ -540,7 +541,7 @@ class Raft:
     def _on_chunk(self, chunk: SnapshotChunk) -> None:
         meta = chunk.meta
         if meta.index <= self.log.commit:
-            # Entries that are committed here are in the snapshot and in the leader's log.
+            # This node has already committed everything that the snapshot covers, so it needs no transfer.
             self._reply_when_stored(self._chunk_reply(chunk, chunk.total, installed=True), meta.index)
             return
         if chunk.total > self.options.max_snapshot_bytes:
@@ -557,7 +558,7 @@ class Raft:
     def _install(self, snapshot: Snapshot) -> None:
         self.log.restore(snapshot.meta)
         self._installing, self._install_handed = snapshot, False
-        # The remaining entries after the snapshot are on disk already, or are written like all others.
+        # Entries after the snapshot need no rewrite: they are on disk or will be in a later `Ready`.
         self._entries_handed = max(min(self._entries_handed, self.log.last_index), snapshot.meta.index)
 
     def _chunk_reply(self, chunk: SnapshotChunk, received: int, *, installed: bool) -> SnapshotReply:
@@ -571,9 +572,9 @@ class Raft:
         )
 
     def _on_removed(self, message: RemovalNotice) -> None:
-        """Handle a leader's notice that a committed entry has removed this node. Its term does not matter.
+        """Handle a leader's notice, from any term, that a committed entry has removed this node.
 
-        A node that never was a member waits until it is added.
+        A node that was never a member ignores the notice, because it is still waiting to be added.
         """
         log = self.log
         if self.node_id in log.members.all or self.node_id in log.members_before.all:

@@ -29,7 +29,7 @@ class Log:
         self.base_index = 0 if base is None else base.index
         self.base_term = 0 if base is None else base.term
         self._entries: list[Entry] = []
-        # Index of an entry, and the members from there on. The first element has those at the base.
+        # The membership history as (index, members from that entry on), starting at `base_index`.
         self._members = [(self.base_index, Members() if base is None else base.members)]
         self.commit = self.persisted = self.base_index
         self.append(entries)
@@ -62,7 +62,7 @@ class Log:
         return self._members[-1 if committed else -2][1]
 
     def members_at(self, index: int) -> Members:
-        """Return the members after an entry."""
+        """Return the membership in effect once the entry at `index` is appended."""
         return next(members for at, members in reversed(self._members) if at <= index)
 
     def term_at(self, index: int) -> int | None:
@@ -83,13 +83,13 @@ class Log:
         return self.base_index + 1 + at
 
     def hint_at(self, index: int) -> tuple[int, int]:
-        """Return the first index and the term of the entry at `index`, or of the newest one before it."""
+        """Return (first index, term) for the term of entry `index`, with `index` capped at the log's end."""
         index = min(index, self.last_index)
         term = self.term_at(index)
         return (0, 0) if term is None else (self.first_of_term_at(index), term)
 
     def last_at_most(self, term: int, index: int) -> int:
-        """Return the greatest index, at most `index`, whose entry has at most this term; or the base."""
+        """Return the last index up to `index` whose term is at most `term`, or `base_index` if none is."""
         index = min(index, self.last_index)
         while index > self.base_index:
             found = self._entries[index - self.base_index - 1].term
@@ -138,7 +138,7 @@ class Log:
         self.persisted = min(self.persisted, index - 1)
 
     def forget(self, index: int) -> None:
-        """Make the entry at `index`, which a snapshot covers, the base."""
+        """Drop the entries up to and including `index` from memory. A snapshot must cover them."""
         if index <= self.base_index:
             return
         assert index <= self.last_index
@@ -150,7 +150,7 @@ class Log:
         self._members = [(index, members), *(known for known in self._members if known[0] > index)]
 
     def restore(self, meta: SnapshotMeta) -> None:
-        """Replace the log by a leader's snapshot. Later entries stay if the log has its last entry.
+        """Install a leader's snapshot. Later entries are kept if the log has the snapshot's last entry.
 
         Raises InvariantError if the snapshot is not newer than the committed entries.
         """
@@ -166,5 +166,5 @@ class Log:
             self._entries = []
             self._members = [(meta.index, meta.members)]
         self.commit = meta.index
-        # The files have the new base only after the snapshot is on disk.
+        # Do not advance `persisted` to the snapshot's index yet, because the snapshot is not on disk.
         self.persisted = min(self.persisted, self.last_index)

@@ -1,7 +1,8 @@
 """The state of a leader: how much of its log each node has, what is committed, and who becomes a member.
 
 It exists while its node leads, and starts without any knowledge of the other logs. Entries may be sent before
-they are on the leader's disk. The leader counts like any other node: by what it has on disk.
+they are on the leader's disk. Like a follower, the leader counts towards a majority only for the entries on
+its disk.
 
 A lost message is discovered through the reply to the next one, because each reply says where the
 follower's log ends.
@@ -143,7 +144,7 @@ class RaftLeaderState:
             self._send(node, progress)
 
     def _proven(self, progress: Progress) -> int:
-        """Return an index in memory up to which the follower's log is known to match; 0 always does."""
+        """Return the follower's match index, or 0 if that entry has been compacted from the leader's log."""
         return progress.match if self._log.term_at(progress.match) is not None else 0
 
     # -- sending ---------------------------------------------------------------------------------------
@@ -285,7 +286,8 @@ class RaftLeaderState:
 
     def _on_refused(self, progress: Progress, reply: AppendReply) -> None:
         if reply.prev_index <= progress.match and reply.sequence > progress.known:
-            # The follower rejects an entry that it had acked, so its journal was restored from a backup.
+            # The follower rejects an entry that it had acked. Its journal must have been restored from a
+            # backup.
             progress.lost(self._core.sequence + 1, self._probe_index(reply) + 1)
             return
         outdated = reply.sequence < progress.since or reply.prev_index <= progress.match
@@ -299,9 +301,9 @@ class RaftLeaderState:
         """Return the greatest index below the refused one at which the logs may match."""
         place = self._log.last_at_most(reply.hint_term, min(reply.last_index, reply.prev_index - 1))
         if self._log.term_at(place) != reply.hint_term:
-            # At this index, the follower has a term that this log does not have there.
+            # The follower's entries of `hint_term` conflict with this log, so skip that whole term.
             place = min(place, max(reply.hint_index - 1, 0))
-        # Never above the refused index. If only the base is left, the follower needs a snapshot.
+        # Stay below the refused index. If the result is before this log's start, a snapshot is sent.
         return min(place, reply.prev_index - 1, reply.last_index)
 
     def _on_chunk_reply(self, progress: Progress, reply: SnapshotReply) -> None:
@@ -402,7 +404,7 @@ class RaftLeaderState:
             self.notify_if_removed(node)
 
     def notify_if_removed(self, node: NodeId) -> None:
-        """Notify a node that it is not a member, if its removal is committed; it may still campaign."""
+        """Notify a node that its removal is committed, if it is, so that the node stops campaigning."""
         committed = self._log.members_index <= self._log.commit and self.established
         if committed and node not in self._log.members.all:
             self._core.send(RemovalNotice(*self._core.header(node), index=self._log.members_index))

@@ -28,5 +28,7 @@ def decode_members(data: bytes) -> Members:
         raise MembersError("the members of the cluster cannot be decoded") from error
     voters, learners = frozenset(message.voters), frozenset(message.learners)
     if voters & learners or 0 in voters | learners:
-        raise MembersError("the members of the cluster contradict each other")
+        raise MembersError(
+            "the members of the cluster contradict each other: id 0, or a voter that is a learner"
+        )
     return Members(voters, learners)

@@ -103,7 +103,7 @@ class VoteRequest(Message):
 
 @dataclass(frozen=True, slots=True)
 class VoteReply(Message):
-    """The answer to the `VoteRequest` of an incarnation with this ballot."""
+    """The reply to a `VoteRequest`. `to_incarnation` and `ballot` identify the request."""
 
     pre: bool
     granted: bool
@@ -124,7 +124,7 @@ class Append(Message):
 
 @dataclass(frozen=True, slots=True)
 class AppendReply(Message):
-    """The answer to an `Append` of this incarnation and sequence.
+    """The reply to an `Append`. `to_incarnation` and `sequence` identify the request.
 
     If `accepted`, the follower has the leader's log up to `match` on disk. Otherwise its entry at
     `prev_index` is missing or has the term `hint_term`, which starts at `hint_index`. `last_index` is the

@@ -1,4 +1,4 @@
-"""The parameters of the core. Times are in ticks, whose length the caller chooses."""
+"""The parameters of the Raft core. Times are in ticks, whose length the caller chooses."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ _POSITIVE = (
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """Limits and times of a node.
+    """The limits and timeouts of a Raft node.
 
     Attributes:
         election_ticks: a follower starts an election after this time without a message from its leader, plus

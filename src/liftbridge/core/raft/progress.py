@@ -5,7 +5,7 @@
 - SNAPSHOT: it no longer has the entry that the follower needs, and sends a snapshot in chunks.
 
 Invariants: `match` comes only from replies of the same term, and `next` is greater. `match` decreases only if
-the follower's disk has lost entries. A rejection of a message that was sent before the present state began
+the follower's disk has lost entries. A rejection of a message that was sent before the current mode began
 changes nothing.
 """
 
@@ -19,7 +19,7 @@ from liftbridge.core.raft.messages import Snapshot
 
 
 class ReplicationMode(Enum):
-    """The way in which entries are sent."""
+    """How a Raft leader currently sends entries to one follower."""
 
     PROBE = "probe"
     REPLICATE = "replicate"

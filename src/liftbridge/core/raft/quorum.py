@@ -33,6 +33,6 @@ def committed_index(voters: Collection[NodeId], match: Mapping[NodeId, int]) -> 
 def overlap(old: Members, new: Members) -> bool:
     """Whether every majority of the old members has a voter in common with every majority of the new ones.
 
-    This is the case if they differ by one voter, so members change one at a time.
+    That holds if the two sets differ by at most one voter, which is why members change one at a time.
     """
     return len(old.voters ^ new.voters) <= 1 and bool(new.voters)

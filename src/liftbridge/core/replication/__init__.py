@@ -10,9 +10,10 @@ On the follower:
    the machine returns `RestartSession`, and after a truncation, send the `FetchPosition` of
    `Follower.begin()`. It starts a fetch session and reports the end offset and last epoch of the log.
 2. `Leader.handle_fetch()` responds with `FetchAccepted`, after which the leader sends data as long as the
-link has    flow-control credit (`credit.CreditScheduler`). Otherwise it responds with `LogDiverged`,
-`BeginAt` or `FetchFenced`. 3. `Follower.receive()` returns what to do with a received message. After an
-append, call    `Follower.appended()`.
+   link has flow-control credit (`credit.CreditScheduler`). Otherwise it responds with `LogDiverged`,
+   `LogStartAhead` or `FetchFenced`.
+3. `Follower.receive()` returns what to do with a received message. After an append, call
+   `Follower.appended()`.
 4. When the log has grown or was synced, `Follower.progress()` returns a fetch position in the same session,
    or None if there is nothing new. `Follower.position()` always returns one, for each heartbeat of the link.
 

@@ -8,7 +8,7 @@
 
 A leader that is the only in-sync replica commits alone. Normally no other replica can be elected then,
 however long the leader is disconnected. With unclean elections one can, and everything that the old leader
-committed meanwhile would be lost. That is why ALL also needs the lease there.
+committed meanwhile would be lost. For such streams, an ALL ack therefore also requires a valid lease.
 
 Invariants:
 - An ack limit never decreases, so an ack that was allowed stays allowed.

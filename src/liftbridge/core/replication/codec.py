@@ -74,7 +74,7 @@ _TWO_OFFSETS = struct.Struct("<BIBQQ")
 _DECLARES, _BEGINS, _MOVES, _FORGETS, _GRANTS, _RETURNS_CLOCK = 1, 2, 3, 4, 5, 6
 _ACCEPTS, _DIVERGES, _BEGINS_AT, _FENCES, _HAS_DATA, _SENDS_CLOCK = 1, 2, 3, 4, 5, 6
 
-# Flags of a position record: which fields have changed, in this order.
+# Flags of a fetch position record, one per changed field. The new values follow in this order.
 _NEXT, _LAST_EPOCH, _SYNCED, _LOG_START = 1, 2, 4, 8
 _CHANGED = [struct.Struct(f"<{flags.bit_count()}Q") for flags in range(16)]
 # Flags of a `Data` record.
@@ -233,7 +233,7 @@ class FollowerCodec(_Codec):
         try:
             while position < size:
                 if update.payload:
-                    raise CodecError("a description of data is not the last of its message")
+                    raise CodecError("a data record with a payload is not the last of its message")
                 decode = _LEADER_DECODERS.get(message[position])
                 if decode is None:
                     raise CodecError(f"a leader sends a record of unknown kind {message[position]}")
@@ -307,7 +307,9 @@ class FollowerCodec(_Codec):
         _, alias, epoch, session, number = _FENCED.unpack_from(message, position)
         reason = _FENCES_BY_NUMBER.get(number)
         if reason is None:
-            raise CodecError(f"a leader fences for reason {number}, which this version does not know")
+            raise CodecError(
+                f"a leader rejects a fetch for reason {number}, which this version does not know"
+            )
         self._add(update, alias, FetchFenced(epoch, session, reason))
         return position + _FENCED.size
 
@@ -326,10 +328,12 @@ class FollowerCodec(_Codec):
                 _checked(start, "offset"),
             )
         elif flags & ~(_NEW_HIGH_WATERMARK | _NEW_START):
-            raise CodecError(f"a description of data has flags {flags:#x}")
+            raise CodecError(f"a data record has unknown flags {flags:#x}")
         elif state is None:
             if key is not None:
-                raise CodecError("a leader sends data for a session that it has not named")
+                raise CodecError(
+                    "a leader sends data for a fetch session that it has not named in any record"
+                )
             state = _DataState(0, 0, -1, 0, 0, 0)  # for a forgotten partition, whose data is skipped
         if flags & _NEW_HIGH_WATERMARK:
             state.high_watermark = _offset(_SIGNED.unpack_from(message, position)[0])
@@ -366,7 +370,7 @@ def _moved(alias: int, before: FetchPosition, fetch: FetchPosition) -> bytes:
 
 
 def _offset(number: int) -> int:
-    """Decode a high watermark; -1 for none."""
+    """Validate a received high watermark, which is -1 if nothing is committed."""
     if number < -1:
         raise CodecError(f"{number} is not a valid high watermark")
     return number
@@ -382,7 +386,7 @@ def _batches(
         flags, size, span = _BATCH.unpack_from(message, position)
         position += _BATCH.size
         if flags & ~(_FIRST | _EPOCH | _WIDE):
-            raise CodecError(f"a description of a batch has flags {flags:#x}")
+            raise CodecError(f"a batch header has unknown flags {flags:#x}")
         if flags & _FIRST:
             (state.next_offset,) = _UNSIGNED.unpack_from(message, position)
             position += _UNSIGNED.size
@@ -482,7 +486,10 @@ class LeaderCodec(_Codec):
         position += _POSITION.size
         before = self._positions.get(alias)
         if before is None or flags >= len(_CHANGED):
-            raise CodecError(f"partition {alias} has moved by {flags:#x} in a session that was not begun")
+            raise CodecError(
+                f"partition {alias} reports a position with bad flags {flags:#x}, or its session was not "
+                "begun"
+            )
         changed: struct.Struct = _CHANGED[flags]
         values = iter(changed.unpack_from(message, position))
         fetch = FetchPosition(

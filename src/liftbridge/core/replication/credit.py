@@ -8,8 +8,8 @@ round robin: each may send one quantum per turn, and any excess is deducted from
 Invariants:
 - As long as there is any credit, one batch is sent, however large it is. Otherwise a large batch would block
   its partition forever.
-- A partition with data gets a turn after at most one turn of each other partition, or after several if it has
-  exceeded its share.
+- A partition with data waits for at most one turn of each other partition, unless it has exceeded its quantum
+  in earlier turns.
 - Sent bytes reduce the credit, even if the partition was removed before they are reported.
 """
 
@@ -93,7 +93,7 @@ class CreditScheduler(Generic[Key]):
             self._turns.move_to_end(key)
 
     def _pay_debts(self) -> None:
-        """Skip the scheduling rounds in which no partition would get a turn. A large batch can cause many."""
+        """Skip ahead over the rounds in which every partition would still be repaying an oversized batch."""
         rounds = min(-self._balance.get(key, 0) // self._quantum for key in self._turns)
         if rounds > 0:
             for key in self._turns:
@@ -110,7 +110,7 @@ class CreditScheduler(Generic[Key]):
         assert self._turn == key == next(iter(self._turns)), key
         self._turn = None
         del self._turns[key]
-        # An unused part of a turn is not saved, but debt is kept.
+        # Unused quantum is forfeited, but bytes sent beyond the quantum are deducted from later turns.
         self._balance[key] = min(0, self._balance.get(key, 0) + self._quantum - size)
         if more:
             self.offer(key)

@@ -8,7 +8,7 @@ watermark, because clients may have read those messages; a request to do so mean
 lost committed messages. The exception is an unclean election (`Partition.unclean_epoch`), which is allowed to
 lose messages: if the log has no batch of that epoch or a later one, its high watermark predates the election.
 
-The follower judges what is on its disk only by its own log, never by what the leader has synced.
+The follower's synced offset comes from its own log only, never from the leader's synced offset.
 
 Invariants:
 - A batch is appended only if it follows the end of the log, belongs to the current session and leader epoch,
@@ -46,7 +46,7 @@ from liftbridge.core.replication.messages import (
 
 @dataclass(frozen=True, slots=True)
 class AppendBatches:
-    """Append the last `count` batches of the data, in order and unchanged. Then call `Follower.appended`."""
+    """Action: append the last `count` received batches unchanged, then call `Follower.appended`."""
 
     count: int
 
@@ -113,7 +113,7 @@ APPEND_ONE = AppendBatches(1)
 def sessions_of(broker_epoch: int) -> Iterator[int]:
     """Return the session numbers for all partitions of a broker.
 
-    They differ after a restart, because data sent to the previous process may still arrive.
+    A restarted broker uses new numbers, because data sent to its previous process may still arrive.
     """
     return count(broker_epoch << 24)
 
@@ -268,7 +268,7 @@ class Follower:
         if message.session != self._session and message.reason is not FenceReason.OLD_SESSION:
             return NOTHING
         if message.reason is FenceReason.OLD_SESSION:
-            # A newer session does not need another fetch position.
+            # Start a new session only if the rejected one is still the current session.
             return self._refetch() if message.session == self._session else NOTHING
         self._session = None
         # The leader may not know its own epoch or a new replica yet. For all other reasons, this broker's
@@ -285,7 +285,7 @@ class Follower:
         end, epoch = self._log.next_offset, self._log.last_epoch
         fresh = 0
         for batch in data.batches:
-            # The usual batch has records of this leader, and begins where the log ends.
+            # Skip the checks in the common case: a nonempty batch of this epoch that continues the log.
             if not (batch.first == end < batch.next_offset and epoch <= batch.epoch == self.epoch):
                 if not fresh and self._is_duplicate(batch, end, epoch):
                     if self._epoch_at(batch) != batch.epoch:
@@ -324,7 +324,7 @@ class Follower:
         """Return the epoch that the local log has at the offset of `batch`."""
         epochs = self._log.epochs
         if batch.first == batch.next_offset:
-            # The batch has no records. Its epoch is present if the log contains it.
+            # An empty batch has no offset to look up, so check whether the log has its epoch at all.
             return batch.epoch if any(epoch == batch.epoch for epoch, _ in epochs) else -1
         at = bisect_right(epochs, batch.first, key=lambda entry: entry[1])
         return epochs[at - 1][0] if at else batch.epoch

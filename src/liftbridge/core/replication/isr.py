@@ -3,8 +3,8 @@
 The metadata holds the *committed* ISR. The leader observes its followers and proposes changes one at a time,
 as a compare-and-set on the partition epoch. Until it knows the result, it must act correctly for both
 outcomes. It therefore commits only messages that the whole *maximal* ISR has: the committed ISR plus every
-replica that it has proposed to add in this partition epoch. Removals need no such care, because a replica
-counts until it is removed.
+replica that it has proposed to add in this partition epoch. A replica whose removal is proposed still counts
+until the removal is committed.
 
 A rejected proposal has no effect. A proposal that timed out may still be applied, so its members stay in the
 maximal ISR until the partition epoch changes.
@@ -12,16 +12,16 @@ maximal ISR until the partition epoch changes.
 A replica is added once it has everything that may be committed. Its position, reported in this leader epoch,
 must include the high watermark and the start of the epoch. Its broker must be active under the broker epoch
 that it reported. It must have caught up recently, or it would soon be removed again. If it has left the ISR,
-it must have caught up since then: a replica that withdraws because its log has failed has often reported a
-complete log just before.
+it must have caught up since then. Older reports do not count, because a replica often reports a complete log
+just before that log fails.
 
 A replica is removed if it has not caught up within the maximum lag. Followers rely on this: a leader that
 commits nothing for longer counts as stalled (`Fetcher.stalled_for` in `broker/replication`). A replica is
 removed at once if its log ends below the high watermark, because it has lost data and must not become leader.
 
 Invariants:
-- The leader is in every set.
-- The maximal set contains every set that the metadata may have in this partition epoch or the next.
+- The leader is in the committed ISR, in the maximal ISR and in every proposal.
+- The maximal ISR contains every ISR that the metadata may have in this partition epoch or the next.
 """
 
 from __future__ import annotations
@@ -156,7 +156,8 @@ class IsrTracker:
             for broker in (*self._partition.isr, *self._partition.elr)
             if broker != self._broker and _has_lost(followers.get(broker), basis)
         )
-        # A proposal that timed out may still be applied. If it is no longer right, supersede it.
+        # A timed-out proposal may still be applied. If it adds a replica that no longer qualifies, propose
+        # again, so that the new partition epoch invalidates it.
         lingering = not self._possible <= {*staying, *coming}
         if len(staying) == len(self._partition.isr) and not coming and not lost and not lingering:
             return None
@@ -189,7 +190,7 @@ class IsrTracker:
         self._not_before = now + self._max_lag / 4
 
     def _broker_epoch(self, broker: str, followers: Mapping[str, FollowerProgress]) -> int:
-        """Return the broker epoch that a follower has reported to this leader, or that of the metadata."""
+        """Return the broker epoch that a follower has reported, falling back to the one in the metadata."""
         progress = followers.get(broker)
         if progress is not None and progress.verified:
             return progress.broker_epoch

@@ -160,7 +160,7 @@ class Leader:
 
     def _fence(self, fetch: FetchPosition) -> FenceReason | None:
         if fetch.leader_epoch > self.epoch:
-            # Also after stepping down: this broker may lead a newer epoch that it does not know yet.
+            # Checked before `retired`, because this broker may have been re-elected without knowing it yet.
             return FenceReason.UNKNOWN_LEADER_EPOCH
         if self.retired:
             return FenceReason.NOT_LEADING
@@ -196,9 +196,9 @@ class Leader:
     def _removed_by_retention(
         self, fetch: FetchPosition, refused: LogDiverged | LogStartAhead, progress: FollowerProgress
     ) -> bool:
-        """Whether a position only fails to match because retention has removed records since they were sent.
+        """Whether a fetch position mismatches only because retention has removed records already sent.
 
-        The session shows that the follower has these records, and the next ones are in flight.
+        The follower need not reset its log then: those records were sent in this session and are in flight.
         """
         return (
             progress.verified
@@ -289,7 +289,8 @@ class Leader:
     def followed(self, broker: str, session: int, since: float) -> None:
         """Record that a follower still followed this leader in `session` at the time `since`.
 
-        This replaces `FetchPosition.leader_time` for caught-up followers, which send no new positions.
+        Caught-up followers send no new fetch positions, so this call stands in for
+        `FetchPosition.leader_time`.
         """
         progress = self.followers.get(broker)
         if progress is not None and progress.verified and progress.session == session:
@@ -313,8 +314,8 @@ class Leader:
         self.isr.resolve(change, outcome, now)
         partition = outcome.partition if isinstance(outcome, PartitionChangeResult) else None
         if partition is not None and partition.epoch > self.isr.epoch:
-            # Even a refusal may carry a newer partition, perhaps changed by a duplicate of this proposal.
-            # Nothing may then be committed based on the previous ISR.
+            # Even a refusal may carry newer partition metadata, for example if a duplicate of this proposal
+            # was applied. Adopt it, so that nothing is committed based on the previous ISR.
             self.metadata(partition, self._broker_epochs, now)
         self.commit()
 
@@ -330,7 +331,7 @@ class Leader:
         `partition` is None if it was deleted. `broker_epochs` has the epochs of the active brokers.
         """
         if partition is None or (partition.leader, partition.leader_epoch) != (self.broker, self.epoch):
-            # The outcome of a proposal may be older than the known metadata.
+            # Do not step down for an older leader epoch, which a delayed proposal outcome may carry.
             if partition is None or partition.leader_epoch > self.epoch:
                 self.retire()
             return not self.retired

@@ -26,7 +26,7 @@ class FollowerProgress:
         last_fetch: time of its last fetch position.
         followed_at: when the leader sent the latest message that the follower has confirmed. The arrival
             time of a fetch position would prove nothing, because it may have been delayed.
-        last_caught_up: the latest time for which it has all of the leader's records; NEVER if there is none.
+        last_caught_up: it has all records that the leader had at this time; NEVER if it never caught up.
         left_isr_at: when the leader learned that it had left the ISR; NEVER if it has not.
     """
 
@@ -46,7 +46,7 @@ class FollowerProgress:
     _mark_time: float = NEVER
 
     def position(self, durable: bool) -> int:
-        """Return the end of its replicated records: the written or the synced ones."""
+        """Return the follower's synced offset if `durable`, and otherwise the end of its log."""
         return self.synced_offset if durable else self.next_offset
 
     def renewed(self, fetch: FetchPosition) -> bool:
@@ -86,7 +86,7 @@ class FollowerProgress:
         self._note_caught_up(end, self.position(durable), now)
 
     def followed(self, since: float, end: int, durable: bool) -> None:
-        """Record that the follower still followed at the time `since`. The leader's log ends at `end`."""
+        """Record that the replica still followed this leader, whose log ends at `end`, at time `since`."""
         self.followed_at = max(self.followed_at, since)
         if self.position(durable) >= end:
             self.last_caught_up = max(self.last_caught_up, since)

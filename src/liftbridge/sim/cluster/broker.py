@@ -7,8 +7,9 @@ At startup, it recovers and syncs its logs and then registers. It takes roles on
 its registration. Each heartbeat that the controller confirms extends its lease.
 
 Invariants:
-- The disk records how the last run ended, with a clean-shutdown marker and the boot id. Both describe the
-  last registered run: a run that discovers a loss and dies before the metadata records it changes neither.
+- The disk records how the last run ended, with a clean-shutdown marker and the boot id. A new run does not
+  overwrite this evidence before it has registered, so a data loss is detected again if the run dies before it
+  has reported the loss.
 - A confirmed heartbeat counts only once this broker has applied as much metadata as the controller had.
 - The broker reacts to metadata after it was applied, so that applying it cannot fail.
 """
@@ -423,7 +424,7 @@ class SimulatedBroker:
 
     @property
     def _proven(self) -> bool:
-        """Whether heartbeats may start: a restarted broker first waits until its replicas are verified."""
+        """Whether heartbeats may start. After a restart, its in-sync followers must first catch up."""
         return self.machine.cluster.registry.alive(self.name) or all(
             replica.proven for replica in self.replicas.values()
         )
@@ -440,7 +441,7 @@ class SimulatedBroker:
     def _answered(self, source: int, answer: HeartbeatResponse) -> None:
         if answer.result is HeartbeatResult.CONFIRMED:
             self._confirmed.append((answer.applied, answer.broker_epoch, answer.sent))
-            if not self._changed:  # otherwise a leader may have to step down first
+            if not self._changed:  # pending metadata may depose a leader, so handle it first
                 self._count_confirmed()
         elif answer.result is HeartbeatResult.FENCED and self.leaving and answer.broker_epoch == self.epoch:
             record = self.machine.cluster.brokers.get(self.name)

@@ -248,7 +248,9 @@ class ClusterChecks:
                     history.losers -= set(partition.isr) - set(before.isr)
                     missing = set(before.adding) - set(partition.isr)
                     if missing and not partition.adding:
-                        self.fail(f"J-11: {before} has moved, and {missing} are not in sync")
+                        self.fail(
+                            f"J-11: {before} was reassigned, but its new replicas {missing} are not in sync"
+                        )
                 if before is not None and before.leader_epoch != partition.leader_epoch:
                     by_hand = isinstance(operation, ChangeLeaders)
                     history.moved = by_hand and self.truth.registry.alive(before.leader)
@@ -256,7 +258,7 @@ class ClusterChecks:
                     self._recovered(where, before, partition)
                 self._changed(where, history, before, partition)
         if isinstance(operation, RegisterBroker):
-            # Also if nothing has changed, because the loss of a disk may only be known now.
+            # Check unchanged partitions too, because a registration may be the first report of a lost disk.
             for where, partition in self.partitions.items():
                 self._members(where, self.histories[where], partition)
 
@@ -265,7 +267,7 @@ class ClusterChecks:
         if operation.ended is not ShutdownKind.CLEAN:
             for history in self.histories.values():
                 if operation.ended is ShutdownKind.LOST or not history.guarantees.synced:
-                    history.losers.add(broker.name)  # conservative: it may have lost nothing
+                    history.losers.add(broker.name)  # assume a loss, although there may be none
         if broker.incarnation == operation.incarnation:
             for where, history in self.histories.items():
                 log = broker.logs.get(where)
@@ -408,7 +410,7 @@ class ClusterChecks:
             self.fail(f"J-07: {name} leads in epoch {leader.epoch} and lacks {last}, which was committed")
 
     def _is_there(self, where: PartitionKey, offset: int) -> bool:
-        """Whether a running, unfenced broker has this committed record. A fenced one cannot report it."""
+        """Whether a running broker that could be elected (it is not fenced) has this committed record."""
         alive = self.truth.registry.alive
         there = (each for name, each in self._brokers.items() if each.host.runs and alive(name))
         logs = (each.logs.get(where) for each in there)
@@ -457,14 +459,14 @@ class ClusterChecks:
         after = self.partitions.get(replica.where)
         relied = after is None or replica.broker.name in (*after.isr, *after.elr)
         if after is not None and replica.epoch < after.leader_epoch and not relied:
-            return  # it still follows an earlier leader, and a later one has committed without it
+            return  # the replica follows a deposed leader, and the new leader does not rely on it
         end = min(len(history.exposed), log.next_offset)
         for at in range(max(offset, log.start_offset), end):
             if log.record(at) == history.exposed[at]:
                 self.fail(f"J-14: {replica.broker.name} truncates {at}, which was committed")
 
     def check_watermark(self, replica: CheckedReplica) -> None:
-        """Check the high watermark of a role, which may have moved."""
+        """Check a replica's high watermark after any step that may have moved it."""
         role = replica.role
         assert role is not None
         mark, log = role.high_watermark, replica.log
@@ -485,7 +487,9 @@ class ClusterChecks:
         elif isinstance(role, Follower) and not role.readable:
             return
         if mark >= len(exposed):
-            self.fail(f"J-15: {replica.broker.name} exposes {mark}, committed is up to {len(exposed) - 1}")
+            self.fail(
+                f"J-15: {replica.broker.name} exposes {mark}, beyond the last commit {len(exposed) - 1}"
+            )
         if mark >= log.start_offset and log.record(mark) != exposed[mark]:
             self.fail(
                 f"J-05: {replica.broker.name} exposes {log.record(mark)} at {mark}, not {exposed[mark]}"
@@ -500,7 +504,7 @@ class ClusterChecks:
         history.exposed += replica.log.records(len(history.exposed), mark + 1)
         partition = self.partitions[replica.where]
         self._members(replica.where, history, partition)
-        # A replica may have lost the record after it reported it, which the leader may not know yet.
+        # Count replicas that may have lost data as having the record, since they may have acked it first.
         have = len(
             lost := history.doubtful | history.unaware | (set(leader.isr.committed) - set(partition.isr))
         )
@@ -569,7 +573,7 @@ class ClusterChecks:
         name = replica.broker.name
         assert isinstance(leader, Leader)
         if expected not in (-1, offset):
-            self.fail(f"J-16: {name} acks {record} at {offset}, expected was {expected}")
+            self.fail(f"J-16: {name} acks {record} at {offset}, but the expected offset was {expected}")
         epoch = leader.epoch
         if policy == "all":
             if epoch < history.unclean and history.guarantees.unclean_election:
@@ -587,7 +591,7 @@ class ClusterChecks:
         if replica.log.record(offset) not in ((epoch, record), None):
             self.fail(f"J-02: {name} acks {record} at {offset}, where it has {replica.log.record(offset)}")
         if history.by_leader.setdefault((offset, epoch), record) != record:
-            self.fail(f"J-02: {offset} of {epoch} is acked for {record} and another")
+            self.fail(f"J-02: offset {offset} of epoch {epoch} is acked for {record} and another record")
         if history.guarantees.synced and replica.broker.durable_end(replica.where) <= offset:
             self.fail(f"J-03: {name} acks {offset} alone, before syncing it")
         now = self._world.scheduler.now
@@ -601,7 +605,7 @@ class ClusterChecks:
         return len(self.histories[where].exposed)
 
     def may_be_removed(self, where: PartitionKey, record: int) -> bool:
-        """Whether retention has removed a committed record on any broker, as it never does to a cursor."""
+        """Whether retention has removed this record on some broker, which excuses a stale cursor read."""
         exposed = self.histories[where].exposed
         offset = next((at for at, (_, each) in enumerate(exposed) if each == record), None)
         if offset is None:
@@ -610,7 +614,7 @@ class ClusterChecks:
         return any(log is not None and log.start_offset > offset for log in logs)
 
     def newest(self, replica: CheckedReplica, committed: int) -> None:
-        """Check that a leader that serves a cursor read has the `committed` records of the request time."""
+        """Check that a cursor read sees the `committed` records that existed when it was requested."""
         role, history = replica.role, replica.history
         assert role is not None
         if role.epoch < history.unclean or history.losses_unknown:
@@ -621,7 +625,7 @@ class ClusterChecks:
             )
 
     def read(self, replica: CheckedReplica, start: int, records: list[tuple[int, int]]) -> None:
-        """Check committed records that a client receives from an offset on."""
+        """Check that the records that a client reads from offset `start` on are the committed ones."""
         role, history = replica.role, replica.history
         assert role is not None
         if role.epoch < history.unclean or history.losses_unknown:

@@ -87,13 +87,13 @@ class SimulatedProducer(SimulatedClient):
         self.checks_cursor = checks_cursor
         self._last = 0
         self._next_offset = 0
-        # By attempt number: the message, its earlier attempts, and the highest acked offset and the unclean
-        # epoch when it was first sent.
+        # Unacked messages, keyed by attempt number. Each value is (message, retry count, highest acked
+        # offset, epoch of the last unclean election), the last two as of the first attempt.
         self._sent: dict[int, tuple[PublishRequest, int, int, int]] = {}
         self._acked_to = -1
         self._unclean = 0
         self._floor = 0
-        self._asked: dict[int, tuple[int, int]] = {}  # by request: the minimum record and the unclean epoch
+        self._asked: dict[int, tuple[int, int]] = {}  # request: (oldest valid result, unclean epoch)
         self._later(self.pause, self._next)
 
     def _later(self, most: int, action: Any, *arguments: Any) -> None:
@@ -157,7 +157,7 @@ class SimulatedProducer(SimulatedClient):
             return
         publish, _, after, unclean = sent
         if message.refused:
-            # Another broker may have stored it. A client without an ack sends it again.
+            # Keep waiting: another broker may have stored the message, and a timeout causes a retry.
             return
         del self._sent[message.number]
         self.acked += 1

@@ -179,7 +179,7 @@ class SimulatedCluster:
             self.world.random.choice(running).request(operation, lambda _: None)
 
     def force(self) -> None:
-        """Force the most complete replica to lead each partition that has no trustworthy replica left."""
+        """Force an election of the longest log in each partition whose candidates have all lost data."""
         for where, partition in self.checks.partitions.items():
             history = self.checks.histories[where]
             gone = not (partition.leader or partition.elr or partition.last_known)

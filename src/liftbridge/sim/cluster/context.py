@@ -25,7 +25,7 @@ class BrokerSettings:
         timeout: time to wait for the answer to a proposal.
         reaction: maximum delay until applied metadata is processed.
         window, batches: records in flight to a follower, and batches in a message.
-        flush_every: time between two syncs of a stream that does not wait for them; 0 for none.
+        flush_every: interval of background syncs for streams that ack before syncing; 0 for none.
         datagrams: whether replication messages may be lost and reordered individually; see `replica.py`.
         knows_boot: whether a broker can detect a reboot of its machine.
     """

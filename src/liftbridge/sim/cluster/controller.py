@@ -1,5 +1,4 @@
-"""The controller of a simulated cluster: it receives heartbeats and proposes what `ControllerDecisions`
-returns.
+"""The controller of a simulated cluster, which drives the real `ControllerDecisions`.
 
 A broker acts as the controller while it is the Raft leader and has applied an entry of its own term, so that
 it knows all committed metadata. It confirms a heartbeat only after a majority has confirmed its leadership
@@ -99,7 +98,7 @@ class SimulatedController:
             broker.send(source, answer)
 
     def _ask(self) -> None:
-        """Ask a majority whether this broker still leads, for all waiting heartbeats."""
+        """Start one Raft read that confirms this controller's leadership for all waiting heartbeats."""
         core = self._broker.host.core
         if not self._answers or self._waiting or core is None or self.control is None:
             return

@@ -3,7 +3,7 @@
 This applies to messages with an id or a producer sequence number, and to those that a leader has stored
 directly; others may be stored as often as they are sent. The numbered messages of a producer must be in
 order, without a gap for which the producer still awaits an ack. A message that retention has removed may be
-stored again, because a replica that was filled later cannot know it.
+stored again, because a replica that copied the log after the removal has never seen it.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class UniqueMessageCheck:
             self._batches.append(batch)
 
     def truncate(self, offset: int) -> None:
-        """Forget what an unclean election has removed, from an offset on."""
+        """Forget the messages from `offset` on, which an unclean election has removed."""
         kept = [batch for batch in self._batches if batch.first < offset]
         self._batches, self._offsets, self._numbers = [], {}, {}
         for batch in kept:

@@ -30,7 +30,7 @@ class DirectProducer(SimulatedProducer):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._untaken: set[int] = set()  # the simulated network repeats messages, a connection does not
+        self._untaken: set[int] = set()  # used to drop network duplicates, which gRPC never has
         self._shared_from = int(self.cluster.rng.random() * 4 * SECOND)
 
     def _send(self, publish: PublishRequest, tries: int, after: int, unclean: int) -> None:

@@ -63,7 +63,7 @@ PROFILES: Final[dict[str, tuple[str, ...]]] = {
 """The faults of each profile. A name is that of a scenario, or of the method `ClusterFaults._<name>`."""
 _OTHERS = [name for name in PROFILES if name != "plots"]
 ROTATION: Final = tuple(name for at in range(0, len(_OTHERS), 2) for name in (*_OTHERS[at : at + 2], "plots"))
-"""The order of profiles over seeds. Every third is `plots`, because one run plays only a few scenarios."""
+"""The profiles of consecutive seeds. Every third is `plots`, because a run plays only a few scenarios."""
 
 _REPLICA_EVENTS = ("ack", "commit", "propose", "lead", "cut")
 
@@ -125,7 +125,7 @@ class ClusterFaults(FaultScheduler[SimulatedBroker]):
         super().heal()
 
     def _lose(self, loss: Callable[[], bool]) -> None:
-        """Retry a data loss until it is safe, which requires other brokers to have every record."""
+        """Inject the data loss `loss`, postponing it until other brokers have every committed record."""
         if self._scenarios.busy or not loss():
             self._later(20 * MILLISECOND, self._lose, loss)
 
@@ -427,7 +427,7 @@ class ClusterFaults(FaultScheduler[SimulatedBroker]):
                     broker.controller.control.force([where], broker.now)
 
     def _withdraw(self) -> None:
-        """Withdraw an intact replica."""
+        """Make a leader's broker withdraw one of its replicas from the ISR, although its log is intact."""
         broker = self._leader()
         if broker is not None and broker.replicas:
             broker.withdraw(self._random.choice(sorted(broker.replicas)))

@@ -64,8 +64,8 @@ class ProducerSequenceTable:
     def find(self, producer: int, number: int, unacked: int, now: int) -> int:
         """Return the offset of a message, or NEXT or GAP.
 
-        Missing messages are not a gap if the producer awaits none of them. Such messages were abandoned, or
-        acked by a leader that lost them, and are never stored after a later one.
+        Skipped sequence numbers are not a gap if the producer has no earlier unacked message. It has then
+        either abandoned the skipped messages, or had them acked by a leader that lost them.
         """
         lane = self._lanes.get(producer)
         if lane is None:

@@ -1,7 +1,7 @@
 """The state machine of a simulated cluster: the metadata, applied from Raft entries.
 
-It uses the real `ClusterState`. The components of the host are informed of each operation, and react later,
-so that applying an operation cannot fail.
+It uses the real `ClusterState`. The broker is notified of each operation but reacts in a later event, so that
+its reaction cannot make applying the operation fail.
 """
 
 from __future__ import annotations

@@ -120,7 +120,7 @@ class PublishRequest(NamedTuple):
 
 
 class PublishSequence(NamedTuple):
-    """Messages that one connection delivers in their order."""
+    """Several publish requests that one connection delivers in order."""
 
     where: PartitionKey
     messages: Sequence[PublishRequest]

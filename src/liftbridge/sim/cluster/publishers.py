@@ -21,8 +21,8 @@ from liftbridge.sim.cluster.messages import OUT_OF_ORDER, PublishAck, PublishReq
 from liftbridge.sim.scheduler import MILLISECOND
 
 _DUPLICATE_SHARE = 0.1  # share of the messages of which a second copy is sent after some time
-_KEPT_SHARE = 0.6  # share of the others that are sent again when the leader has changed
-_MAX_KEPT = 20  # maximum number of messages kept for that
+_KEPT_SHARE = 0.6  # share of the remaining messages that are resent after a leader change
+_MAX_KEPT = 20  # maximum number of messages kept to be resent after a leader change
 _MAX_COPY_DELAYS = (
     5 * MILLISECOND,
     100 * MILLISECOND,

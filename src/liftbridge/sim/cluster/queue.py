@@ -32,7 +32,7 @@ from liftbridge.sim.scheduler import MILLISECOND
 _TICK = 20 * MILLISECOND
 _NS = 1000  # nanoseconds per unit of simulated time
 _STEP = 30 * MILLISECOND
-_BAD, _FLAKY = 17, 7  # jobs at multiples of these offsets fail always, or at their first delivery
+_BAD, _FLAKY = 17, 7  # jobs at multiples of `_BAD` always fail, those at multiples of `_FLAKY` fail once
 # Jobs at multiples of these offsets are delayed. The longer delay exercises the spans of delayed jobs.
 _DELAYS = {13: 50 * MILLISECOND, 11: 1500 * MILLISECOND}
 _FAULT_PROBABILITY = 0.01  # the probability of each worker fault per step
@@ -251,7 +251,7 @@ class SimulatedQueue:
         return self._dues[offset]
 
     def leader(self) -> QueueLeader | None:
-        """Return the queue of some broker that believes it leads, if it is loaded."""
+        """Return the queue of a random broker that believes it is the leader; None until it is loaded."""
         brokers = self._cluster.leaders(self.where)
         broker = self.rng.choice(brokers) if brokers else None
         if broker is None or broker.host.stopped:
@@ -270,7 +270,7 @@ class SimulatedQueue:
             self._cluster.checks.fail(f"J-23: a confirmed job is delivered again: {offset} to {worker}")
 
     def went_back(self) -> None:
-        """Check that a leader finds already read messages missing only after an unclean election."""
+        """Check that the queue's read position is rewound only after an unclean election."""
         if not self._history.unclean:
             self._cluster.checks.fail("J-23: a queue was rewound without an unclean election")
 
@@ -326,7 +326,7 @@ class SimulatedWorker:
         self._frozen_until = 0
         self._connection: WorkerConnection | None = None
         self._reserve: dict[int, int] = {}  # deliveries by offset
-        self._sent: list[int] = []  # when each request of the call left
+        self._sent: list[int] = []  # the send time of each request of the call
         self._fresh_until = self._heard = 0
         self._restart()
         queue.later(queue.delay(), self._step)

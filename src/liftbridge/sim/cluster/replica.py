@@ -2,7 +2,6 @@
 
 The replica makes no decisions. The metadata determines its role, and the state machines of `core.replication`
 determine what to append, truncate, send and ack. The replica executes that on a simulated log and network.
-and ack.
 
 Messages between a follower and its leader travel in one of two ways. A *stream* behaves like a connection:
 messages arrive in order, or the link breaks, which the follower notices by silence. With *datagrams*, each
@@ -53,7 +52,7 @@ from liftbridge.sim.cluster.replica_log import ReplicaLog, SimulatedBatch
 from liftbridge.sim.disk import DiskFullError
 from liftbridge.sim.scheduler import MILLISECOND
 
-RECORDS_PER_PRODUCER = 1_000_000  # the records of a producer are numbered from its number times this
+RECORDS_PER_PRODUCER = 1_000_000  # producer N numbers its records from N times this value
 _MAX_READ_RECORDS = 20  # maximum per read response
 _MAX_PENDING_ACKS = 200  # maximum number of messages that wait for an ack
 _MAX_CURSOR_READS = 50  # waiting cursor requests
@@ -124,7 +123,7 @@ class SimulatedReplica:
         self._by_all: deque[_PendingAck] = deque()
         self._cursors: dict[int, int] = {}
         self._cursors_to = 0
-        # Time, client, request, and the committed records at that time, which only the checks know.
+        # Waiting cursor reads: (arrival time, client, request, number of records committed on arrival).
         self._cursor_reads: deque[tuple[int, int, CursorRequest, int]] = deque(maxlen=_MAX_CURSOR_READS)
 
     # -- roles
@@ -163,8 +162,7 @@ class SimulatedReplica:
 
     @property
     def proven(self) -> bool:
-        """Whether the replica is safe to elect: if it is an in-sync follower, it must be verified
-        complete."""
+        """Whether the replica is safe to elect. An in-sync follower must be known to have all commits."""
         partition, name = self.partition, self.broker.name
         if partition is None or name not in partition.isr or partition.leader in ("", name):
             return True
@@ -447,7 +445,7 @@ class SimulatedReplica:
             self.flush()
 
     def publish_all(self, client: int, messages: PublishSequence) -> None:
-        """Handle messages of a connection in their order."""
+        """Handle several publish requests of one connection in order."""
         for publish in messages.messages:
             self.publish(client, publish)
 
@@ -611,7 +609,7 @@ class SimulatedReplica:
             self.broker.send(client, CursorResponse(fetch.number, self._cursors.get(fetch.producer, 0)))
 
     def _leads(self, leader: Leader) -> bool:
-        """Whether it still leads, including applied metadata that was not processed yet."""
+        """Whether this replica still leads, judging by the latest applied metadata rather than its role."""
         stream = self.broker.machine.cluster.stream_by_id(self.where[0])
         epoch = None if stream is None else stream.partitions[self.where[1]].leader_epoch
         return epoch == leader.epoch and not leader.retired

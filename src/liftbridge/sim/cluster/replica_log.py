@@ -61,7 +61,7 @@ class ReplicaLog:
     def __init__(self, disk: SimulatedDisk) -> None:
         self._disk = disk
         self.lost = bool(disk.read(LOST))
-        self._tail = -1  # number of good records in the file, if it has to be cut there
+        self._tail = -1  # the length to which `mend` must truncate the file; -1 if it is intact
         self.batches: list[SimulatedBatch] = []
         self.ids = MessageIdTable()
         self.producers = ProducerSequenceTable()
@@ -95,7 +95,7 @@ class ReplicaLog:
         for at in range(1, good):
             batch = records[at][0]
             if batch.first != self.next_offset or (self.batches and batch.epoch < self.last_epoch):
-                good = at  # a truncation was lost, so this is an old batch
+                good = at  # a stale batch, left over from a truncation that was not synced
                 break
             self._add(batch)
         if good < len(records):
@@ -154,7 +154,7 @@ class ReplicaLog:
         return self._records[start - self._base : end - self._base]
 
     def behind(self, offset: int, epoch: int, limit: int) -> list[SimulatedBatch]:
-        """Return up to `limit` batches that a follower needs whose log ends at `offset` in `epoch`."""
+        """Return the next `limit` batches, at most, for a follower whose log ends at `offset` in `epoch`."""
         batches = self.batches
         at = bisect_left(batches, offset, key=_FIRST)
         while at < len(batches):

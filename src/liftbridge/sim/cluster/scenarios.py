@@ -130,7 +130,7 @@ class ScenarioContext:
     # -- requests
 
     def publish(self, policy: str = "") -> None:
-        """Publish some messages with a random or given policy, and request the newest one."""
+        """Make each producer publish a few messages and read its cursor. An empty `policy` means random."""
         for producer in self._producers:
             for _ in range(self.random.randint(1, 3)):
                 producer.publish(policy or self.random.choice(("all", "all", "leader")))
@@ -147,7 +147,7 @@ class ScenarioContext:
             yield self.random.choice((5, 30))
 
     def moved(self, broker: SimulatedBroker) -> Scenario:
-        """Make a broker the leader, and wait until it knows it."""
+        """Make a broker the leader, and wait until it has taken that role."""
         while not self.leads(broker):
             yield from self.named(broker)
             yield self.random.choice((5, 30))
@@ -280,11 +280,11 @@ def clogged(context: ScenarioContext) -> Scenario:
 
 
 def to_and_fro(context: ScenarioContext) -> Scenario:
-    """Depose a leader and re-elect it while it receives no metadata, so that its followers know more.
+    """Depose and re-elect a leader that receives no metadata, so that its followers have a newer epoch.
 
     The leader learns that it was deposed only from the response to an ISR proposal.
     """
-    for _ in range(4):  # usually the metadata is faster
+    for _ in range(4):  # retry, since the leader usually learns of the change from the metadata first
         leader_and_followers = context.leader_and_followers(2)
         controller = context.controller()
         if leader_and_followers is None or controller is None:
@@ -495,7 +495,7 @@ class ScenarioRunner:
             self._advance(scenario, self._steps)
 
     def _advance(self, scenario: Scenario, steps: int) -> None:
-        """Run the next step, if this call belongs to the current step."""
+        """Run the scenario's next step, unless this callback was scheduled for an earlier step."""
         if scenario is not self._scenario or steps != self._steps:
             return
         self._steps += 1

@@ -27,7 +27,7 @@ from liftbridge.sim.harness import RunStatistics, Simulation
 from liftbridge.sim.scheduler import MILLISECOND, SECOND
 from liftbridge.sim.world import InvariantViolation, SimulatedWorld
 
-_JOBS_PER_TIMEOUT = 3000  # the queue gets one recovery timeout for each so many jobs
+_JOBS_PER_TIMEOUT = 3000  # the queue must read this many jobs within each recovery timeout
 _SCENARIO_TIMEOUT = 3 * SECOND  # how long a running scenario may extend the fault phase
 _FAILOVER_TIMEOUT = 2 * SECOND  # maximum time without acks when one of three brokers dies
 
@@ -69,7 +69,7 @@ class ClusterSimulation(Simulation):
         unclean = (power or plays) and random.random() < (0.2 if plays else 0.1)
         least = 2 if quiet else random.choice((1, 2, 2))
         if unclean and plays:
-            least = 1  # otherwise a deposed leader commits nothing, which tests little
+            least = 1  # with a higher minimum ISR, an isolated old leader could not commit at all
         elif least == 2 and not (quiet or plays) and Random(f"min isr {world.seed}").random() < 0.1:
             least = 3
         guarantees = Guarantees(least, unclean, random.random() < 0.5)

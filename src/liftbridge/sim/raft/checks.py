@@ -43,7 +43,7 @@ from liftbridge.sim.world import InvariantViolation, SimulatedWorld
 
 
 class StateBeforeStep(NamedTuple):
-    """State of a core before it stepped a message."""
+    """The state of a Raft node just before it handles a message."""
 
     term: int
     vote: NodeId | None
@@ -230,7 +230,7 @@ class RaftChecks(HostHooks):
             )
 
     def _followed(self, host: RaftHost, core: Raft, message: Message) -> None:
-        """Check that a commit index comes from a message that proves that both logs are equal up to it."""
+        """Check that a follower commits only as far as the message proves that the logs match."""
         if isinstance(message, Append):
             proven = message.prev_index + len(message.entries)
         elif isinstance(message, SnapshotChunk):
@@ -308,7 +308,7 @@ class RaftChecks(HostHooks):
     # ---- cores ----
 
     def on_ready(self, host: RaftHost, core: Raft, ready: Ready) -> None:
-        """Check that new entries are the same on all nodes, and follow the same entry."""
+        """Check log matching: entries with equal index and term have the same content and predecessor."""
         assert host.storage is not None
         view = host.storage.view
         entries = ready.entries
@@ -339,7 +339,7 @@ class RaftChecks(HostHooks):
                 at, members = entry.index, new
 
     def _changes(self, host: RaftHost, core: Raft, entry: Entry, at: int, old: Members, new: Members) -> None:
-        """Check that a leader changes one voter at a time, and only when it may."""
+        """Check that a leader changes one voter at a time, and only after the last change is committed."""
         commit = self._seen[host.node or 0][1]
         if at > commit:
             self.fail(f"{host} changes members at {entry.index}, and the change at {at} is not committed")
@@ -352,7 +352,7 @@ class RaftChecks(HostHooks):
             if said + core.options.promotion_lag < entry.index - 1:
                 self.fail(f"{host} promotes node {node} at {entry.index}, which has only acked {said}")
             self._promoted_at[node] = host.last_tick
-        self._led_since[core.term] = host.last_tick  # from now on another majority counts
+        self._led_since[core.term] = host.last_tick  # new voters restart the quorum check
 
     def check_core(self, host: RaftHost, core: Raft) -> None:
         """Check a core after anything that may have changed it."""
@@ -383,7 +383,7 @@ class RaftChecks(HostHooks):
             self.fail(f"{host} leads in term {term} with {votes} votes of {len(voters)} on disks")
         log = core.log
         committed = self.committed_to
-        while self._committed_in.get(committed, 0) >= term:  # by later leaders
+        while self._committed_in.get(committed, 0) >= term:  # skip entries of later leaders
             committed -= 1
         if log.base_index < committed and log.term_at(committed) != self._committed[committed]:
             self.fail(f"{host} leads in term {term} without entry {committed}, which is committed")

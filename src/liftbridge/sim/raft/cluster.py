@@ -186,7 +186,7 @@ class RaftCluster:
     def change(self, what: str, node: NodeId) -> None:
         """Ask every self-declared leader to `add`, `promote`, `demote` or `remove` a node."""
         if what in ("demote", "remove") and self.wiped and node not in self.wiped:
-            return  # all nodes that still have a disk are needed
+            return  # the majority needs every remaining node until the wiped ones are removed
         for host in self.hosts:
             core = host.core
             if core is None or host.stopped or not core.is_leader:

@@ -330,7 +330,8 @@ class RaftFaults(FaultScheduler[RaftHost]):
     def _leave_alone(self, changes: int = 4) -> None:
         """Make a leader demote or remove itself, and restart it while only its own disk has that entry.
 
-        The other voters are demoted first, because with two voters no other node can then be elected.
+        The cluster is first reduced to two voters. The other voter then cannot win an election, because it
+        needs the vote of the old leader, whose log is longer.
         """
         leader = self._cluster.leader
         if leader is None or leader.core is None or leader.node is None:
@@ -351,7 +352,7 @@ class RaftFaults(FaultScheduler[RaftHost]):
         self._later(int((0.2 + self._random.random()) * 20 * MILLISECOND), then)
 
     def _hasty_changes(self) -> None:
-        """Make several changes at once, at a host that may have just become leader."""
+        """Trigger an election, and immediately request several membership changes."""
         host = self._one()
         if host is not None:
             host.expire_election_timeout()

@@ -163,7 +163,7 @@ class RaftHost:
     # ---- start and end ----
 
     def found(self, snapshot: Snapshot | None) -> None:
-        """Create a new node on a wiped disk, from a bootstrap snapshot or, if it joins later, empty."""
+        """Create a node on a wiped disk. Founding members get `snapshot`; nodes that join later get None."""
         assert not self.runs
         self._lives += 1
         self.disk.wipe()
@@ -174,7 +174,7 @@ class RaftHost:
             self.disk.append(JOURNAL, (HardState(snapshot.meta.term), 0))
             self.disk.append(JOURNAL, (snapshot.meta, 0))
         self._world.note("found", self.number, self.node)
-        # No other node knows this one before its identity is on disk, so a crash here has no effect.
+        # There is no need to wait for this sync: until it completes, no other node knows the new node's id.
         self.disk.sync(_nothing)
         self.start()
 

@@ -71,7 +71,7 @@ class JournalState:
     def put(self, entry: Entry) -> None:
         """Append an entry, after removing those from its index on."""
         if entry.index > self.last_index + 1:
-            raise DamagedJournalError(f"entry {entry.index} follows {self.last_index}")
+            raise DamagedJournalError(f"the journal has a gap: entry {entry.index} follows {self.last_index}")
         if entry.index <= self.last_index:
             del self.terms[entry.index - self.base_index - 1 :]
             while len(self.members) > 1 and self.members[-1][0] >= entry.index:
@@ -81,7 +81,7 @@ class JournalState:
             self.members.append((entry.index, decode_members(entry.data)))
 
     def begin(self, meta: SnapshotMeta) -> None:
-        """Make a snapshot the base of the log. Later entries stay if the log has its last entry."""
+        """Start the log at a snapshot. Later entries are kept if the log has the snapshot's last entry."""
         if meta.index < self.base_index:
             return
         if self.term_at(meta.index) == meta.term:
@@ -143,18 +143,19 @@ class RaftStorage:
         good = next((at for at, record in enumerate(records) if record is DAMAGED), len(records))
         proven = max((record[1] for record in records if record is not DAMAGED), default=0)
         if good < proven:
-            raise DamagedJournalError(f"record {good} of the journal is damaged, and {proven} were synced")
+            raise DamagedJournalError(f"journal record {good} is damaged, although {proven} were synced")
         entries: dict[int, Entry] = {}
         for at, (value, _) in enumerate(records[:good]):
             if isinstance(value, SnapshotMeta) and value.index > have:
                 raise DamagedJournalError(
-                    f"the log starts after {value.index}, the snapshot is of {have}, record {at}"
+                    f"record {at} starts the log after entry {value.index}, but the snapshot ends at {have}"
                 )
             self.view.take(value)
             if isinstance(value, Entry):
                 entries[value.index] = value
         if self._snapshot is not None and self.view.base_index < have:
-            # A crash between writing the snapshot and its record. Later entries must follow the record.
+            # The process crashed after writing the snapshot but before its journal record. That record has to
+            # be written before any further entries.
             self._missing = [self._snapshot.meta]
             self.view.begin(self._snapshot.meta)
         first = self.view.base_index + 1
@@ -280,7 +281,7 @@ class RaftStorage:
             self._over()
 
     def _over(self) -> None:
-        """Begin the next jobs. The callbacks have already added theirs."""
+        """Mark the current storage job as finished, and start any queued jobs."""
         self._busy = False
         self._work()
 
@@ -298,7 +299,7 @@ class RaftStorage:
         self._disk.sync(then)
 
     def _keep(self, snapshot: Snapshot, done: _Done) -> None:
-        if snapshot.meta.index <= self.durable.base_index:  # a snapshot of the leader was newer
+        if snapshot.meta.index <= self.durable.base_index:  # a newer snapshot was installed
             done()
             self._over()
             return
