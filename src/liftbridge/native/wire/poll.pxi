@@ -28,7 +28,7 @@ cdef extern from "native/wire/poll.h" nogil:
 cdef enum:
     IDLE_NS = 2000000
     SLICE_NS = 5000000
-    QUIET_NS = 100000  # the callbacks of `ReadCycle.when_idle` run after this long without an event
+    QUIET_NS = 1000000  # the callbacks of `ReadCycle.when_idle` run after this long without an event
     # The maximum spin times when waiting for a publisher, for another server, and for a sync. They include the time to
     # wake the other process; otherwise two processes that have started to block would never return to spinning.
     SPIN_NS = 200000
