@@ -52,7 +52,7 @@ class Client:
         self.greeted = False
         self.live = 0
         self.messages = 0
-        self._frames = http2.FrameReader(http2.DEFAULT_FRAME_SIZE)
+        self._frames = http2.Http2FrameParser(http2.DEFAULT_FRAME_SIZE)
         self._encoder = Encoder()
         self._stream = 1
 

@@ -33,7 +33,7 @@ from pathlib import Path
 import trio
 
 from liftbridge.bench.cpu import CpuMeter
-from liftbridge.bench.server import Life, run
+from liftbridge.bench.server import RunningServerProcess, run
 from liftbridge.client import AckPolicy, Client, LiftbridgeError, Options, connect
 from liftbridge.nats.embedded import EmbeddedNats
 
@@ -53,7 +53,7 @@ class Member:
     def __init__(self, directory: Path, sync: str, nats: str, nursery: trio.Nursery) -> None:
         self._run = partial(run, directory, sync, START_SECONDS, joins=nats)
         self._nursery = nursery
-        self.life: Life | None = None
+        self.life: RunningServerProcess | None = None
         self._end = trio.Event()
         self._ended = trio.Event()
 

@@ -27,7 +27,7 @@ from liftbridge.bench.liftbridge_target import LiftbridgeTarget
 from liftbridge.bench.server import ServerUnderTest, own_server
 from liftbridge.bench.sockets import allow_many, connect, greet
 from liftbridge.bench.subscribe import DEFAULT_WINDOW, FILL_WINDOW
-from liftbridge.bench.target import Load, Received
+from liftbridge.bench.target import PublishWorkload, SubscriberResult
 from liftbridge.proto import api_pb2
 
 SIZE = 128
@@ -41,7 +41,9 @@ Figures = dict[str, float]
 
 
 @asynccontextmanager
-async def connections(server: ServerUnderTest, count: int) -> AsyncIterator[list[replay.Replay]]:
+async def connections(
+    server: ServerUnderTest, count: int
+) -> AsyncIterator[list[replay.LiftbridgeSubscriber]]:
     async with AsyncExitStack() as stack:
         yield [
             await stack.enter_async_context(replay.connect(server.grpc, DEFAULT_WINDOW)) for _ in range(count)
@@ -49,9 +51,9 @@ async def connections(server: ServerUnderTest, count: int) -> AsyncIterator[list
 
 
 async def replay_all(target: LiftbridgeTarget, stream: str, messages: int, subscribers: int) -> Figures:
-    received: list[Received] = []
+    received: list[SubscriberResult] = []
 
-    async def one(connection: replay.Replay) -> None:
+    async def one(connection: replay.LiftbridgeSubscriber) -> None:
         received.append(await connection.run(stream, messages))
 
     async with connections(target.server, subscribers) as all_of_them:
@@ -64,9 +66,9 @@ async def replay_all(target: LiftbridgeTarget, stream: str, messages: int, subsc
 
 async def tail_all(target: LiftbridgeTarget, blocks: int, subscribers: int) -> Figures:
     messages = blocks * BLOCK_MESSAGES
-    received: list[Received] = []
+    received: list[SubscriberResult] = []
 
-    async def one(connection: replay.Replay, request: api_pb2.SubscribeRequest) -> None:
+    async def one(connection: replay.LiftbridgeSubscriber, request: api_pb2.SubscribeRequest) -> None:
         received.append(await connection.subscribe(request, messages))
 
     async with target.stream() as stream, connections(target.server, subscribers) as all_of_them:
@@ -102,7 +104,7 @@ def publish_blocks(nats: tuple[str, int], subject: str, blocks: int) -> None:
             answers += connection.recv(4096)
 
 
-def figures(messages: int, received: list[Received], begin_ns: int, cpu: CpuMeter) -> Figures:
+def figures(messages: int, received: list[SubscriberResult], begin_ns: int, cpu: CpuMeter) -> Figures:
     used = cpu.used()["server"]
     assert used is not None, "this system does not tell the CPU time of another process"
     deliveries = messages * len(received)
@@ -129,7 +131,9 @@ async def measure(
     messages = min(options.messages, max(1, MOST_DELIVERIES // count))
     blocks = min(options.blocks, max(1, MOST_DELIVERIES // count // BLOCK_MESSAGES))
     async with target.stream() as stream:
-        await publish.store(target, stream, Load(messages, SIZE, window=FILL_WINDOW), "filling the stream")
+        await publish.store(
+            target, stream, PublishWorkload(messages, SIZE, window=FILL_WINDOW), "filling the stream"
+        )
         await replay_all(target, stream, messages, 1)  # warm-up
         replays = [await replay_all(target, stream, messages, count) for _ in range(options.repeat)]
     tails = [await tail_all(target, blocks, count) for _ in range(options.repeat)]

@@ -28,7 +28,7 @@ from ports import free_port
 from secured import Files
 
 from liftbridge import client as lc
-from liftbridge.client._connections.connection import Call, Connection, open_connection
+from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection, open_connection
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
@@ -53,7 +53,7 @@ async def fill(address: str, tls: ssl.SSLContext | None, count: int, size: int) 
                 await publisher.send_batch([bytes(size)] * min(1000, count - first))
 
 
-async def subscribe(connection: Connection) -> Call:
+async def subscribe(connection: GrpcClientConnection) -> GrpcClientCall:
     request = api_pb2.SubscribeRequest(stream=STREAM, startPosition="EARLIEST", stopPosition="STOP_LATEST")
     call = await connection.call("Subscribe")
     await call.send(message_frame(request.SerializeToString()), last=True)

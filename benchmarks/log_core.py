@@ -28,7 +28,7 @@ from tables import Spent, machine_line, spread, table
 from liftbridge._log import CRC32C_IMPLEMENTATION, crc32c
 from liftbridge.bench import machine
 from liftbridge.bench.report import percentile
-from liftbridge.log import BatchBuilder, Log, LogOptions, Throttle
+from liftbridge.log import BatchBuilder, DiskBandwidthThrottle, Log, LogOptions
 
 BATCH_BYTES = 256 * 1024
 PREFIX = b"\x2a\x05bench"
@@ -186,7 +186,7 @@ def compact(directory: Path, options: LogOptions, figures: Figures) -> None:
     log = open_log(directory, options)
     before = log.size_bytes
     with Spent() as spent:
-        did = log.maintenance.compact(TIMESTAMP, log.next_offset, Throttle())
+        did = log.maintenance.compact(TIMESTAMP, log.next_offset, DiskBandwidthThrottle())
     compacted = did.clean_offset / log.next_offset * before
     note(figures, "compact", spent, int(compacted), did.clean_offset)
     figures["compact_kept"].append(log.size_bytes / before)

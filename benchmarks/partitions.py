@@ -41,7 +41,7 @@ from liftbridge.bench.server import address, command
 from liftbridge.bench.sockets import allow_many, greet
 from liftbridge.log import BatchBuilder, Log, LogOptions
 from liftbridge.proto import api_grpc, api_pb2
-from liftbridge.util.launcher import Readiness
+from liftbridge.util.launcher import ServerReadinessListener
 
 STREAM_PARTITIONS = 100
 START_SECONDS = 600.0
@@ -205,7 +205,7 @@ class Server:
         words = command(directory, "never")
         with (directory / "liftbridge.yaml").open("a") as file:
             file.writelines(f"{key}: {json.dumps(value)}\n" for key, value in settings.items())
-        self._readiness = Readiness()
+        self._readiness = ServerReadinessListener()
         environment |= self._readiness.environment
         self.process = subprocess.Popen(words, stdin=subprocess.DEVNULL, stderr=self._log, env=environment)
         ready = self._readiness.wait(self.process.poll, START_SECONDS)

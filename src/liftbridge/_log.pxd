@@ -35,7 +35,7 @@ cdef class BatchBuilder:
 
 
 cdef class LogAppender:
-    cdef readonly object _state  # a LogTail
+    cdef readonly object _state  # a LogAppendState
     cdef readonly object sync_lock
     cdef public list unsynced
     cdef public bint used

@@ -8,9 +8,9 @@ Invariants:
 
 - Data from a segment is used only after its bounds and its checksum were checked. Invalid data raises
   `CorruptBatchError`, and can never crash the process.
-- `Segment.end` is the end of valid data. It moves only after a whole batch was written, and a failed write is
+- `LogSegment.end` is the end of valid data. It moves only after a whole batch was written, and a failed write is
   truncated. Bytes before `end` never change.
-- The fields of a `Segment` change only while the GIL is held. So one thread may append while others read. Callers
+- The fields of a `LogSegment` change only while the GIL is held. So one thread may append while others read. Callers
   must not append in two threads at the same time, or append during a scan.
 """
 from cpython.buffer cimport PyBUF_READ
@@ -261,7 +261,7 @@ def xxh64(const uint8_t[::1] data not None):
     return c_xxh64(&data[0] if length else &nothing, length)
 
 
-cdef class ClockErrors:
+cdef class ClockErrorTable:
     """The periods in which this machine's clock was wrong (`liftbridge.log.clock`).
 
     Arguments:
@@ -283,10 +283,10 @@ cdef class ClockErrors:
         return clock_stored(&self.known, timestamp, bound)
 
 
-cdef ClockErrors current_clock_errors = ClockErrors()
+cdef ClockErrorTable current_clock_errors = ClockErrorTable()
 
 
-def set_clock_errors(ClockErrors errors not None):
+def set_clock_errors(ClockErrorTable errors not None):
     """Set the clock errors by which all logs correct the expiry times of their records."""
     global current_clock_errors
     current_clock_errors = errors
@@ -480,10 +480,10 @@ cdef struct epoch_entry:
     int64_t start  # the first offset that can belong to the epoch
 
 
-cdef class _ReadContext:
+cdef class _SegmentReadContext:
     """The objects that must stay alive while records are read: the clock errors, the codec and the decoded bodies."""
 
-    cdef ClockErrors clock
+    cdef ClockErrorTable clock
     cdef object codec
     cdef list opened
 
@@ -495,7 +495,7 @@ cdef class _ReadContext:
 
 cdef const uint8_t* open_body(window* w, const uint8_t* batch, const batch_info* info) noexcept with gil:
     """Decode the body of a batch with the segment's codec. This is the `opener` callback of a window."""
-    cdef _ReadContext bodies = <_ReadContext> w.context
+    cdef _SegmentReadContext bodies = <_SegmentReadContext> w.context
     cdef bytes body
     w.reason = b"the body of the batch could not be decoded"
     if bodies.codec is None:
@@ -550,7 +550,7 @@ cdef enum:
     SMALL_WRITE_PREALLOCATION = 262144
 
 
-cdef class Segment:
+cdef class LogSegment:
     """An open segment with its sparse index.
 
     A new Segment is empty until `scan` or `load` is called. Its file is closed when the last reference goes away, so a
@@ -1133,7 +1133,9 @@ cdef class Segment:
 
     # ---- reading ----
 
-    cdef void _open_window(self, window* w, uint64_t end, size_t ahead, bint nowait, _ReadContext bodies) noexcept:
+    cdef void _open_window(
+        self, window* w, uint64_t end, size_t ahead, bint nowait, _SegmentReadContext bodies,
+    ) noexcept:
         """Initialize a read window. To read records, the caller must pass `bodies` and keep it alive."""
         memset(w, 0, sizeof(window))
         w.fd = self.fd
@@ -1219,7 +1221,7 @@ cdef class Segment:
         cdef int64_t next_offset
         cdef uint64_t position
         cdef int rc
-        cdef _ReadContext bodies
+        cdef _SegmentReadContext bodies
         if offset < self.base_offset:
             offset = self.base_offset
         if limit > self.next_offset:
@@ -1231,7 +1233,7 @@ cdef class Segment:
         if self.index_count == 0:
             return b"", limit
         next_offset = offset
-        bodies = _ReadContext(self.codec)
+        bodies = _SegmentReadContext(self.codec)
         self._open_window(&w, self.end, soft, nowait, bodies)
         position = self._begin_at(&w, self._entry_at(offset))
         w.now = now
@@ -1261,7 +1263,7 @@ cdef class Segment:
         cdef size_t total = 0
         cdef int64_t place = offset
         cdef bint found = False
-        cdef _ReadContext bodies = _ReadContext(self.codec)
+        cdef _SegmentReadContext bodies = _SegmentReadContext(self.codec)
         cdef list described = [], decoded = []
         if self.holes:
             self._readable_until(offset, INT64_MAX)
@@ -1348,7 +1350,7 @@ cdef class Segment:
         cdef int64_t next_offset
         cdef uint64_t position, stop
         cdef int rc
-        cdef _ReadContext bodies
+        cdef _SegmentReadContext bodies
         if offset >= self.next_offset:
             offset = self.next_offset - 1
         if floor < self.base_offset:
@@ -1364,7 +1366,7 @@ cdef class Segment:
         stop = self._stop_of(last)
         while first > 0 and not self.holes and stop - self.index[first - 1].position <= soft:
             first -= 1
-        bodies = _ReadContext(self.codec)
+        bodies = _SegmentReadContext(self.codec)
         self._open_window(&w, stop, 0, nowait, bodies)
         w.now = now
         memset(&found, 0, sizeof(found))
@@ -1440,7 +1442,7 @@ cdef class Segment:
         cdef size_t low = 0, high = self.index_count, middle
         cdef uint64_t position, stop
         cdef int64_t found = -1
-        cdef _ReadContext bodies
+        cdef _SegmentReadContext bodies
         if self.count == 0 or self.last_timestamp < timestamp:
             return -1
         # Find the last index entry that only older records precede. The wanted record comes before the next entry.
@@ -1450,7 +1452,7 @@ cdef class Segment:
                 low = middle
             else:
                 high = middle
-        bodies = _ReadContext(self.codec)
+        bodies = _SegmentReadContext(self.codec)
         self._open_window(&w, self.end, INDEX_INTERVAL, False, bodies)
         try:
             while True:
@@ -1493,7 +1495,7 @@ cdef class Segment:
         cdef const uint8_t* records
         cdef uint64_t position = FIRST_POSITION
         cdef int64_t latest = 0, expiry
-        cdef _ReadContext bodies = _ReadContext(self.codec)
+        cdef _SegmentReadContext bodies = _SegmentReadContext(self.codec)
         if self.holes or not self.attributes & BATCH_EXPIRY:
             return INT64_MAX
         self._open_window(&w, self.end, WINDOW_AHEAD, False, bodies)
@@ -1529,7 +1531,7 @@ cdef class Segment:
         cdef size_t entry
         cdef uint16_t kinds
         cdef int64_t since = min(ids_since, numbers_since)
-        cdef _ReadContext bodies = _ReadContext(self.codec)
+        cdef _SegmentReadContext bodies = _SegmentReadContext(self.codec)
         if not self.attributes & (BATCH_IDS | BATCH_NUMBERS):
             return
         self._open_window(&w, self.end, WINDOW_AHEAD, False, bodies)

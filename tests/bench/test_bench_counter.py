@@ -20,7 +20,7 @@ from hyperframe.frame import (
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from liftbridge.bench._load import ProtocolError, SubscribeCounter
+from liftbridge.bench._load import ProtocolError, SubscribeMessageCounter
 from liftbridge.bench.replay import grpc_status
 
 WINDOW = 1 << 20
@@ -50,8 +50,8 @@ def parse(data: bytes) -> list[Frame]:
     return frames
 
 
-def counting(*frames: Frame, window: int = WINDOW) -> tuple[SubscribeCounter, list[Frame]]:
-    counter = SubscribeCounter(window=window)
+def counting(*frames: Frame, window: int = WINDOW) -> tuple[SubscribeMessageCounter, list[Frame]]:
+    counter = SubscribeMessageCounter(window=window)
     return counter, parse(counter.feed(wire(*frames)))
 
 
@@ -97,7 +97,7 @@ NOISE = [
 @given(calls(), st.lists(st.integers(0, 100_000), max_size=40))
 def test_counts_do_not_depend_on_chunk_boundaries(call, positions):
     messages, frames = call
-    counter = SubscribeCounter(window=WINDOW)
+    counter = SubscribeMessageCounter(window=WINDOW)
     answers = parse(b"".join(counter.feed(piece) for piece in cut(wire(*frames), positions)))
     assert counter.messages == len(messages)
     assert counter.message_bytes == sum(map(len, messages))
@@ -115,7 +115,7 @@ def test_counts_do_not_depend_on_chunk_boundaries(call, positions):
 @given(st.lists(st.binary(min_size=1, max_size=200), min_size=1, max_size=20))
 def test_messages_received_byte_by_byte_are_counted(messages):
     body = b"".join(map(prefixed, messages))
-    counter = SubscribeCounter(window=WINDOW)
+    counter = SubscribeMessageCounter(window=WINDOW)
     seen = []
     counter.feed(wire(RESPONSE))
     for byte in DataFrame(1, body).serialize():
@@ -128,8 +128,8 @@ def test_messages_received_byte_by_byte_are_counted(messages):
 @settings(deadline=None)
 @given(st.binary(max_size=3000), st.lists(st.integers(0, 3000), max_size=10))
 def test_garbage_raises_an_error_or_counts_nothing(data, positions):
-    whole = SubscribeCounter(window=WINDOW)
-    pieces = SubscribeCounter(window=WINDOW)
+    whole = SubscribeMessageCounter(window=WINDOW)
+    pieces = SubscribeMessageCounter(window=WINDOW)
     assert error_of(whole, [data]) == error_of(pieces, cut(data, positions))
     assert whole.messages == pieces.messages
 
@@ -142,13 +142,13 @@ def test_damaged_call_raises_an_error_or_counts_nothing(call, damages, position)
     data = bytearray(wire(*call[1]))
     for at, value in damages:
         data[at % len(data)] = value
-    whole = SubscribeCounter(window=WINDOW)
-    pieces = SubscribeCounter(window=WINDOW)
+    whole = SubscribeMessageCounter(window=WINDOW)
+    pieces = SubscribeMessageCounter(window=WINDOW)
     assert error_of(whole, [bytes(data)]) == error_of(pieces, cut(bytes(data), [position]))
     assert whole.messages == pieces.messages
 
 
-def error_of(counter: SubscribeCounter, pieces: list[bytes]) -> str | None:
+def error_of(counter: SubscribeMessageCounter, pieces: list[bytes]) -> str | None:
     try:
         for piece in pieces:
             counter.feed(piece)
@@ -258,7 +258,7 @@ def raw(length: int, kind: int, flags: int, stream: int, payload: bytes) -> byte
 )
 def test_http2_and_grpc_violations_are_named(data, text):
     with pytest.raises(ProtocolError, match=text):
-        SubscribeCounter(window=WINDOW).feed(data)
+        SubscribeMessageCounter(window=WINDOW).feed(data)
 
 
 @pytest.mark.parametrize(
@@ -272,4 +272,4 @@ def test_http2_and_grpc_violations_are_named(data, text):
 )
 def test_invalid_http2_values_are_rejected(arguments):
     with pytest.raises(ValueError, match="bytes, not"):
-        SubscribeCounter(**arguments)
+        SubscribeMessageCounter(**arguments)

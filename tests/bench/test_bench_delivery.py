@@ -113,7 +113,7 @@ async def test_lost_message_is_detected(monkeypatch):
     monkeypatch.setattr(replay, "SILENCE_MS", 100)
     ours, theirs = socket.socketpair()
     with ours, theirs:
-        subscriber = replay.Replay(ours, "host:1", 1 << 20)
+        subscriber = replay.LiftbridgeSubscriber(ours, "host:1", 1 << 20)
         headers = HeadersFrame(1, Encoder().encode([(":status", "200")]), flags=["END_HEADERS"])
         theirs.sendall(headers.serialize() + DataFrame(1, b"\0\0\0\0\0" * 2).serialize())
         with pytest.raises(BaseException) as failed:  # a nursery makes a group of it

@@ -12,11 +12,11 @@ from test_bench_commands import bench
 from test_bench_delivery import leaves
 
 from liftbridge.bench import jetstream_subscriber, publish, publishing
-from liftbridge.bench._load import JetStreamCounter, ProtocolError, RefusedError
+from liftbridge.bench._load import JetStreamMessageCounter, ProtocolError, RefusedError
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.jetstream_subscriber import KINDS, OrderedConsumer, consumer
+from liftbridge.bench.jetstream_subscriber import KINDS, JetStreamSubscriber, consumer
 from liftbridge.bench.jetstream_target import jetstream
-from liftbridge.bench.target import Load
+from liftbridge.bench.target import PublishWorkload
 
 ANSWER = b'MSG _INBOX.a 2 13\r\n{"name":"one"}\r\n'.replace(b"13", b"14")
 
@@ -39,16 +39,16 @@ def stamped(serial: int, at_ns: int) -> bytes:
 
 def test_counts_do_not_depend_on_chunk_boundaries():
     data = ANSWER + delivery(1, pending=1) + b"PING\r\n" + status(b"100 Idle Heartbeat") + delivery(2, b"")
-    whole = JetStreamCounter()
+    whole = JetStreamMessageCounter()
     assert whole.feed(data) == b"PONG\r\n"
     assert (whole.messages, whole.pending, whole.answered) == (2, 0, True)
     assert whole.answer == b'{"name":"one"}'
     assert whole.data_bytes == len(delivery(1, pending=1) + delivery(2, b""))
     for position in range(len(data) + 1):
-        counter = JetStreamCounter()
+        counter = JetStreamMessageCounter()
         answered = counter.feed(data[:position]) + counter.feed(data[position:])
         assert (answered, counter.messages, counter.data_bytes) == (b"PONG\r\n", 2, whole.data_bytes)
-    counter = JetStreamCounter()
+    counter = JetStreamMessageCounter()
     assert b"".join(counter.feed(bytes([byte])) for byte in data) == b"PONG\r\n"
     assert (counter.messages, counter.answer) == (2, whole.answer)
 
@@ -59,17 +59,17 @@ def test_counts_do_not_depend_on_chunk_boundaries():
 )
 def test_missing_message_is_detected(deliveries):
     with pytest.raises(ProtocolError, match="missing, or came out of order"):
-        JetStreamCounter().feed(b"".join(deliveries))
+        JetStreamMessageCounter().feed(b"".join(deliveries))
 
 
 def test_consumer_sequence_is_used():
-    counter = JetStreamCounter()
+    counter = JetStreamMessageCounter()
     counter.feed(delivery(1, more=41) + delivery(2, more=50, pending=7))
     assert (counter.messages, counter.pending) == (2, 7)
 
 
 def test_flow_control_request_is_answered():
-    counter = JetStreamCounter()
+    counter = JetStreamMessageCounter()
     assert counter.feed(status(b"100 FlowControl Request", reply=b"$JS.FC.orders.one.x")) == (
         b"PUB $JS.FC.orders.one.x 0\r\n\r\n"
     )
@@ -89,7 +89,7 @@ def test_flow_control_request_is_answered():
 )
 def test_server_error_is_reported_as_cause(data, text):
     with pytest.raises(RefusedError) as refused:
-        JetStreamCounter().feed(data)
+        JetStreamMessageCounter().feed(data)
     assert text in refused.value.detail
 
 
@@ -105,12 +105,12 @@ def test_server_error_is_reported_as_cause(data, text):
 )
 def test_invalid_nats_protocol_raises_an_error(data):
     with pytest.raises(ProtocolError, match="not the NATS protocol"):
-        JetStreamCounter().feed(data)
+        JetStreamMessageCounter().feed(data)
 
 
 def test_pull_request_is_repeated_after_half_the_batch():
     request = b"PUB next inbox 2\r\n{}\r\n"
-    counter = JetStreamCounter()
+    counter = JetStreamMessageCounter()
     counter.pull(request, 4)
     assert counter.feed(ANSWER) == request
     asked = [counter.feed(delivery(sequence)) == request for sequence in range(1, 9)]
@@ -119,7 +119,7 @@ def test_pull_request_is_repeated_after_half_the_batch():
 
 
 def test_timestamps_are_read_for_latency_runs():
-    counter = JetStreamCounter(stamped=2)
+    counter = JetStreamMessageCounter(stamped=2)
     before = time.monotonic_ns()
     counter.feed(delivery(1, stamped(1, before - 5_000_000)) + delivery(2, stamped(0, before)))
     assert (counter.stamps.total, counter.stamps.latency.total) == (2, 2)
@@ -127,7 +127,7 @@ def test_timestamps_are_read_for_latency_runs():
     with pytest.raises(ProtocolError, match="delivered twice"):
         counter.feed(delivery(3, stamped(0, before)))
     with pytest.raises(ProtocolError, match="no publisher of this run"):
-        JetStreamCounter(stamped=2).feed(delivery(1, b"short"))
+        JetStreamMessageCounter(stamped=2).feed(delivery(1, b"short"))
 
 
 async def test_heartbeats_are_not_counted(monkeypatch):
@@ -152,7 +152,7 @@ async def test_heartbeats_are_not_counted(monkeypatch):
         server.start()
         try:
             with pytest.raises(BaseException) as failed:  # a nursery makes a group of it
-                await OrderedConsumer(ours, "_INBOX.a", "push").follow("orders", 2)
+                await JetStreamSubscriber(ours, "_INBOX.a", "push").follow("orders", 2)
         finally:
             server.join()
     (error,) = leaves(failed.value)
@@ -165,7 +165,7 @@ async def test_heartbeats_are_not_counted(monkeypatch):
 async def test_consumer_starts_at_first_or_new_messages(tmp_path, kind, monkeypatch):
     monkeypatch.setattr(jetstream_subscriber, "PULL_MESSAGES", 64)
     async with jetstream(argparse.Namespace(data_dir=tmp_path), "never") as target, target.stream() as stream:
-        load = Load(2000, 1000, window=100)
+        load = PublishWorkload(2000, 1000, window=100)
         await publish.store(target, stream, load, "filling")
         async with consumer(target.server.nats, kind) as reader:
             received = await reader.run(stream, 2000)
@@ -233,7 +233,7 @@ def test_ingest_runs_the_same_against_jetstream(tmp_path, rate):
 
 async def test_plain_messages_are_unique(tmp_path):
     async with jetstream(argparse.Namespace(data_dir=tmp_path), "never") as target, target.stream() as stream:
-        load = Load(300, 128, publishers=3, via="plain", policy="none")
+        load = PublishWorkload(300, 128, publishers=3, via="plain", policy="none")
         async with publishing.publishers(target, stream, load) as source:
             await source.run()
         values = {

@@ -17,11 +17,11 @@ from liftbridge.bench.errors import BenchError
 from liftbridge.bench.server import address
 from liftbridge.util.progress import ProgressBar
 
-FIGURES = (report.Figure("speed", "messages/s"), report.Figure("cpu", "CPU us", 3))
+FIGURES = (report.ReportMetric("speed", "messages/s"), report.ReportMetric("cpu", "CPU us", 3))
 
 
 def result(*runs):
-    return report.Result({"sync": "never", "messages": 1_000_000}, FIGURES, runs)
+    return report.WorkloadResult({"sync": "never", "messages": 1_000_000}, FIGURES, runs)
 
 
 @settings(deadline=None)
@@ -143,7 +143,8 @@ async def test_slow_progress_is_not_a_loss(autojump_clock):
 
 def test_loss_of_another_system_does_not_fail_the_run(capsys):
     ours, theirs = (
-        report.Result({"target": name}, FIGURES, [{"lost": lost}]) for name, lost in (("a", 0), ("b", 5))
+        report.WorkloadResult({"target": name}, FIGURES, [{"lost": lost}])
+        for name, lost in (("a", 0), ("b", 5))
     )
     assert main._verdict([ours, theirs]) == 0
     assert main._verdict([theirs, ours]) == 1

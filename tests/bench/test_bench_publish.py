@@ -15,7 +15,7 @@ from liftbridge.bench import publishing
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_target import jetstream
 from liftbridge.bench.main import main
-from liftbridge.bench.target import Load
+from liftbridge.bench.target import PublishWorkload
 
 LATENCIES = [f"ack_{key}_us" for key in ("p50", "p90", "p99", "p99_9", "p99_99", "max")]
 
@@ -180,7 +180,7 @@ def test_comparison_requires_own_servers(tmp_path):
 async def test_jetstream_error_is_reported_as_cause(tmp_path):
     """No stream records the subject, so NATS reports that there are no responders."""
     async with jetstream(argparse.Namespace(data_dir=tmp_path), "never") as target:
-        async with publishing.publishers(target, "nobody", Load(10, 100, window=5)) as source:
+        async with publishing.publishers(target, "nobody", PublishWorkload(10, 100, window=5)) as source:
             with pytest.raises(BaseException) as failed:  # a nursery makes a group of it
                 await source.run()
         assert "NATS/1.0 503" in str(leaves(failed.value)[0])

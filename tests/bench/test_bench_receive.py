@@ -10,7 +10,7 @@ import trio
 from hpack import Encoder
 from hyperframe.frame import DataFrame, Frame, HeadersFrame, PingFrame, WindowUpdateFrame
 
-from liftbridge.bench._load import ProtocolError, SubscribeCounter
+from liftbridge.bench._load import ProtocolError, SubscribeMessageCounter
 from liftbridge.bench.sockets import receive_in_thread
 from liftbridge.proto import api_pb2
 
@@ -27,7 +27,7 @@ def ends():
 
 def test_receive_returns_at_the_wanted_count(ends):
     ours, theirs = ends
-    counter = SubscribeCounter(window=65536)
+    counter = SubscribeMessageCounter(window=65536)
     message = b"\0\0\0\0\x0a" + b"m" * 10
     theirs.sendall(HEADERS + PingFrame(0, b"01234567").serialize())
     theirs.sendall(b"".join(DataFrame(1, message * 1000).serialize() for _ in range(3)))
@@ -48,7 +48,7 @@ def test_receive_returns_at_the_wanted_count(ends):
 
 def test_receive_returns_when_the_call_ends(ends):
     ours, theirs = ends
-    counter = SubscribeCounter(window=65536)
+    counter = SubscribeMessageCounter(window=65536)
     theirs.sendall(HEADERS + DataFrame(1, b"\0\0\0\0\0", flags=["END_STREAM"]).serialize())
     counter.receive(ours.fileno(), 5, 10_000)
     assert (counter.messages, counter.ended) == (1, True)
@@ -59,30 +59,30 @@ def test_a_closed_connection_is_an_error(ends):
     theirs.sendall(HEADERS)
     theirs.shutdown(socket.SHUT_WR)
     with pytest.raises(ConnectionError, match="in the middle of the call"):
-        SubscribeCounter(window=65536).receive(ours.fileno(), 1, 10_000)
+        SubscribeMessageCounter(window=65536).receive(ours.fileno(), 1, 10_000)
 
 
 def test_silent_server_raises_an_error(ends):
     ours, _ = ends
     with pytest.raises(TimeoutError, match=r"0\.0 s"):
-        SubscribeCounter(window=65536).receive(ours.fileno(), 1, 1)
+        SubscribeMessageCounter(window=65536).receive(ours.fileno(), 1, 1)
 
 
 def test_a_bad_descriptor_is_an_error():
     with pytest.raises(OSError, match=r"descriptor|socket"):
-        SubscribeCounter(window=65536).receive(2**30, 1, 1000)
+        SubscribeMessageCounter(window=65536).receive(2**30, 1, 1000)
 
 
 def test_invalid_http2_raises_an_error(ends):
     ours, theirs = ends
     theirs.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
     with pytest.raises(ProtocolError):
-        SubscribeCounter(window=65536).receive(ours.fileno(), 1, 10_000)
+        SubscribeMessageCounter(window=65536).receive(ours.fileno(), 1, 10_000)
 
 
 async def test_cancellation_ends_the_receiving_thread(ends):
     ours, _ = ends
-    counter = SubscribeCounter(window=65536)
+    counter = SubscribeMessageCounter(window=65536)
     broken = []
 
     def receive():
@@ -115,11 +115,11 @@ LIVE = b"\0\0\0\0\0"
 def test_timestamps_of_split_messages_are_read():
     body = LIVE + stamped_message(1) + stamped_message(0)
     for position in range(len(body) + 1):
-        counter = SubscribeCounter(window=65536, stamped=2)
+        counter = SubscribeMessageCounter(window=65536, stamped=2)
         pieces = (body[:position], body[position:])
         counter.feed(HEADERS + b"".join(DataFrame(1, piece).serialize() for piece in pieces))
         assert (counter.messages, counter.stamps.total, counter.stamps.latency.total) == (3, 2, 2)
-    counter = SubscribeCounter(window=65536, stamped=2)
+    counter = SubscribeMessageCounter(window=65536, stamped=2)
     for byte in HEADERS + DataFrame(1, body).serialize():
         counter.feed(bytes([byte]))
     assert counter.stamps.total == 2
@@ -127,7 +127,7 @@ def test_timestamps_of_split_messages_are_read():
 
 def test_latency_starts_at_the_timestamp(ends):
     ours, theirs = ends
-    counter = SubscribeCounter(window=65536, stamped=1)
+    counter = SubscribeMessageCounter(window=65536, stamped=1)
     before = time.monotonic_ns()
     theirs.sendall(HEADERS + DataFrame(1, LIVE + stamped_message(0, before - 5_000_000)).serialize())
     counter.receive(ours.fileno(), 2, 10_000)
@@ -146,6 +146,6 @@ def test_latency_starts_at_the_timestamp(ends):
     ids=["twice", "no publisher", "no stamp", "garbage", "too long"],
 )
 def test_unknown_message_raises_an_error(body, text):
-    counter = SubscribeCounter(window=65536, stamped=2)
+    counter = SubscribeMessageCounter(window=65536, stamped=2)
     with pytest.raises(ProtocolError, match=text):
         counter.feed(HEADERS + DataFrame(1, body).serialize())

@@ -1,8 +1,8 @@
 """Lists the known faults of a partition (`FAULTS`), and causes and ends each of them.
 
 A `Scene` is a real server in the process of the test, with a NATS server of its own and a stream `orders`
-that has one message. So a test can look at `Partition.problem`, and have system calls fail that a file system
-does not fail on demand. Clients talk to it by gRPC, from threads.
+that has one message. So a test can look at `PartitionReplica.problem`, and have system calls fail that a file
+system does not fail on demand. Clients talk to it by gRPC, from threads.
 
     async with scene_of(fault, tmp_path) as scene:   # all is well
         async with scene.trouble():                  # the fault is there
@@ -31,16 +31,16 @@ from harness import Api, Nats
 from small_disk import MIB, Disk
 from waiting import until_async
 
-from liftbridge.broker.app import Server
+from liftbridge.broker.app import LiftbridgeServer
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config import load
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.partition_health import ProblemCause
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partition_health import PartitionProblemCause
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.broker_operations import WithdrawReplicas
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, ElectionMode, LeaderChange
+from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, ElectionMode, LeaderChange
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.proto import api_pb2
 
@@ -67,7 +67,7 @@ class Fault:
     """
 
     name: str
-    cause: ProblemCause
+    cause: PartitionProblemCause
     ends: str
     stores: bool = False
     reads: bool = False
@@ -78,62 +78,69 @@ class Fault:
 FAULTS = (
     Fault(
         "NATS is gone",
-        ProblemCause.NATS_DOWN,
+        PartitionProblemCause.NATS_DOWN,
         ends="the connection is back",
         reads=True,
         publishers="gRPC publishers an error that says so",
     ),
     Fault(
         "NATS refuses the subscription",
-        ProblemCause.NATS_REFUSED,
+        PartitionProblemCause.NATS_REFUSED,
         ends="NATS takes the subscription; it is asked every few seconds",
         reads=True,
         publishers="gRPC publishers of the leader's server UNKNOWN with the reason; NATS publishers no ack",
     ),
     Fault(
         "less free than streams.disk.min.free",
-        ProblemCause.DISK_FULL,
+        PartitionProblemCause.DISK_FULL,
         ends="a tenth more than that is free",
         reads=True,
     ),
     Fault(
         "the file system takes no message",
-        ProblemCause.DISK_FULL,
+        PartitionProblemCause.DISK_FULL,
         ends="a message or a trial is written",
         reads=True,
     ),
-    Fault("no room to open the log", ProblemCause.DISK_FULL, ends="the log opens"),
+    Fault("no room to open the log", PartitionProblemCause.DISK_FULL, ends="the log opens"),
     Fault(
         "the master key is missing",
-        ProblemCause.KEY_MISSING,
+        PartitionProblemCause.KEY_MISSING,
         ends="the key is in the file streams.encryption.old.keys.file, or the server starts with it",
     ),
-    Fault("too many open files", ProblemCause.TOO_MANY_FILES, ends="the log opens"),
+    Fault("too many open files", PartitionProblemCause.TOO_MANY_FILES, ends="the log opens"),
     Fault(
         "too many open files for an idle log",
-        ProblemCause.TOO_MANY_FILES,
+        PartitionProblemCause.TOO_MANY_FILES,
         ends="a message or a trial is written",
     ),
-    Fault("the log cannot be opened", ProblemCause.LOG_UNREADABLE, ends="the log opens"),
+    Fault("the log cannot be opened", PartitionProblemCause.LOG_UNREADABLE, ends="the log opens"),
     Fault(
         "the log is damaged as a whole",
-        ProblemCause.LOG_DAMAGED,
+        PartitionProblemCause.LOG_DAMAGED,
         ends="somebody restores the files, and the log opens",
     ),
-    Fault("a write fails", ProblemCause.WRITE_FAILED, ends="a message or a trial is written", reads=True),
     Fault(
-        "an fdatasync fails", ProblemCause.WRITE_FAILED, ends="the log is opened again, which checks the disk"
+        "a write fails",
+        PartitionProblemCause.WRITE_FAILED,
+        ends="a message or a trial is written",
+        reads=True,
+    ),
+    Fault(
+        "an fdatasync fails",
+        PartitionProblemCause.WRITE_FAILED,
+        ends="the log is opened again, which checks the disk",
     ),
     Fault(
         "nobody leads the partition",
-        ProblemCause.NO_LEADER,
+        PartitionProblemCause.NO_LEADER,
         ends="a server with all of its messages is up",
         publishers="no ack",
         subscribers='FAILED_PRECONDITION, "nobody leads"',
     ),
     Fault(
         "too few replicas are in sync",
-        ProblemCause.TOO_FEW_IN_SYNC,
+        PartitionProblemCause.TOO_FEW_IN_SYNC,
         ends="enough replicas have caught up",
         stores=True,
         reads=True,
@@ -178,7 +185,7 @@ class Scene:
         return other
 
     @property
-    def partition(self) -> Partition:
+    def partition(self) -> PartitionReplica:
         """The partition with the fault."""
         found = self.services[PartitionService].streams.partition(self.stream, 0)
         assert found is not None, "it has gone"
@@ -197,13 +204,13 @@ class Scene:
             "streams.disk.min.free": 0,
             **self.flags,
         }
-        server = Server(load(None, flags, dict(os.environ)))
+        server = LiftbridgeServer(load(None, flags, dict(os.environ)))
         self._scope, self._over = trio.CancelScope(), trio.Event()
         up = await self._nursery.start(self._serve, server)
         self.services = server.services
         self.api = Api(grpc.insecure_channel(f"{up.grpc_host}:{up.grpc_port}"))
 
-    async def _serve(self, server: Server, *, task_status: trio.TaskStatus[Any]) -> None:
+    async def _serve(self, server: LiftbridgeServer, *, task_status: trio.TaskStatus[Any]) -> None:
         try:
             with self._scope:
                 await server.serve(task_status=task_status)
@@ -512,10 +519,10 @@ async def _(scene: Scene) -> AsyncIterator[None]:
 async def _(scene: Scene) -> AsyncIterator[None]:
     controller, stream_id = scene.services[MetadataService].controller, scene.partition.stream.stream_id
     broker = controller.state.brokers[controller.broker]
-    await controller.propose(WithdrawReplicas(broker.id, broker.epoch, ((stream_id, 0),), lost=True))
+    await controller.propose(WithdrawReplicasOperation(broker.id, broker.epoch, ((stream_id, 0),), lost=True))
     yield
     change = LeaderChange(stream_id, 0, scene.partition.model.epoch, broker.id, ElectionMode.FORCED)
-    await controller.propose(ChangeLeaders((change,)))
+    await controller.propose(ChangeLeadersOperation((change,)))
 
 
 @brings("too few replicas are in sync", "in sync")

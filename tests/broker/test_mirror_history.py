@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from liftbridge.broker.mirrors.history import HistoryComparison, SourceDivergedError
+from liftbridge.broker.mirrors.history import LogDivergenceCheck, SourceDivergedError
 from liftbridge.proto import api_pb2
 
 
@@ -14,7 +14,7 @@ def message(offset, value=b"a"):
 
 @pytest.mark.parametrize("doubtful", [False, True])
 def test_the_same_last_message_confirms_the_history(doubtful):
-    history = HistoryComparison(message(9), 10, doubtful=doubtful)
+    history = LogDivergenceCheck(message(9), 10, doubtful=doubtful)
     history.check_end(12)
     history.check_gap(9)
     assert not history.confirmed
@@ -25,7 +25,7 @@ def test_the_same_last_message_confirms_the_history(doubtful):
 @pytest.mark.parametrize("first", [message(9, b"other"), message(7)])
 def test_another_message_at_an_offset_of_the_mirror_is_a_divergence(first):
     with pytest.raises(SourceDivergedError, match=f"offset {first.offset}"):
-        HistoryComparison(message(9), 10, doubtful=False).check_messages([first])
+        LogDivergenceCheck(message(9), 10, doubtful=False).check_messages([first])
 
 
 WITHOUT_ANCHOR = {
@@ -43,13 +43,13 @@ def test_without_the_last_message_only_an_unclean_election_stops_the_mirror(anch
         arrive(history)
         return history.confirmed
 
-    assert compare(HistoryComparison(anchor, 10, doubtful=False))
+    assert compare(LogDivergenceCheck(anchor, 10, doubtful=False))
     with pytest.raises(SourceDivergedError, match="no message is left"):
-        compare(HistoryComparison(anchor, 10, doubtful=True))
+        compare(LogDivergenceCheck(anchor, 10, doubtful=True))
 
 
 def test_a_shorter_source_is_proof_only_after_an_unclean_election():
-    HistoryComparison(message(9), 10, doubtful=False).check_end(7)
-    HistoryComparison(None, 0, doubtful=True).check_end(7)
+    LogDivergenceCheck(message(9), 10, doubtful=False).check_end(7)
+    LogDivergenceCheck(None, 0, doubtful=True).check_end(7)
     with pytest.raises(SourceDivergedError, match="7 to 9"):
-        HistoryComparison(message(9), 10, doubtful=True).check_end(7)
+        LogDivergenceCheck(message(9), 10, doubtful=True).check_end(7)

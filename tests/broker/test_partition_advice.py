@@ -9,8 +9,8 @@ from types import SimpleNamespace
 
 import pytest
 
-from liftbridge.broker.partition_health import ProblemCause, log_problem, metadata_problem
-from liftbridge.core.metadata.model import Partition, Stream, StreamSettings
+from liftbridge.broker.partition_health import PartitionProblemCause, log_problem, metadata_problem
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord, StreamSettings
 
 
 @pytest.mark.parametrize(
@@ -23,8 +23,8 @@ from liftbridge.core.metadata.model import Partition, Stream, StreamSettings
     ],
 )
 def test_advice_without_leader_names_who_has_the_messages(changes, advice):
-    partition = Partition(0, ("a", "b", "c"), (), "", 1, 1, **changes)
-    stream = Stream("orders", "orders", "", uuid.UUID(int=1), 0, StreamSettings(), (partition,))
+    partition = PartitionRecord(0, ("a", "b", "c"), (), "", 1, 1, **changes)
+    stream = StreamRecord("orders", "orders", "", uuid.UUID(int=1), 0, StreamSettings(), (partition,))
     problem = metadata_problem(stream, partition)
     assert problem is not None and advice in problem.advice
     assert ("start" in problem.advice) == bool(changes)
@@ -34,7 +34,7 @@ def test_advice_without_leader_names_who_has_the_messages(changes, advice):
 def test_used_up_inodes_are_not_a_lack_of_space(monkeypatch, files, text):
     monkeypatch.setattr(os, "statvfs", lambda path: SimpleNamespace(f_files=1000, f_favail=files))
     error = OSError(errno.ENOSPC, "No space left on device", "/data/streams/x")
-    problem = log_problem("the log cannot be opened", error, ProblemCause.LOG_UNREADABLE)
-    assert problem.cause is ProblemCause.DISK_FULL
+    problem = log_problem("the log cannot be opened", error, PartitionProblemCause.LOG_UNREADABLE)
+    assert problem.cause is PartitionProblemCause.DISK_FULL
     assert text in str(problem)
     assert ("space" in problem.advice) == bool(files)

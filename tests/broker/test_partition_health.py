@@ -11,12 +11,12 @@ from partition_reports import reports
 from waiting import until_async
 
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.partition_health import Problem, ProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
 from liftbridge.proto import api_pb2
 
-NO_ACK = (ProblemCause.NO_LEADER,)
+NO_ACK = (PartitionProblemCause.NO_LEADER,)
 
 
 @pytest.mark.parametrize("fault", FAULTS, ids=lambda fault: fault.name)
@@ -118,7 +118,7 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
             with pytest.raises(grpc.RpcError):
                 await first.publish(LARGE)
             await until_async(lambda: leader_of([second]))
-            assert first.partition.problem.cause is ProblemCause.WRITE_FAILED
+            assert first.partition.problem.cause is PartitionProblemCause.WRITE_FAILED
             # Until it has heard that, and NATS that it has, the first one refuses a part of the messages.
             await until_async(lambda: first.partition.data.role.refusals is None)
             await first.parts[ConnectionService].streams.flush()
@@ -138,7 +138,9 @@ async def test_outdated_log_is_replaced_as_soon_as_the_replica_has_left_the_isr(
         assert await leader.publish(b"before") == 0
         partition, log = follower.partition, follower.partition.data.log
         partition.data.outdated = True
-        partition.take_offline(Problem(ProblemCause.LOG_DAMAGED, "its log is an old copy", reads=False))
+        partition.take_offline(
+            PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, "its log is an old copy", reads=False)
+        )
         await until_async(lambda: partition.state is ReplicaState.FOLLOWING and len(partition.model.isr) == 2)
         assert partition.data.log is not log
         assert partition.data.log.next_offset == 1
@@ -164,7 +166,7 @@ async def test_server_started_on_a_full_disk_reads_and_deletes(tmp_path):
 
 async def test_replicas_lead_again_when_their_key_is_restored(tmp_path):
     """A replica without its key is unreadable, but has lost no messages."""
-    (fault,) = (each for each in FAULTS if each.cause is ProblemCause.KEY_MISSING)
+    (fault,) = (each for each in FAULTS if each.cause is PartitionProblemCause.KEY_MISSING)
     async with scene_of(fault, tmp_path) as scene:
         both = [scene, scene.another()]
         scene.others.append(both[1])
@@ -180,7 +182,7 @@ async def test_replicas_lead_again_when_their_key_is_restored(tmp_path):
         await restart(both, OTHER_KEY)
         for each in both:
             await until_async(lambda each=each: each.partition.problem)
-            assert each.partition.problem.cause is ProblemCause.KEY_MISSING
+            assert each.partition.problem.cause is PartitionProblemCause.KEY_MISSING
 
         await restart(both, KEY)
         leader = await until_async(

@@ -274,7 +274,7 @@ def test_readers_that_take_turns_mix_no_traces_and_keep_no_spans(client, stubs, 
         for _ in range(50):
             next(one), next(two)
         gc.collect()
-        assert sum(isinstance(each, spans._ProcessSpan) for each in gc.get_objects()) < 10
+        assert sum(isinstance(each, spans._ProcessingTraceSpan) for each in gc.get_objects()) < 10
     assert [each.parent for each in traces.named(f"process {name}")] == [None] * 100
     assert not context.get_current()
 

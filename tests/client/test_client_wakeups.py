@@ -5,13 +5,13 @@ from __future__ import annotations
 import anyio
 from client_support import both_backends, run
 
-from liftbridge.client._util.wakeups import Wakeup
+from liftbridge.client._util.wakeups import ReusableEvent
 
 
 @both_backends
 def test_each_wakeup_wakes_all_waiting_tasks(backend):
     async def scenario():
-        wakeup, woken = Wakeup(), []
+        wakeup, woken = ReusableEvent(), []
 
         async def wait(number):
             for _ in range(2):

@@ -5,13 +5,13 @@ from console_support import OURS
 from starlette.responses import PlainTextResponse
 from starlette.testclient import TestClient
 
-from liftbridge.console.guard import AccessGuard, cookie_values, host_name, strip_proxy_prefix
+from liftbridge.console.guard import AccessControlMiddleware, cookie_values, host_name, strip_proxy_prefix
 
 
 @pytest.fixture
 def http():
     """A guard in front of an application that answers everything."""
-    guard = AccessGuard(PlainTextResponse("data"), ["Console.Example.org"])
+    guard = AccessControlMiddleware(PlainTextResponse("data"), ["Console.Example.org"])
     return TestClient(guard, base_url="http://127.0.0.1:8292")
 
 
@@ -68,7 +68,7 @@ def test_a_proxy_that_replaces_the_host_name(http, origin, site, status):
 
 
 def test_behind_a_proxy_with_users_any_name_will_do_that_the_browser_takes_for_this_site():
-    guard = AccessGuard(PlainTextResponse("data"), user_header="X-User")
+    guard = AccessControlMiddleware(PlainTextResponse("data"), user_header="X-User")
     http = TestClient(guard, base_url="http://127.0.0.1", headers={**OURS, "x-user": "ann"})
     headers = {"origin": "https://logs.example.org"}
     assert http.post("/api/do/x", headers=headers | {"sec-fetch-site": "same-origin"}).status_code == 200
@@ -91,7 +91,7 @@ def test_behind_a_proxy_with_users_any_name_will_do_that_the_browser_takes_for_t
 )
 def test_the_path_of_a_proxy_without_its_last_slash_is_completed(path, place):
     """The parts of the page are beside it."""
-    guard = AccessGuard(PlainTextResponse("page"), files=frozenset(("/", "/app.js")))
+    guard = AccessControlMiddleware(PlainTextResponse("page"), files=frozenset(("/", "/app.js")))
     http = TestClient(guard, base_url="http://127.0.0.1:8292", headers=OURS, follow_redirects=False)
     found = http.get(path)
     assert (found.status_code, found.headers.get("location")) == (307 if place else 200, place)
@@ -137,7 +137,7 @@ def test_every_answer_has_the_headers_that_protect_the_page(http):
 
 def test_the_user_of_a_reverse_proxy():
     http = TestClient(
-        AccessGuard(PlainTextResponse("data"), user_header="X-User"),
+        AccessControlMiddleware(PlainTextResponse("data"), user_header="X-User"),
         base_url="http://127.0.0.1",
         headers=OURS,
     )

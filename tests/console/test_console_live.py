@@ -7,7 +7,7 @@ import httpx2 as httpx
 from calls import TIMEOUT, create, publish, until
 from console_support import OURS, started
 
-from liftbridge.console.tail import BATCH_MESSAGES, LiveViews
+from liftbridge.console.tail import BATCH_MESSAGES, LiveTailSessionRegistry
 from liftbridge.protocol import token_file as tokens
 
 PASSWORD = "correct horse battery"
@@ -99,7 +99,7 @@ async def test_a_page_that_asks_again_gets_the_same_view(autojump_clock):
         await anyio.sleep(60)
         return Silent(running)
 
-    live = LiveViews()
+    live = LiveTailSessionRegistry()
     async with live.running(), anyio.create_task_group() as questions:
         for _ in range(2):
             questions.start_soon(live.news, "view", begin)

@@ -6,7 +6,7 @@ from starlette.testclient import TestClient
 
 from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.console.app import ConsoleSettings, make_app
-from liftbridge.console.login import Authenticator
+from liftbridge.console.login import PasswordAuthenticator
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.protocol import token_file as tokens
 from liftbridge.protocol.token_file import NEVER, TokenFileError
@@ -34,7 +34,7 @@ def file(tmp_path, ann):
 @pytest.fixture
 def http(file):
     """A console with a login. It does not run, so it asks no cluster."""
-    settings = ConsoleSettings(login=Authenticator(file), allow_changes=True)
+    settings = ConsoleSettings(login=PasswordAuthenticator(file), allow_changes=True)
     app = make_app(ClusterPoller(ConnectionTarget(("127.0.0.1:9292",), None, 1.0)), settings)
     return TestClient(app, base_url=URL, headers={"x-liftbridge-console": "1"})
 
@@ -70,19 +70,19 @@ def test_a_revoked_name_is_logged_out(http, file):
 
 def test_files_that_cannot_be_used(tmp_path, file):
     with pytest.raises(TokenFileError, match="No such file"):
-        Authenticator(tmp_path / "missing")
+        PasswordAuthenticator(tmp_path / "missing")
     file.chmod(0o644)
     with pytest.raises(TokenFileError, match="chmod 600"):
-        Authenticator(file)
+        PasswordAuthenticator(file)
     tokens.change(file, lambda entries: ())
     file.chmod(0o600)
     with pytest.raises(TokenFileError, match="has no password"):
-        Authenticator(file)
+        PasswordAuthenticator(file)
 
 
 def test_two_consoles_on_one_host_have_their_own_cookies(file):
-    assert Authenticator(file, 8292).cookie != Authenticator(file, 8293).cookie
-    assert Authenticator(file, 8292).cookie == Authenticator(file, 8292).cookie, (
+    assert PasswordAuthenticator(file, 8292).cookie != PasswordAuthenticator(file, 8293).cookie
+    assert PasswordAuthenticator(file, 8292).cookie == PasswordAuthenticator(file, 8292).cookie, (
         "a restart leaves no old cookies behind"
     )
 

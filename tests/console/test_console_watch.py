@@ -11,7 +11,7 @@ from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.client import ClusterStatus, Metadata, PartitionInfo, Problem, StreamInfo
 from liftbridge.client.values import EventTimestamps
 from liftbridge.console import poller as watching
-from liftbridge.console.changes import ChangeLog
+from liftbridge.console.changes import ClusterChangeLog
 from liftbridge.console.findings import HealthFinding
 from liftbridge.console.history import POINTS, KeyedTimeSeries, TimeSeries
 from liftbridge.console.overview import SILENT, health_document, overview_document, servers_of
@@ -35,7 +35,7 @@ def seen(leaders, servers=("a", "b")):
 
 
 def changes(before, now):
-    found = ChangeLog()
+    found = ClusterChangeLog()
     found.compare(before, now)
     return [(each.kind, each.text) for each in found.all]
 
@@ -59,7 +59,7 @@ def test_servers_that_come_and_go():
 
 
 def test_problems_that_begin_and_end():
-    found = ChangeLog()
+    found = ClusterChangeLog()
     problem = HealthFinding("offline", "bad", "1 partition without a leader")
     found.compare_findings((), (problem, HealthFinding("moving", "note", "moving")))
     found.compare_findings((problem,), ())

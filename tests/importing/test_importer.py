@@ -14,7 +14,7 @@ from harness import Nats, Server, run_command
 from original_files import SECOND, Encryption, Message, creation, stream, write_directory, write_segment
 
 from liftbridge.broker.config import load
-from liftbridge.importing.importer import Importer, ImportReporter
+from liftbridge.importing.importer import DataDirectoryImporter, ImportReporter
 from liftbridge.proto import api_pb2, internal_pb2
 from liftbridge.proto import original_pb2 as original
 
@@ -140,7 +140,7 @@ def interrupt(old: Path, new: Path) -> None:
 
     config = load(None, {"data.dir": str(new)}, {"LIFTBRIDGE_ENCRYPTION_KEY": KEY})
     with pytest.raises(KeyboardInterrupt):
-        Importer(config, ImportReporter(print, end)).run([old])
+        DataDirectoryImporter(config, ImportReporter(print, end)).run([old])
 
 
 def test_interrupted_import_continues(tmp_path):

@@ -9,26 +9,26 @@ import pytest
 from original_files import SECOND, Message, encode_message, write_segment
 
 from liftbridge.importing import messages
-from liftbridge.importing.messages import PartitionCopy, count_messages
-from liftbridge.importing.source import SourceSegment
+from liftbridge.importing.messages import PartitionImporter, count_messages
+from liftbridge.importing.source import GoServerSegmentFile
 from liftbridge.log import Log, LogOptions
 from liftbridge.log.inspect import LogInspector
-from liftbridge.log.inspection_results import Batch
+from liftbridge.log.inspection_results import InspectedBatch
 
 STREAM = uuid.UUID(int=5)
 
 
-def segments(directory: Path) -> list[SourceSegment]:
+def segments(directory: Path) -> list[GoServerSegmentFile]:
     paths = sorted(directory.glob("*.log"))
     bases = [int(path.stem) for path in paths]
-    return [SourceSegment(*each) for each in zip(paths, bases, [*bases[1:], None], strict=True)]
+    return [GoServerSegmentFile(*each) for each in zip(paths, bases, [*bases[1:], None], strict=True)]
 
 
 def copied(source: Path, target: Path, *, stop: bool = False):
     """Copy a partition. Returns the copy, its reports, and the log's range."""
     log = Log.open(target, stream_id=STREAM, partition=0, options=LogOptions(segment_max_bytes=100_000))
     reports: list[str] = []
-    copy = PartitionCopy(segments(source), log, 9, None, reports.append)
+    copy = PartitionImporter(segments(source), log, 9, None, reports.append)
     for _ in copy.run():
         if stop:
             break
@@ -40,7 +40,7 @@ def copied(source: Path, target: Path, *, stop: bool = False):
 def records(target: Path):
     found = []
     for item in LogInspector(target).items():
-        if isinstance(item, Batch):
+        if isinstance(item, InspectedBatch):
             found += item.records() or ()
     return found
 

@@ -9,13 +9,13 @@ from pathlib import Path
 
 from log_helpers import SEGMENT_HEADER, STREAM, segments
 
-from liftbridge.log import BatchBuilder, CompactionResult, Log, LogOptions, Throttle
+from liftbridge.log import BatchBuilder, CompactionResult, DiskBandwidthThrottle, Log, LogOptions
 from liftbridge.log.header import SegmentHeader
 
 _BATCH = struct.Struct("<IIIHHqIIQqqqihHII")
 _RECORD = struct.Struct("<IIHHHH")
 CONTROL, TOMBSTONES, EXPIRY = 16, 32, 64
-UNTHROTTLED = Throttle()
+UNTHROTTLED = DiskBandwidthThrottle()
 HOUR = 3600 * 10**9
 
 

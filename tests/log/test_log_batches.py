@@ -23,7 +23,7 @@ from log_helpers import (
     segments,
 )
 
-from liftbridge._log import MAX_BATCH_BYTES, BatchBuilder, Segment, crc32c
+from liftbridge._log import MAX_BATCH_BYTES, BatchBuilder, LogSegment, crc32c
 
 texts = st.text(max_size=40).map(str.encode)
 records = st.builds(
@@ -41,7 +41,7 @@ batches = st.lists(records, min_size=1, max_size=12).map(lambda rs: sorted(rs, k
 def new_segment(path, base_offset=0):
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
     os.pwrite(fd, bytes(SEGMENT_HEADER), 0)
-    return Segment(fd, path, base_offset)
+    return LogSegment(fd, path, base_offset)
 
 
 @given(batches, st.integers(0, 2**40), st.integers(1, 5000))

@@ -9,8 +9,8 @@ from compaction_helpers import compact, open_compacted, stored_segments
 from log_helpers import PREFIX, Record, batch, messages, open_log, read_all
 
 from liftbridge.log import BatchBuilder, ReceivedBatches
-from liftbridge.log.clock import ClockHistory, machine_clock
-from liftbridge.log.inspect import Finding, LogInspector
+from liftbridge.log.clock import ClockSkewHistory, machine_clock
+from liftbridge.log.inspect import InspectionFinding, LogInspector
 
 SECOND = 10**9
 DAY = 24 * 3600 * SECOND
@@ -82,7 +82,9 @@ def test_timestamps_in_batch_headers_do_not_fall(tmp_path):
     for directory in (tmp_path / "a", tmp_path / "b"):
         assert header_times(directory) == sorted(header_times(directory))
         assert not [
-            item for item in LogInspector(directory).items() if isinstance(item, Finding) and item.damage
+            item
+            for item in LogInspector(directory).items()
+            if isinstance(item, InspectionFinding) and item.damage
         ]
 
 
@@ -109,7 +111,7 @@ WEEK = {"retention_max_age_ns": 7 * DAY, "segment_max_age_ns": DAY}
 def learn():
     """Have the logs know a history of the clock, for one test."""
     yield machine_clock.learn
-    machine_clock.learn(ClockHistory())
+    machine_clock.learn(ClockSkewHistory())
 
 
 def one(log, time: int, expiry: int = 0) -> None:
@@ -127,7 +129,7 @@ def test_retention_ignores_time_of_a_slow_clock(tmp_path, learn):
     long as others, by this log and when it is opened anew."""
     log = open_log(tmp_path, segment_max_bytes=1, **WEEK)
     one(log, NOW - 8 * DAY)
-    history = ClockHistory().after_jump(NOW, -10 * DAY)
+    history = ClockSkewHistory().after_jump(NOW, -10 * DAY)
     learn(history)
     one(log, NOW - 10 * DAY + 1800 * SECOND)
     assert log.maintenance.retain(NOW - 10 * DAY + 1900 * SECOND, log.next_offset) == 0
@@ -186,7 +188,7 @@ def test_time_to_live_is_corrected_after_a_clock_error(tmp_path, learn, reopened
     one(log, now - 3 * DAY - 90 * SECOND, now - 3 * DAY - 30 * SECOND)  # a minute and a half ago
     one(log, now - 3 * DAY - 30 * SECOND, now - 3 * DAY + 30 * SECOND)  # half a minute ago
     assert left(log) == []
-    learn(ClockHistory().after_jump(now - 3 * DAY, 3 * DAY))
+    learn(ClockSkewHistory().after_jump(now - 3 * DAY, 3 * DAY))
     assert left(log) == [1]
     one(log, now, now + minute)
     one(log, now + 5 * DAY, now + 5 * DAY + minute)  # the clock jumps ahead for a moment, and back
@@ -213,7 +215,7 @@ def visible(log, now: int) -> list[int]:
 
 
 def test_clock_history_returns_the_smallest_timestamp_since_a_time():
-    history = ClockHistory()
+    history = ClockSkewHistory()
     assert history.smallest_since(NOW) == NOW
     behind = history.after_jump(NOW, 3 * DAY)
     assert behind.smallest_since(NOW + 3 * DAY - 10) == NOW - 10

@@ -17,12 +17,12 @@ from compaction_helpers import (
 )
 from log_helpers import BATCH_HEADER, SEGMENT_HEADER, STREAM, open_log, read_all, segments
 
-from liftbridge._log import CompactionKeys, crc32c, siphash13
-from liftbridge.log import CleaningStoppedError, Keyring, Log, LogOptions, Throttle
+from liftbridge._log import CompactionKeyMap, crc32c, siphash13
+from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, Log, LogOptions, MasterKeyring
 from liftbridge.log.compaction_state import (
     MAX_POINTS,
     STATE_NAME,
-    CleanPoint,
+    CompactionCheckpoint,
     CompactionState,
     read_state,
     truncate_state,
@@ -334,9 +334,9 @@ def test_incomplete_run_reports_remaining_work(tmp_path):
 
 def test_key_map_below_minimum_size_is_rejected():
     with pytest.raises(ValueError, match="too few"):
-        CompactionKeys(40, 10, bytes(16))
+        CompactionKeyMap(40, 10, bytes(16))
     with pytest.raises(ValueError, match="16 bytes"):
-        CompactionKeys(1000, 10, bytes(15))
+        CompactionKeyMap(1000, 10, bytes(15))
 
 
 # ---- when ----
@@ -448,7 +448,7 @@ def test_segments_without_remaining_records_are_removed(tmp_path):
 @pytest.mark.parametrize(("compression", "encryption"), [("lz4", False), ("none", True), ("zstd", True)])
 def test_compressed_and_encrypted_batches_are_compacted(tmp_path, compression, encryption):
     options = LogOptions(compact=True, segment_max_bytes=300, compression=compression, encryption=encryption)
-    keyring = Keyring(MasterKey.of(b"0123456789abcdef", "test")) if encryption else None
+    keyring = MasterKeyring(MasterKey.of(b"0123456789abcdef", "test")) if encryption else None
 
     def reopen():
         return Log.open(tmp_path, stream_id=STREAM, partition=3, options=options, keyring=keyring)
@@ -498,7 +498,7 @@ def test_records_that_may_depend_on_damage_remain(tmp_path):
     log = one_a_segment(
         tmp_path, *records, Entry(None, b""), tombstone_retention_ns=0, compact_min_dirty_ratio=0
     )
-    write_state(tmp_path, CompactionState(2, (CleanPoint(2, 0, 1),)))
+    write_state(tmp_path, CompactionState(2, (CompactionCheckpoint(2, 0, 1),)))
     damage(segments(tmp_path)[0])
     did = compact(log, now_ns=3 * HOUR)
     assert did.records_removed == 0
@@ -511,13 +511,13 @@ def test_records_that_may_depend_on_damage_remain(tmp_path):
 
 def test_compaction_state_survives_restart(tmp_path):
     assert read_state(tmp_path) == CompactionState()
-    state = CompactionState(7, (CleanPoint(3, -5, 1), CleanPoint(7, 9, 0)))
+    state = CompactionState(7, (CompactionCheckpoint(3, -5, 1), CompactionCheckpoint(7, 9, 0)))
     write_state(tmp_path, state)
     assert read_state(tmp_path) == state
 
 
 def test_damaged_compaction_state_is_ignored(tmp_path):
-    state = CompactionState(7, (CleanPoint(7, 9, 0),))
+    state = CompactionState(7, (CompactionCheckpoint(7, 9, 0),))
     write_state(tmp_path, state)
     content = (tmp_path / STATE_NAME).read_bytes()
     for n in range(len(content)):
@@ -532,7 +532,7 @@ def test_damaged_compaction_state_is_ignored(tmp_path):
 def test_clean_points_without_tombstones_are_dropped():
     state = CompactionState()
     for n in range(1, 11):
-        state = state.after(CleanPoint(n, n * HOUR, 1), since_ns=(n - 5) * HOUR)
+        state = state.after(CompactionCheckpoint(n, n * HOUR, 1), since_ns=(n - 5) * HOUR)
     assert [point.offset for point in state.points] == [6, 7, 8, 9, 10]
     assert state.tombstones_below(8 * HOUR) == 8
     assert state.has_tombstones(6 * HOUR)
@@ -542,7 +542,7 @@ def test_clean_points_without_tombstones_are_dropped():
 def test_number_of_clean_points_is_limited():
     state = CompactionState()
     for n in range(5 * MAX_POINTS):
-        state = state.after(CleanPoint(n + 1, n, 1), since_ns=-1)
+        state = state.after(CompactionCheckpoint(n + 1, n, 1), since_ns=-1)
         assert len(state.points) <= MAX_POINTS
     assert sum(point.tombstones for point in state.points) == 5 * MAX_POINTS, "none is forgotten"
     for time in range(0, 5 * MAX_POINTS, 7):
@@ -550,11 +550,13 @@ def test_number_of_clean_points_is_limited():
 
 
 def test_truncation_lowers_the_clean_offset(tmp_path):
-    write_state(tmp_path, CompactionState(9, (CleanPoint(4, 1, 1), CleanPoint(9, 2, 1))))
+    write_state(tmp_path, CompactionState(9, (CompactionCheckpoint(4, 1, 1), CompactionCheckpoint(9, 2, 1))))
     truncate_state(tmp_path, 9)
     assert read_state(tmp_path).offset == 9
     truncate_state(tmp_path, 6)
-    assert read_state(tmp_path) == CompactionState(6, (CleanPoint(4, 1, 1), CleanPoint(6, 2, 1)))
+    assert read_state(tmp_path) == CompactionState(
+        6, (CompactionCheckpoint(4, 1, 1), CompactionCheckpoint(6, 2, 1))
+    )
 
 
 def test_truncated_log_is_compacted_again(tmp_path):
@@ -577,7 +579,7 @@ def test_stopped_run_leaves_no_files(tmp_path):
     log = one_a_segment(tmp_path, *[Entry(b"a", b"")] * 20)
     names = {path.name for path in tmp_path.iterdir()}
 
-    class Stopping(Throttle):
+    class Stopping(DiskBandwidthThrottle):
         left = 0
 
         def take(self, count):

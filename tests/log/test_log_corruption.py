@@ -23,8 +23,8 @@ from log_helpers import (
     segments,
 )
 
-from liftbridge._log import Segment, crc32c
-from liftbridge.log import CorruptBatchError, ForeignLogError, Log, LogDamagedError, LogOptions
+from liftbridge._log import LogSegment, crc32c
+from liftbridge.log import CorruptBatchError, Log, LogDamagedError, LogIdentityMismatchError, LogOptions
 from liftbridge.log.index import load_index, read_summary
 
 SEGMENT_MAX = 700  # two batches of three records
@@ -148,14 +148,14 @@ def test_flipped_byte_in_an_index_is_detected(tmp_path):
     (path,), (index,) = segments(tmp_path), indexes(tmp_path)
     summary = read_summary(index, STREAM, 3, 0)
     original = index.read_bytes()
-    assert load_index(Segment(-1, path, 0), summary)
+    assert load_index(LogSegment(-1, path, 0), summary)
     for place in range(len(original)):
         flip(index, place, 1 << place % 8)
-        assert not load_index(Segment(-1, path, 0), summary)
+        assert not load_index(LogSegment(-1, path, 0), summary)
         index.write_bytes(original)
     for length in range(len(original)):
         index.write_bytes(original[:length])
-        assert not load_index(Segment(-1, path, 0), summary)
+        assert not load_index(LogSegment(-1, path, 0), summary)
 
 
 @pytest.mark.usefixtures("unsynced")
@@ -350,7 +350,7 @@ def test_changed_records_with_valid_checksum_are_handled(tmp_path):
         for value in (0x00, 0x7F, 0xFF):
             path.write_bytes(original)
             rewritten(path, position, lambda batch, n=place, v=value: batch.__setitem__(n, v))
-            segment = Segment(os.open(path, os.O_RDONLY), path, 0)
+            segment = LogSegment(os.open(path, os.O_RDONLY), path, 0)
             assert segment.scan(len(original)) == ""
             try:
                 for frames in (segment.read_frames(0, 3, b"")[0], segment.read_frames_reverse(2, 0, b"")[0]):
@@ -463,7 +463,7 @@ def test_sealed_segment_with_wrong_length_is_damage(tmp_path, change, lost):
 @pytest.mark.parametrize(("stream_id", "partition"), [(uuid.uuid4(), 3), (STREAM, 4)])
 def test_files_of_another_stream_are_not_adopted(tmp_path, stream_id, partition):
     build(tmp_path, close=True)
-    with pytest.raises(ForeignLogError, match=str(STREAM)):
+    with pytest.raises(LogIdentityMismatchError, match=str(STREAM)):
         Log.open(tmp_path, stream_id=stream_id, partition=partition, options=LogOptions())
 
 

@@ -20,7 +20,7 @@ from log_helpers import (
 )
 
 from liftbridge._log import crc32c
-from liftbridge.log import CorruptBatchError, DamagedKeyError, Keyring, Log, LogOptions, MissingKeyError
+from liftbridge.log import CorruptBatchError, DamagedKeyError, Log, LogOptions, MasterKeyring, MissingKeyError
 from liftbridge.log.encryption_keys import MasterKey, encode_slot
 
 OLD = MasterKey.of(b"an old key of 32 bytes, all text", "old")
@@ -30,7 +30,7 @@ LIMITS = {"segment_max_bytes": 2000}
 
 
 def open_log(
-    directory: Path, keyring: Keyring | None = None, *, partition: int = 3, **options: object
+    directory: Path, keyring: MasterKeyring | None = None, *, partition: int = 3, **options: object
 ) -> Log:
     return Log.open(
         directory,
@@ -59,7 +59,7 @@ def on_disk(directory: Path) -> bytes:
 
 
 @pytest.mark.parametrize("compression", ["none", "lz4", "zstd"])
-@pytest.mark.parametrize("keyring", [None, Keyring(NEW)], ids=["plain", "encrypted"])
+@pytest.mark.parametrize("keyring", [None, MasterKeyring(NEW)], ids=["plain", "encrypted"])
 @pytest.mark.parametrize("clean", [True, False])
 def test_encryption_and_compression_do_not_change_content(tmp_path, compression, keyring, clean):
     options = {"compression": compression, "encryption": keyring is not None}
@@ -82,7 +82,7 @@ def test_encryption_and_compression_do_not_change_content(tmp_path, compression,
 
 
 def test_each_segment_has_its_own_key(tmp_path):
-    log = open_log(tmp_path, Keyring(NEW), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(NEW), encryption=True)
     fill(log, 200)
     log.close()
     slots = {path.read_bytes()[1024:1536] for path in segments(tmp_path)}
@@ -100,7 +100,7 @@ def test_storage_settings_can_change_at_each_opening(tmp_path):
         ("zstd", True),
         ("none", False),
     ]:
-        log = open_log(tmp_path, Keyring(NEW), compression=compression, encryption=encryption)
+        log = open_log(tmp_path, MasterKeyring(NEW), compression=compression, encryption=encryption)
         check(log, count)
         fill(log, 30)
         count += 30
@@ -122,28 +122,28 @@ def test_encryption_starts_with_the_next_record(tmp_path, records, epochs, clean
     before = on_disk(tmp_path).count(b"x" * 60)
     assert before == records
     for _ in range(2):
-        log = open_log(tmp_path, Keyring(NEW), encryption=True)
+        log = open_log(tmp_path, MasterKeyring(NEW), encryption=True)
         assert (log.next_offset, log.last_epoch, log.damage) == (records, epochs, ())
         log.close()
-    log = open_log(tmp_path, Keyring(NEW), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(NEW), encryption=True)
     log.writer.append(numbered(10**4, 10, size=60), epochs)
     log.close()
     assert on_disk(tmp_path).count(b"x" * 60) == before
-    log = open_log(tmp_path, Keyring(NEW), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(NEW), encryption=True)
     assert len(read_all(log)) == records + 10
     assert log.epochs == known
 
 
-@pytest.mark.parametrize("keyring", [None, Keyring(OLD)], ids=["no key", "wrong key"])
+@pytest.mark.parametrize("keyring", [None, MasterKeyring(OLD)], ids=["no key", "wrong key"])
 def test_encrypted_log_does_not_open_without_its_key(tmp_path, keyring):
-    log = open_log(tmp_path, Keyring(NEW), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(NEW), encryption=True)
     fill(log, 100)
     log.close()
     before = on_disk(tmp_path)
     with pytest.raises(MissingKeyError, match=f"{NEW.id:08x}"):
         open_log(tmp_path, keyring)
     assert on_disk(tmp_path) == before
-    check(open_log(tmp_path, Keyring(NEW)), 100)
+    check(open_log(tmp_path, MasterKeyring(NEW)), 100)
 
 
 def test_encryption_requires_a_key(tmp_path):
@@ -159,22 +159,22 @@ def test_encryption_requires_a_key(tmp_path):
 
 
 def test_opening_rewraps_all_segment_keys_with_the_active_key(tmp_path):
-    log = open_log(tmp_path, Keyring(OLD), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(OLD), encryption=True)
     fill(log, 200)
     log.close()
     assert len(segments(tmp_path)) > 3
     batches = [path.read_bytes()[SEGMENT_HEADER:] for path in segments(tmp_path)]
-    log = open_log(tmp_path, Keyring(NEW, [OLD]), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(NEW, [OLD]), encryption=True)
     check(log, 200)
     log.close()
     assert [path.read_bytes()[SEGMENT_HEADER:] for path in segments(tmp_path)] == batches
-    check(open_log(tmp_path, Keyring(NEW), encryption=True), 200)
+    check(open_log(tmp_path, MasterKeyring(NEW), encryption=True), 200)
     with pytest.raises(MissingKeyError):
-        open_log(tmp_path, Keyring(OLD), encryption=True)
+        open_log(tmp_path, MasterKeyring(OLD), encryption=True)
 
 
 def test_failed_key_rotation_is_logged_and_harmless(tmp_path, caplog, monkeypatch):
-    log = open_log(tmp_path, Keyring(OLD), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(OLD), encryption=True)
     fill(log, 100)
     log.close()
 
@@ -183,11 +183,11 @@ def test_failed_key_rotation_is_logged_and_harmless(tmp_path, caplog, monkeypatc
 
     with monkeypatch.context() as patch:
         patch.setattr("liftbridge.log.encryption_keys.sync_data", fail)
-        check(open_log(tmp_path, Keyring(NEW, [OLD]), encryption=True), 100)
+        check(open_log(tmp_path, MasterKeyring(NEW, [OLD]), encryption=True), 100)
     warned = [record.message for record in caplog.records if "older master key" in record.message]
     assert {str(path) for path in segments(tmp_path)} == {text.split(" is ")[0] for text in warned}
-    check(open_log(tmp_path, Keyring(NEW, [OLD]), encryption=True), 100)
-    check(open_log(tmp_path, Keyring(NEW), encryption=True), 100)
+    check(open_log(tmp_path, MasterKeyring(NEW, [OLD]), encryption=True), 100)
+    check(open_log(tmp_path, MasterKeyring(NEW), encryption=True), 100)
 
 
 # -- what somebody with a hand on the disk can do --
@@ -210,7 +210,7 @@ def with_checksum(batch: bytes) -> bytes:
 
 def encrypted_log(directory: Path, count: int = 30) -> Path:
     """An encrypted log of one segment; returns its file."""
-    log = open_log(directory, Keyring(NEW), encryption=True, segment_max_bytes=1 << 20)
+    log = open_log(directory, MasterKeyring(NEW), encryption=True, segment_max_bytes=1 << 20)
     fill(log, count)
     log.close()
     (path,) = segments(directory)
@@ -219,7 +219,7 @@ def encrypted_log(directory: Path, count: int = 30) -> Path:
 
 def first_offset_refused(directory: Path, reason: str) -> int:
     """Read until it fails for this reason; returns the offset where it did."""
-    log = open_log(directory, Keyring(NEW))
+    log = open_log(directory, MasterKeyring(NEW))
     offset = 0
     with pytest.raises(CorruptBatchError, match=reason):
         while offset < log.next_offset:
@@ -237,7 +237,7 @@ def test_forged_unencrypted_batch_is_rejected(tmp_path):
     for index in (tmp_path / "log").glob("*.index"):
         index.unlink()
     assert first_offset_refused(tmp_path / "log", "not encrypted") == 0
-    log = open_log(tmp_path / "log", Keyring(NEW))
+    log = open_log(tmp_path / "log", MasterKeyring(NEW))
     with pytest.raises(CorruptBatchError, match="not encrypted"):
         log.reader.offset_at_or_after(15_000)
 
@@ -255,13 +255,15 @@ def test_swapped_encrypted_batches_are_rejected(tmp_path):
     path.write_bytes(content)
     for index in tmp_path.glob("*.index"):
         index.unlink()
-    assert open_log(tmp_path, Keyring(NEW)).damage == ()
+    assert open_log(tmp_path, MasterKeyring(NEW)).damage == ()
     assert first_offset_refused(tmp_path, "does not authenticate") == 20
 
 
 def test_segment_of_another_partition_is_rejected_despite_changed_header(tmp_path):
     path = encrypted_log(tmp_path / "log")
-    log = open_log(tmp_path / "other", Keyring(NEW), partition=4, encryption=True, segment_max_bytes=1 << 20)
+    log = open_log(
+        tmp_path / "other", MasterKeyring(NEW), partition=4, encryption=True, segment_max_bytes=1 << 20
+    )
     fill(log, 30)
     log.close()
     (other,) = segments(tmp_path / "other")
@@ -279,13 +281,13 @@ def damage(path: Path, position: int) -> None:
 
 
 def test_damaged_segment_key_loses_only_its_segment(tmp_path, caplog):
-    log = open_log(tmp_path, Keyring(NEW), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(NEW), encryption=True)
     fill(log, 100)
     log.close()
     paths = segments(tmp_path)
     first, following = (int(path.stem) for path in paths[1:3])
     damage(paths[1], 1050)
-    log = open_log(tmp_path, Keyring(NEW), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(NEW), encryption=True)
     assert [record.message for record in caplog.records if str(paths[1]) in record.message]
     fill(log, 100)
     found, errors = read_past_damage(log)
@@ -297,12 +299,12 @@ def test_nothing_is_appended_to_a_segment_whose_key_is_damaged(tmp_path):
     path = encrypted_log(tmp_path)
     damage(path, 1050)
     before = path.read_bytes()
-    log = open_log(tmp_path, Keyring(NEW), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(NEW), encryption=True)
     fill(log, 30)
     log.close()
     assert path.read_bytes() == before
     assert b"x" * 20 not in on_disk(tmp_path)
-    log = open_log(tmp_path, Keyring(NEW), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(NEW), encryption=True)
     assert numbers(read_all(log, 30)) == list(range(30, 60))
 
 
@@ -317,17 +319,17 @@ def test_garbage_in_key_slots_of_an_unencrypted_segment_is_harmless(tmp_path):
 
 def test_segment_key_that_does_not_unwrap_is_reported(tmp_path):
     path = encrypted_log(tmp_path)
-    wrong = Keyring(MasterKey(NEW.id, OLD.secret)).wrap(bytes(32))
+    wrong = MasterKeyring(MasterKey(NEW.id, OLD.secret)).wrap(bytes(32))
     with path.open("r+b") as file:
         file.seek(1024)
         file.write(encode_slot(wrong))
     with pytest.raises(DamagedKeyError, match=str(path)):
-        open_log(tmp_path, Keyring(NEW))
+        open_log(tmp_path, MasterKeyring(NEW))
 
 
 def test_damaged_header_with_intact_key_loses_no_record(tmp_path):
     damage(encrypted_log(tmp_path), 42)
-    log = open_log(tmp_path, Keyring(NEW), encryption=True)
+    log = open_log(tmp_path, MasterKeyring(NEW), encryption=True)
     assert len(log.damage) == 1
     assert numbers(read_all(log)) == list(range(30))
 
@@ -343,16 +345,18 @@ def test_rewritten_batch_has_a_new_nonce(tmp_path):
             file.truncate(end - 5)
         for index in tmp_path.glob("*.index"):
             index.unlink()
-        log = open_log(tmp_path, Keyring(NEW), encryption=True, segment_max_bytes=1 << 20)
+        log = open_log(tmp_path, MasterKeyring(NEW), encryption=True, segment_max_bytes=1 << 20)
         assert log.next_offset == 20
         fill(log, 10)
         log.close()
-        check(open_log(tmp_path, Keyring(NEW)), 30)
+        check(open_log(tmp_path, MasterKeyring(NEW)), 30)
     assert len(nonces) == 5
 
 
 def test_truncation_and_retention_work_on_an_encrypted_log(tmp_path):
-    log = open_log(tmp_path, Keyring(NEW), encryption=True, compression="zstd", retention_max_messages=100)
+    log = open_log(
+        tmp_path, MasterKeyring(NEW), encryption=True, compression="zstd", retention_max_messages=100
+    )
     fill(log, 200)
     log.maintenance.truncate(155)
     assert log.next_offset == 150
@@ -363,6 +367,6 @@ def test_truncation_and_retention_work_on_an_encrypted_log(tmp_path):
     log.close()
     assert b"x" * 20 not in on_disk(tmp_path)
     shutil.copytree(tmp_path, tmp_path / "copy", ignore=shutil.ignore_patterns("*.index", "copy"))
-    copy = open_log(tmp_path / "copy", Keyring(NEW))
+    copy = open_log(tmp_path / "copy", MasterKeyring(NEW))
     assert numbers(read_all(copy)) == list(range(log.start_offset, 250))
     assert os.listdir(tmp_path / "copy")

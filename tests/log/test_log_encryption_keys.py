@@ -13,9 +13,9 @@ from log_helpers import STREAM
 from liftbridge.log import encryption_keys
 from liftbridge.log.encryption_keys import (
     DamagedKeyError,
-    Keyring,
     MasterKey,
     MasterKeyError,
+    MasterKeyring,
     MissingKeyError,
     WrappedKey,
     decode_slots,
@@ -43,13 +43,13 @@ def with_key(block: bytes, key: WrappedKey) -> bytes:
     return block[:position] + encode_slot(key) + block[position + 512 :]
 
 
-def encrypted(path: Path, ring: Keyring, data_key: bytes = DATA_KEY) -> Path:
+def encrypted(path: Path, ring: MasterKeyring, data_key: bytes = DATA_KEY) -> Path:
     """A segment file with a header and some bytes behind it."""
     path.write_bytes(SEGMENT.encode(encode_slot(ring.wrap(data_key))) + b"batches" * 100)
     return path
 
 
-def rotate(path: Path, ring: Keyring) -> bool:
+def rotate(path: Path, ring: MasterKeyring) -> bool:
     """Rotate; returns whether there was anything to do."""
     before = path.read_bytes()
     fd = os.open(path, os.O_RDWR)
@@ -65,7 +65,7 @@ def rotate(path: Path, ring: Keyring) -> bool:
     return changed
 
 
-def data_key_of(path: Path, ring: Keyring | None) -> bytes:
+def data_key_of(path: Path, ring: MasterKeyring | None) -> bytes:
     key = key_of(path.read_bytes()[:4096], path)
     assert key is not None
     return unwrap(key, ring, path)
@@ -77,20 +77,20 @@ def data_key_of(path: Path, ring: Keyring | None) -> bytes:
 @pytest.mark.parametrize("size", [16, 32])
 def test_key_is_the_unmodified_text(size):
     text = ("k 0x" * 8)[:size]
-    ring = Keyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": text})
+    ring = MasterKeyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": text})
     assert ring.active.secret == text.encode()
     assert ring.active.id in ring
 
 
 def test_key_can_be_any_bytes():
     raw = bytes(range(200, 216))
-    assert Keyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": os.fsdecode(raw)}).active.secret == raw
+    assert MasterKeyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": os.fsdecode(raw)}).active.secret == raw
 
 
 @pytest.mark.parametrize("size", [1, 15, 17, 24, 31, 33, 64])
 def test_key_with_wrong_length_is_rejected(size):
     with pytest.raises(MasterKeyError, match=r"^LIFTBRIDGE_ENCRYPTION_KEY: invalid AES key size: ") as caught:
-        Keyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": "k" * size})
+        MasterKeyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": "k" * size})
     assert f"{size} bytes" in str(caught.value)
     assert "exactly 16 or 32 bytes" in str(caught.value)
     assert "k" * size not in str(caught.value) or size == 1
@@ -99,13 +99,13 @@ def test_key_with_wrong_length_is_rejected(size):
 @pytest.mark.parametrize("environ", [{}, {"LIFTBRIDGE_ENCRYPTION_KEY": ""}])
 def test_empty_key_is_rejected(environ):
     with pytest.raises(MasterKeyError, match=r"LIFTBRIDGE_ENCRYPTION_KEY is not set .*invalid AES key size"):
-        Keyring.load(environ)
+        MasterKeyring.load(environ)
 
 
 def test_old_keys_are_read_from_a_file(tmp_path):
     path = tmp_path / "old-keys"
     path.write_bytes(OLD.secret + b"\r\n\n" + OTHER.secret)
-    ring = Keyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": NEW.secret.decode()}, path)
+    ring = MasterKeyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": NEW.secret.decode()}, path)
     assert all(key.id in ring for key in (OLD, NEW, OTHER))
     assert ring.active == NEW
 
@@ -113,27 +113,27 @@ def test_old_keys_are_read_from_a_file(tmp_path):
 def test_the_active_key_may_be_among_the_old_ones(tmp_path):
     path = tmp_path / "old-keys"
     path.write_bytes(NEW.secret)
-    assert Keyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": NEW.secret.decode()}, path).active == NEW
+    assert MasterKeyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": NEW.secret.decode()}, path).active == NEW
 
 
 def test_invalid_line_of_the_file_is_named(tmp_path):
     path = tmp_path / "old-keys"
     path.write_bytes(OLD.secret + b"\n" + OTHER.secret + b" \n")
     with pytest.raises(MasterKeyError, match=r"old-keys, line 2: invalid AES key size: 17 bytes"):
-        Keyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": NEW.secret.decode()}, path)
+        MasterKeyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": NEW.secret.decode()}, path)
 
 
 def test_unreadable_file_is_an_error(tmp_path):
     with pytest.raises(MasterKeyError, match="No such file"):
-        Keyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": NEW.secret.decode()}, tmp_path / "none")
+        MasterKeyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": NEW.secret.decode()}, tmp_path / "none")
     (tmp_path / "large").write_bytes((OLD.secret + b"\n") * 2000)
     with pytest.raises(MasterKeyError, match="at most 64 KiB"):
-        Keyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": NEW.secret.decode()}, tmp_path / "large")
+        MasterKeyring.load({"LIFTBRIDGE_ENCRYPTION_KEY": NEW.secret.decode()}, tmp_path / "large")
 
 
 def test_keys_with_equal_ids_are_rejected():
     with pytest.raises(MasterKeyError, match="id 00000007"):
-        Keyring(MasterKey(7, b"a" * 16), [MasterKey(7, b"b" * 16)])
+        MasterKeyring(MasterKey(7, b"a" * 16), [MasterKey(7, b"b" * 16)])
 
 
 @given(st.binary(min_size=16, max_size=16))
@@ -148,10 +148,10 @@ def test_key_ids_do_not_change():
 
 
 def test_repr_shows_no_key():
-    for shown in (repr(OLD), repr(Keyring(OLD)), repr(Keyring(OLD).wrap(DATA_KEY))):
+    for shown in (repr(OLD), repr(MasterKeyring(OLD)), repr(MasterKeyring(OLD).wrap(DATA_KEY))):
         assert "an old key" not in shown
-    assert OLD.secret not in with_key(HEADER, Keyring(OLD).wrap(DATA_KEY))
-    assert DATA_KEY not in with_key(HEADER, Keyring(OLD).wrap(DATA_KEY))
+    assert OLD.secret not in with_key(HEADER, MasterKeyring(OLD).wrap(DATA_KEY))
+    assert DATA_KEY not in with_key(HEADER, MasterKeyring(OLD).wrap(DATA_KEY))
 
 
 def test_data_keys_are_random():
@@ -221,14 +221,14 @@ def test_slot_of_a_later_version_is_rejected():
 
 
 def test_wrapped_key_is_unwrapped_unchanged(tmp_path):
-    path = encrypted(tmp_path / "segment", Keyring(OLD))
-    assert data_key_of(path, Keyring(OLD)) == DATA_KEY
-    assert data_key_of(path, Keyring(NEW, [OTHER, OLD])) == DATA_KEY
+    path = encrypted(tmp_path / "segment", MasterKeyring(OLD))
+    assert data_key_of(path, MasterKeyring(OLD)) == DATA_KEY
+    assert data_key_of(path, MasterKeyring(NEW, [OTHER, OLD])) == DATA_KEY
 
 
-@pytest.mark.parametrize("ring", [None, Keyring(NEW), Keyring(NEW, [OTHER])])
+@pytest.mark.parametrize("ring", [None, MasterKeyring(NEW), MasterKeyring(NEW, [OTHER])])
 def test_missing_master_key_is_named(tmp_path, ring):
-    path = encrypted(tmp_path / "segment", Keyring(OLD))
+    path = encrypted(tmp_path / "segment", MasterKeyring(OLD))
     with pytest.raises(MissingKeyError) as caught:
         data_key_of(path, ring)
     text = str(caught.value)
@@ -239,50 +239,50 @@ def test_missing_master_key_is_named(tmp_path, ring):
 
 
 def test_failed_unwrap_is_damage(tmp_path):
-    path = encrypted(tmp_path / "segment", Keyring(MasterKey(NEW.id, OTHER.secret)))
+    path = encrypted(tmp_path / "segment", MasterKeyring(MasterKey(NEW.id, OTHER.secret)))
     with pytest.raises(DamagedKeyError, match=f"{NEW.id:08x}"):
-        data_key_of(path, Keyring(NEW))
+        data_key_of(path, MasterKeyring(NEW))
 
 
 def test_data_key_with_wrong_length_is_damage(tmp_path):
-    path = encrypted(tmp_path / "segment", Keyring(NEW), b"only sixteen byt")
+    path = encrypted(tmp_path / "segment", MasterKeyring(NEW), b"only sixteen byt")
     with pytest.raises(DamagedKeyError):
-        data_key_of(path, Keyring(NEW))
+        data_key_of(path, MasterKeyring(NEW))
 
 
 def test_damaged_slots_name_the_file(tmp_path):
-    path = encrypted(tmp_path / "segment", Keyring(NEW))
+    path = encrypted(tmp_path / "segment", MasterKeyring(NEW))
     with path.open("r+b") as file:
         file.seek(1040)
         file.write(b"?")
     with pytest.raises(DamagedKeyError, match=f"{path}: .*restore the file"):
-        data_key_of(path, Keyring(NEW))
+        data_key_of(path, MasterKeyring(NEW))
     with pytest.raises(DamagedKeyError):
-        rotate(path, Keyring(NEW))
+        rotate(path, MasterKeyring(NEW))
 
 
 # -- rotation --
 
 
 def test_rotation_changes_only_the_wrapped_key(tmp_path):
-    path = encrypted(tmp_path / "segment", Keyring(OLD))
+    path = encrypted(tmp_path / "segment", MasterKeyring(OLD))
     before = path.read_bytes()
-    assert rotate(path, Keyring(NEW, [OLD]))
+    assert rotate(path, MasterKeyring(NEW, [OLD]))
     after = path.read_bytes()
-    assert data_key_of(path, Keyring(NEW)) == DATA_KEY
+    assert data_key_of(path, MasterKeyring(NEW)) == DATA_KEY
     with pytest.raises(MissingKeyError):
-        data_key_of(path, Keyring(OLD))
+        data_key_of(path, MasterKeyring(OLD))
     assert after[1024:1536] == bytes(512), "the old slot is still there"
     assert (after[:1024], after[4096:]) == (before[:1024], before[4096:])
-    assert not rotate(path, Keyring(NEW, [OLD]))
+    assert not rotate(path, MasterKeyring(NEW, [OLD]))
     assert path.read_bytes() == after
 
 
 def test_several_rotations_work(tmp_path):
-    path = encrypted(tmp_path / "segment", Keyring(OLD))
+    path = encrypted(tmp_path / "segment", MasterKeyring(OLD))
     for before, after in itertools.pairwise([OLD, NEW, OTHER, OLD, NEW]):
-        assert rotate(path, Keyring(after, [before]))
-        assert data_key_of(path, Keyring(after)) == DATA_KEY
+        assert rotate(path, MasterKeyring(after, [before]))
+        assert data_key_of(path, MasterKeyring(after)) == DATA_KEY
     block = path.read_bytes()
     assert sum(any(block[at : at + 512]) for at in SLOTS) == 1
 
@@ -290,19 +290,21 @@ def test_several_rotations_work(tmp_path):
 def test_rotation_leaves_unencrypted_segments(tmp_path):
     path = tmp_path / "segment"
     path.write_bytes(HEADER)
-    assert not rotate(path, Keyring(NEW))
+    assert not rotate(path, MasterKeyring(NEW))
     assert path.read_bytes() == HEADER
 
 
 def test_rotation_without_the_old_key_changes_nothing(tmp_path):
-    path = encrypted(tmp_path / "segment", Keyring(OLD))
+    path = encrypted(tmp_path / "segment", MasterKeyring(OLD))
     before = path.read_bytes()
     with pytest.raises(MissingKeyError, match=f"{OLD.id:08x}"):
-        rotate(path, Keyring(NEW))
+        rotate(path, MasterKeyring(NEW))
     assert path.read_bytes() == before
 
 
-def recorded(monkeypatch: pytest.MonkeyPatch, path: Path, ring: Keyring) -> list[tuple[int, bytes] | None]:
+def recorded(
+    monkeypatch: pytest.MonkeyPatch, path: Path, ring: MasterKeyring
+) -> list[tuple[int, bytes] | None]:
     """Rotate the keys. Returns all writes with their positions, and None for each sync."""
     steps: list[tuple[int, bytes] | None] = []
     write_all, sync_data = encryption_keys.write_all, encryption_keys.sync_data
@@ -340,19 +342,19 @@ def images(before: bytes, steps: list[tuple[int, bytes] | None]) -> Iterator[byt
 
 
 def test_crash_during_a_rotation_loses_nothing(tmp_path, monkeypatch):
-    path = encrypted(tmp_path / "segment", Keyring(OLD))
+    path = encrypted(tmp_path / "segment", MasterKeyring(OLD))
     before = path.read_bytes()
-    steps = recorded(monkeypatch, path, Keyring(NEW, [OLD]))
+    steps = recorded(monkeypatch, path, MasterKeyring(NEW, [OLD]))
     assert [step and step[0] for step in steps] == [2048, None, 1024, None]
     seen = set()
     for image in images(before, steps):
         path.write_bytes(image)
-        assert data_key_of(path, Keyring(NEW, [OLD])) == DATA_KEY
+        assert data_key_of(path, MasterKeyring(NEW, [OLD])) == DATA_KEY
         for _ in range(2):  # what was interrupted is finished, in both directions, and again
-            rotate(path, Keyring(OLD, [NEW]))
-            assert data_key_of(path, Keyring(OLD)) == DATA_KEY
-            rotate(path, Keyring(NEW, [OLD]))
-            assert data_key_of(path, Keyring(NEW)) == DATA_KEY
+            rotate(path, MasterKeyring(OLD, [NEW]))
+            assert data_key_of(path, MasterKeyring(OLD)) == DATA_KEY
+            rotate(path, MasterKeyring(NEW, [OLD]))
+            assert data_key_of(path, MasterKeyring(NEW)) == DATA_KEY
             block = path.read_bytes()
             assert sum(any(block[at : at + 512]) for at in SLOTS) == 1
         seen.add(image)
@@ -360,19 +362,19 @@ def test_crash_during_a_rotation_loses_nothing(tmp_path, monkeypatch):
 
 
 def test_a_crash_while_finishing_a_rotation_loses_nothing(tmp_path, monkeypatch):
-    path = encrypted(tmp_path / "segment", Keyring(OLD))
+    path = encrypted(tmp_path / "segment", MasterKeyring(OLD))
     before = path.read_bytes()
-    steps = recorded(monkeypatch, path, Keyring(NEW, [OLD]))
+    steps = recorded(monkeypatch, path, MasterKeyring(NEW, [OLD]))
     for first in set(images(before, steps)):
         path.write_bytes(first)
-        again = recorded(monkeypatch, path, Keyring(OTHER, [OLD, NEW]))
+        again = recorded(monkeypatch, path, MasterKeyring(OTHER, [OLD, NEW]))
         for second in images(first, again):
             path.write_bytes(second)
-            assert data_key_of(path, Keyring(OTHER, [OLD, NEW])) == DATA_KEY
+            assert data_key_of(path, MasterKeyring(OTHER, [OLD, NEW])) == DATA_KEY
 
 
 def test_a_failed_sync_leaves_the_segment_readable(tmp_path, monkeypatch):
-    path = encrypted(tmp_path / "segment", Keyring(OLD))
+    path = encrypted(tmp_path / "segment", MasterKeyring(OLD))
 
     def fail(fd: int) -> None:
         raise OSError(5, "Input/output error")
@@ -380,8 +382,8 @@ def test_a_failed_sync_leaves_the_segment_readable(tmp_path, monkeypatch):
     with monkeypatch.context() as patch:
         patch.setattr(encryption_keys, "sync_data", fail)
         with pytest.raises(OSError, match="Input/output error"):
-            rotate(path, Keyring(NEW, [OLD]))
-    assert path.read_bytes()[1024:1536] == encode_slot(Keyring(OLD).wrap(DATA_KEY))
-    assert data_key_of(path, Keyring(NEW, [OLD])) == DATA_KEY
-    rotate(path, Keyring(NEW, [OLD]))
-    assert data_key_of(path, Keyring(NEW)) == DATA_KEY
+            rotate(path, MasterKeyring(NEW, [OLD]))
+    assert path.read_bytes()[1024:1536] == encode_slot(MasterKeyring(OLD).wrap(DATA_KEY))
+    assert data_key_of(path, MasterKeyring(NEW, [OLD])) == DATA_KEY
+    rotate(path, MasterKeyring(NEW, [OLD]))
+    assert data_key_of(path, MasterKeyring(NEW)) == DATA_KEY

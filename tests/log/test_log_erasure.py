@@ -9,14 +9,14 @@ from compaction_helpers import compact, keyed, open_compacted
 from log_helpers import numbered, numbers, open_log, read_all, read_all_reverse, segments
 from repair_helpers import LIMITS, RECORDS, build, follow, repair, spoil
 
-from liftbridge.log import Throttle
+from liftbridge.log import DiskBandwidthThrottle
 from liftbridge.log.erasure import note_completed, read_completed
 
 pytestmark = pytest.mark.usefixtures("unsynced")
 
 
 def erase(log, *offsets):
-    return log.maintenance.erase(offsets, Throttle())
+    return log.maintenance.erase(offsets, DiskBandwidthThrottle())
 
 
 def in_files(log, offset):

@@ -18,11 +18,11 @@ from log_helpers import (
 )
 
 from liftbridge._log import RecordFilter
-from liftbridge.log import BatchBuilder, CorruptBatchError, Keyring, Log, LogOptions, summaries
+from liftbridge.log import BatchBuilder, CorruptBatchError, Log, LogOptions, MasterKeyring, summaries
 from liftbridge.log.encryption_keys import MasterKey
-from liftbridge.log.search import FilteredSearch
+from liftbridge.log.search import FilteredLogReader
 
-KEYRING = Keyring(MasterKey.of(b"sixteen bytes ok", "key"))
+KEYRING = MasterKeyring(MasterKey.of(b"sixteen bytes ok", "key"))
 NEVER = 2**62
 
 
@@ -36,7 +36,7 @@ def compiled(model):
 
 def reads(log, only, low, high, max_bytes=262144, *, reverse=False):
     """The messages of each read from `low` to `high`, both included."""
-    offset, search = high if reverse else low, FilteredSearch(only)
+    offset, search = high if reverse else low, FilteredLogReader(only)
     while low <= offset <= high:
         only.reset()
         bound = low if reverse else high + 1

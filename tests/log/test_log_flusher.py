@@ -8,10 +8,10 @@ import trio.testing
 from log_helpers import numbered, open_log
 from test_log_failures import descriptor_replaced
 
-from liftbridge.log import Flusher, LogFailedError
+from liftbridge.log import GroupCommitFlusher, LogFailedError
 from liftbridge.log import flusher as flusher_module
 from liftbridge.log.flusher import MAX_LOGS
-from liftbridge.log.open_files import OpenFiles
+from liftbridge.log.open_files import OpenLogFileLimiter
 from liftbridge.net.poller import POSSIBLE
 from liftbridge.net.sockets import ReadCycle
 
@@ -52,7 +52,7 @@ def log(tmp_path):
 
 
 async def test_requests_before_a_flush_share_it(nursery, log):
-    flusher, waiter = Flusher(), Waiter()
+    flusher, waiter = GroupCommitFlusher(), Waiter()
     await nursery.start(flusher.run)
     for n in range(100):
         log.writer.append(numbered(n, 1))
@@ -65,7 +65,7 @@ async def test_requests_before_a_flush_share_it(nursery, log):
 
 
 async def test_request_during_a_flush_joins_the_next_one(nursery, log):
-    flusher, waiter = Flusher(), Waiter()
+    flusher, waiter = GroupCommitFlusher(), Waiter()
     await nursery.start(flusher.run)
     with log.writer.sync_lock:  # the disk is slow: the first sync has begun and waits
         log.writer.append(numbered(0, 1))
@@ -92,7 +92,7 @@ async def test_waiting_ack_does_not_wait_for_thousands_of_others(nursery, mock_c
             return len(synced)
 
     synced: list[Counted] = []
-    flusher, late, urgent = Flusher(), Waiter(), Waiter()
+    flusher, late, urgent = GroupCommitFlusher(), Waiter(), Waiter()
     await nursery.start(flusher.run)
     for _ in range(10 * MAX_LOGS):
         flusher.request(Counted(), late.done, late.failed, delay=1)
@@ -106,7 +106,7 @@ async def test_waiting_ack_does_not_wait_for_thousands_of_others(nursery, mock_c
 
 
 async def test_every_requester_is_called_once(nursery, log):
-    flusher, first, second = Flusher(), Waiter(), Waiter()
+    flusher, first, second = GroupCommitFlusher(), Waiter(), Waiter()
     log.writer.append(numbered(0, 1))
     for waiter in (first, second, first, second):
         flusher.request(log.writer, waiter.done, waiter.failed)
@@ -117,7 +117,7 @@ async def test_every_requester_is_called_once(nursery, log):
 @pytest.mark.skipif(not POSSIBLE, reason="there is no poller, whose thread does it")
 async def test_a_single_file_is_synced_without_a_worker(nursery, log, monkeypatch):
     monkeypatch.setattr(flusher_module, "_sync_all", None)
-    flusher, waiter = Flusher(), Waiter()
+    flusher, waiter = GroupCommitFlusher(), Waiter()
     await nursery.start(flusher.run)
     for n in range(5):
         log.writer.append(numbered(n, 1))
@@ -128,7 +128,7 @@ async def test_a_single_file_is_synced_without_a_worker(nursery, log, monkeypatc
 
 
 async def test_a_single_file_that_cannot_be_synced_fails_its_log(nursery, tmp_path):
-    flusher, waiter = Flusher(), Waiter()
+    flusher, waiter = GroupCommitFlusher(), Waiter()
     log = open_log(tmp_path / "log")
     await nursery.start(flusher.run)
     log.writer.append(numbered(0, 1))
@@ -156,7 +156,7 @@ async def test_log_is_closed_after_its_running_sync(log):
 
 
 async def test_failed_sync_affects_only_its_log(nursery, tmp_path):
-    flusher, good, bad = Flusher(), Waiter(), Waiter()
+    flusher, good, bad = GroupCommitFlusher(), Waiter(), Waiter()
     logs = [open_log(tmp_path / str(n)) for n in range(10)]
     for log in logs:
         log.writer.append(numbered(0, 3))
@@ -173,7 +173,7 @@ async def test_failed_sync_affects_only_its_log(nursery, tmp_path):
 
 
 async def test_urgent_request_does_not_wait_for_a_delayed_one(nursery, log, mock_clock):
-    flusher, waiter = Flusher(), Waiter()
+    flusher, waiter = GroupCommitFlusher(), Waiter()
     await nursery.start(flusher.run)
     log.writer.append(numbered(0, 1))
     flusher.request(log.writer, waiter.done, waiter.failed, delay=0.05)
@@ -195,7 +195,7 @@ async def test_urgent_request_does_not_wait_for_a_delayed_one(nursery, log, mock
 
 
 async def test_cancellation_completes_running_syncs_and_drain_the_rest(tmp_path):
-    flusher, waiter = Flusher(), Waiter()
+    flusher, waiter = GroupCommitFlusher(), Waiter()
     logs = [open_log(tmp_path / str(n)) for n in range(2)]
     for log in logs:
         log.writer.append(numbered(0, 2))
@@ -220,7 +220,7 @@ async def test_cancellation_completes_running_syncs_and_drain_the_rest(tmp_path)
 
 
 async def test_cancelled_flush_keeps_its_requests(log):
-    flusher, waiter = Flusher(), Waiter()
+    flusher, waiter = GroupCommitFlusher(), Waiter()
     log.writer.append(numbered(0, 2))
     flusher.request(log.writer, waiter.done, waiter.failed)
     with trio.CancelScope() as scope:
@@ -235,7 +235,7 @@ async def test_request_without_free_thread_is_kept(log, monkeypatch):
     def no_thread(*_):
         raise RuntimeError("can't start new thread")
 
-    flusher, waiter = Flusher(), Waiter()
+    flusher, waiter = GroupCommitFlusher(), Waiter()
     log.writer.append(numbered(0, 2))
     flusher.request(log.writer, waiter.done, waiter.failed)
     with monkeypatch.context() as patch, pytest.raises(RuntimeError, match="new thread"):
@@ -249,7 +249,7 @@ async def test_request_without_free_thread_is_kept(log, monkeypatch):
 async def test_request_while_reading_starts_its_flush_after_the_read(nursery, log):
     """Requests made by its callbacks start the next flush. No task is woken for either."""
     read_cycle = ReadCycle()
-    flusher = Flusher(read_cycle)
+    flusher = GroupCommitFlusher(read_cycle)
     sent = []
 
     def send():
@@ -284,7 +284,7 @@ async def test_request_while_reading_starts_its_flush_after_the_read(nursery, lo
 
 async def test_request_before_the_flusher_runs_waits_for_it(nursery, log):
     read_cycle = ReadCycle()
-    flusher, waiter = Flusher(read_cycle), Waiter()
+    flusher, waiter = GroupCommitFlusher(read_cycle), Waiter()
     log.writer.append(numbered(0, 1))
     with read_cycle:
         flusher.request(log.writer, waiter.done, waiter.failed)
@@ -295,7 +295,7 @@ async def test_request_before_the_flusher_runs_waits_for_it(nursery, log):
 
 
 async def test_exception_of_a_callback_ends_the_flusher(log):
-    flusher = Flusher()
+    flusher = GroupCommitFlusher()
 
     def done(offset):
         raise KeyError("a defect")
@@ -309,7 +309,7 @@ async def test_exception_of_a_callback_ends_the_flusher(log):
 
 async def test_callback_can_append_and_request_a_sync(nursery, log):
     """This is how a log under load is flushed continuously."""
-    flusher = Flusher()
+    flusher = GroupCommitFlusher()
     finished = trio.Event()
 
     def done(offset):
@@ -329,7 +329,7 @@ async def test_callback_can_append_and_request_a_sync(nursery, log):
 
 @pytest.mark.skipif(not POSSIBLE, reason="there is no poller, whose thread does it")
 async def test_flush_of_many_logs_needs_a_worker_only_for_a_new_segment(nursery, tmp_path, monkeypatch):
-    flusher, good, bad = Flusher(), Waiter(), Waiter()
+    flusher, good, bad = GroupCommitFlusher(), Waiter(), Waiter()
     logs = [open_log(tmp_path / str(n)) for n in range(12)]
     await nursery.start(flusher.run)
     for log in logs:
@@ -354,7 +354,7 @@ async def test_flush_of_many_logs_needs_a_worker_only_for_a_new_segment(nursery,
 
 
 def test_making_room_does_not_wait_for_a_sync_that_this_thread_has_to_end(log):
-    files = OpenFiles(capacity=0)
+    files = OpenLogFileLimiter(capacity=0)
     log.writer.append(numbered(0, 1))
     assert log.writer.begin_sync() is not None
     files.add(log.writer)

@@ -27,8 +27,14 @@ from log_helpers import (
 
 from liftbridge._log import crc32c
 from liftbridge.log import LogDamagedError, layout
-from liftbridge.log.inspect import Batch, Finding, Index, LogInspector, Segment
-from liftbridge.log.layout import FormatError, UnknownVersionError
+from liftbridge.log.inspect import (
+    InspectedBatch,
+    InspectedIndex,
+    InspectedSegment,
+    InspectionFinding,
+    LogInspector,
+)
+from liftbridge.log.layout import LogFormatError, UnknownVersionError
 from liftbridge.log.segment_scan import BufferedFile
 
 texts = st.binary(max_size=30).map(lambda data: data.decode("latin-1"))
@@ -98,14 +104,14 @@ def test_inspector_and_server_read_equal_records(batches, segment_max_bytes, com
         if close:
             log.close()
         inspector, items = inspect(directory)
-        assert of(Finding, items) == []
-        found = [record for item in of(Batch, items) for record in item.records()]
+        assert of(InspectionFinding, items) == []
+        found = [record for item in of(InspectedBatch, items) for record in item.records()]
         assert [as_message_fields(record) for record in found] == [message_fields(m) for m in served]
         assert (inspector.totals.records, inspector.next_offset) == (len(served), log.next_offset)
         assert inspector.totals.size_bytes == log.size_bytes
         assert inspector.totals.epochs == epochs
-        assert len(of(Segment, items)) == len(segments(directory))
-        states = {item.state for item in of(Index, items)}
+        assert len(of(InspectedSegment, items)) == len(segments(directory))
+        states = {item.state for item in of(InspectedIndex, items)}
         assert states <= ({"valid"} if close else {"valid", "missing"})
     finally:
         shutil.rmtree(directory)
@@ -142,13 +148,13 @@ def test_inspector_distinguishes_empty_and_missing_fields(tmp_path):
     log.writer.append(batch([Record(None, 1, key=b"k"), Record(b"", 2, key=b""), Record(b"", 3)]))
     log.close()
     _, items = inspect(tmp_path)
-    (found,) = of(Batch, items)
+    (found,) = of(InspectedBatch, items)
     assert [(r.key, r.value) for r in found.records()] == [(b"k", None), (b"", b""), (None, b"")]
 
 
 @given(data=st.binary(max_size=300))
 def test_parsers_survive_random_bytes(data):
-    """They return a result or raise FormatError."""
+    """They return a result or raise LogFormatError."""
     header = layout.BatchHeader(80 + len(data), 0, 0, 1, 5, 9, 3, 0, 0, 9, -1, -1, -1, 0, 0, len(data))
     for parse in (
         layout.parse_header_block,
@@ -157,7 +163,7 @@ def test_parsers_survive_random_bytes(data):
         lambda given: list(layout.parse_records(header, given)),
         lambda given: layout.check_batch_header(layout.parse_batch_header(layout.BATCH_MAGIC + given)),
     ):
-        with suppress(FormatError):
+        with suppress(LogFormatError):
             parse(data)
 
 
@@ -169,7 +175,7 @@ def test_parsers_survive_any_changed_byte(tmp_path):
     )
     log.close()
     _, items = inspect(tmp_path)
-    (found,) = of(Batch, items)
+    (found,) = of(InspectedBatch, items)
     refused = 0
     for place in range(len(found.body)):
         for value in (0x00, 0x7F, 0xFF):
@@ -177,7 +183,7 @@ def test_parsers_survive_any_changed_byte(tmp_path):
             body[place] = value
             try:
                 assert len(list(layout.parse_records(found.header, bytes(body)))) == 3
-            except FormatError:
+            except LogFormatError:
                 refused += 1
     assert refused > 100
 
@@ -216,7 +222,7 @@ def test_version_3_header_block_is_parsed():
     ],
 )
 def test_impossible_header_block_is_reported(block):
-    with pytest.raises(FormatError) as caught:
+    with pytest.raises(LogFormatError) as caught:
         layout.parse_header_block(block)
     assert not isinstance(caught.value, UnknownVersionError)
 
@@ -228,7 +234,7 @@ def test_newer_header_version_is_not_reported_as_damage():
         layout.parse_header_block(block_of(3, version_3(flags=2)))
     damaged = bytearray(block_of(3, version_3()))
     damaged[8] = 9
-    with pytest.raises(FormatError, match="checksum") as caught:
+    with pytest.raises(LogFormatError, match="checksum") as caught:
         layout.parse_header_block(bytes(damaged))
     assert not isinstance(caught.value, UnknownVersionError)
 
@@ -239,7 +245,7 @@ def test_segment_of_a_later_version_is_reported_and_skipped(tmp_path):
     content = middle.read_bytes()
     middle.write_bytes(block_of(9, b"whatever" * 20) + content[SEGMENT_HEADER:])
     inspector, items = inspect(tmp_path)
-    (finding,) = of(Finding, items)
+    (finding,) = of(InspectionFinding, items)
     assert (finding.kind, finding.damage, finding.path) == ("unknown-version", True, middle)
     assert (finding.first_offset, finding.next_offset) == (3, 6)
     assert inspector.next_offset == 12
@@ -288,8 +294,8 @@ def test_control_batch_starts_an_epoch_without_an_offset(tmp_path):
     last = write_batch(8, attributes=layout.CONTROL, epoch=6)
     segment_of(tmp_path, control, after, last)
     inspector, items = inspect(tmp_path)
-    assert of(Finding, items) == []
-    assert [item.chain for item in of(Batch, items)] == ["unchecked", "good", "unchecked"]
+    assert of(InspectionFinding, items) == []
+    assert [item.chain for item in of(InspectedBatch, items)] == ["unchecked", "good", "unchecked"]
     assert inspector.totals.epochs == [(4, 7), (6, 8)]
     assert (inspector.next_offset, inspector.totals.records) == (8, 1)
 
@@ -300,14 +306,14 @@ def test_control_batch_starts_an_epoch_without_an_offset(tmp_path):
 def test_control_batch_with_content_is_damage(tmp_path, options):
     segment_of(tmp_path, write_batch(7, attributes=layout.CONTROL, **options))
     _, items = inspect(tmp_path)
-    assert [item.kind for item in of(Finding, items)] == ["torn-tail"]
-    assert of(Batch, items)[0].problem
+    assert [item.kind for item in of(InspectionFinding, items)] == ["torn-tail"]
+    assert of(InspectedBatch, items)[0].problem
 
 
 def test_control_batch_can_cover_offsets_without_records(tmp_path):
     segment_of(tmp_path, write_batch(7, attributes=layout.CONTROL, last_delta=5))
     inspector, items = inspect(tmp_path)
-    assert of(Finding, items) == []
+    assert of(InspectionFinding, items) == []
     assert (inspector.totals.records, inspector.next_offset) == (0, 12)
 
 
@@ -315,8 +321,8 @@ def test_an_encrypted_batch_is_checked_and_not_decoded(tmp_path):
     sealed = write_batch(7, os.urandom(28 + 100), attributes=layout.ENCRYPTED, count=3, raw=100, last_delta=2)
     segment_of(tmp_path, sealed)
     inspector, items = inspect(tmp_path)
-    assert of(Finding, items) == []
-    (found,) = of(Batch, items)
+    assert of(InspectionFinding, items) == []
+    (found,) = of(InspectedBatch, items)
     assert (found.checksum, found.records()) == ("good", None)
     assert (inspector.totals.unopened, inspector.totals.records, inspector.next_offset) == (1, 3, 10)
 
@@ -334,23 +340,23 @@ def test_an_encrypted_batch_is_checked_and_not_decoded(tmp_path):
 def test_impossible_encoded_batch_is_reported(tmp_path, attributes, size, raw):
     segment_of(tmp_path, write_batch(7, bytes(size), attributes=attributes, count=1, raw=raw))
     _, items = inspect(tmp_path)
-    assert of(Batch, items)[0].problem
-    assert [item.kind for item in of(Finding, items)] == ["torn-tail"]
+    assert of(InspectedBatch, items)[0].problem
+    assert [item.kind for item in of(InspectionFinding, items)] == ["torn-tail"]
 
 
 def test_expiry_of_a_record_is_shown(tmp_path):
     body = write_record(0, flags=6, expiry=(12345).to_bytes(8, "little"))
     segment_of(tmp_path, write_batch(7, body, attributes=layout.HAS_EXPIRY, count=1))
     _, items = inspect(tmp_path)
-    assert [(r.expiry, r.value) for r in of(Batch, items)[0].records()] == [(12345, b"v")]
-    assert of(Finding, items) == []
+    assert [(r.expiry, r.value) for r in of(InspectedBatch, items)[0].records()] == [(12345, b"v")]
+    assert of(InspectionFinding, items) == []
 
 
 def test_wrong_attributes_of_a_batch_are_reported(tmp_path):
     body = write_record(0, flags=6, expiry=(12345).to_bytes(8, "little"))
     segment_of(tmp_path, write_batch(7, body, count=1))
     _, items = inspect(tmp_path)
-    assert [(item.kind, item.first_offset) for item in of(Finding, items)] == [("records", 7)]
+    assert [(item.kind, item.first_offset) for item in of(InspectionFinding, items)] == [("records", 7)]
 
 
 def test_a_sparse_segment_may_lack_batches_and_records(tmp_path):
@@ -359,8 +365,8 @@ def test_a_sparse_segment_may_lack_batches_and_records(tmp_path):
     segment_of(tmp_path, first, second, flags=1, end=30)
     segment_of(tmp_path, write_batch(30, write_record(0), count=1, prev_crc=77), base=30)
     inspector, items = inspect(tmp_path)
-    assert of(Finding, items) == []
-    assert [r.offset for item in of(Batch, items) for r in item.records()] == [12, 20, 30]
+    assert of(InspectionFinding, items) == []
+    assert [r.offset for item in of(InspectedBatch, items) for r in item.records()] == [12, 20, 30]
     assert (inspector.start_offset, inspector.next_offset) == (7, 31)
 
 
@@ -368,7 +374,7 @@ def test_sparse_segment_with_batches_out_of_order_is_damage(tmp_path):
     records = [write_batch(offset, write_record(0), count=1) for offset in (9, 8, 10, 30)]
     path = segment_of(tmp_path, *records, flags=1, end=30)
     inspector, items = inspect(tmp_path)
-    found = of(Finding, items)
+    found = of(InspectionFinding, items)
     assert [(f.kind, f.path, f.first_offset, f.next_offset) for f in found] == [
         ("hole", path, 10, 10),
         ("hole", path, 11, 30),
@@ -387,14 +393,14 @@ def test_files_of_an_interrupted_compaction_replace_the_old_ones(tmp_path, tmp_p
         if gone is not None:
             gone.unlink()
         inspector, items = inspect(tmp_path)
-        assert [(f.kind, f.damage) for f in of(Finding, items)] == [("swap-pending", False)]
-        assert [r.offset for item in of(Batch, items) for r in item.records()] == [8, 9]
+        assert [(f.kind, f.damage) for f in of(InspectionFinding, items)] == [("swap-pending", False)]
+        assert [r.offset for item in of(InspectedBatch, items) for r in item.records()] == [8, 9]
         assert (inspector.start_offset, inspector.next_offset) == (7, 10)
     log = open_log(tmp_path)
     assert [message.offset for message in read_all(log)] == [8, 9]
     log.close()
     inspector, items = inspect(tmp_path)
-    assert of(Finding, items) == []
+    assert of(InspectionFinding, items) == []
 
 
 @pytest.mark.parametrize("base", [7, 8])
@@ -403,7 +409,7 @@ def test_invalid_swap_file_is_damage(tmp_path, base):
     path = segment_of(tmp_path, flags=base - 7, end=20 if base == 8 else -1)
     swap = path.rename(tmp_path / f"{base:020d}.log.swap")
     _, items = inspect(tmp_path)
-    finding = next(iter(of(Finding, items)))
+    finding = next(iter(of(InspectionFinding, items)))
     assert (finding.kind, finding.damage, finding.path) == ("swap", True, swap)
     with pytest.raises(LogDamagedError, match="its header does not match"):
         open_log(tmp_path)
@@ -416,7 +422,7 @@ def test_invalid_compressed_body_is_reported(tmp_path, compression):
     log.writer.append(numbered(0, 20, size=200))
     log.close()
     _, items = inspect(tmp_path)
-    (found,) = of(Batch, items)
+    (found,) = of(InspectedBatch, items)
     assert found.header.codec == compression
     refused = 0
     for place in range(len(found.body)):
@@ -425,11 +431,11 @@ def test_invalid_compressed_body_is_reported(tmp_path, compression):
         try:
             opened = layout.open_body(found.header, bytes(body))
             assert len(list(layout.parse_records(found.header, opened))) == 20
-        except FormatError:
+        except LogFormatError:
             refused += 1
     assert refused > len(found.body) // 2
     for size in range(len(found.body)):
-        with pytest.raises(FormatError):
+        with pytest.raises(LogFormatError):
             layout.open_body(found.header, found.body[:size])
 
 
@@ -440,13 +446,13 @@ def test_holes_and_torn_tails_are_reported_with_place_and_offsets(tmp_path):
     build(tmp_path, close=False)
     (path,) = segments(tmp_path)
     _, items = inspect(tmp_path)
-    positions = [item.position for item in of(Batch, items)]
+    positions = [item.position for item in of(InspectedBatch, items)]
     content = bytearray(path.read_bytes())
     content[positions[1] + 85] ^= 1
     content[positions[3] + 85] ^= 1
     path.write_bytes(content)
     inspector, items = inspect(tmp_path)
-    hole, tail = of(Finding, items)
+    hole, tail = of(InspectionFinding, items)
     assert (hole.kind, hole.damage, hole.path) == ("hole", True, path)
     assert (hole.position, hole.end, hole.first_offset, hole.next_offset) == (*positions[1:3], 3, 6)
     assert (tail.kind, tail.damage, tail.position, tail.end) == (
@@ -456,7 +462,7 @@ def test_holes_and_torn_tails_are_reported_with_place_and_offsets(tmp_path):
         len(content),
     )
     assert (tail.first_offset, tail.next_offset) == (9, None)
-    assert [item.checksum for item in of(Batch, items)] == ["good", "bad", "good", "bad"]
+    assert [item.checksum for item in of(InspectedBatch, items)] == ["good", "bad", "good", "bad"]
     assert (inspector.totals.batches, inspector.next_offset) == (2, 9)
 
 
@@ -464,7 +470,7 @@ def test_preallocated_space_is_not_reported(tmp_path):
     build(tmp_path, close=False)
     os.truncate(segments(tmp_path)[0], 3_000_000)
     inspector, items = inspect(tmp_path)
-    assert of(Finding, items) == []
+    assert of(InspectionFinding, items) == []
     assert inspector.totals.allocated_bytes == 3_000_000 - SEGMENT_HEADER - inspector.totals.size_bytes
     assert inspector.next_offset == 12
 
@@ -475,7 +481,7 @@ def test_data_in_preallocated_space_is_a_torn_tail(tmp_path):
     size = path.stat().st_size
     path.write_bytes(path.read_bytes() + bytes(2_000_000) + b"x" + bytes(500))
     _, items = inspect(tmp_path)
-    (finding,) = of(Finding, items)
+    (finding,) = of(InspectionFinding, items)
     assert (finding.kind, finding.position) == ("torn-tail", size)
 
 
@@ -484,7 +490,7 @@ def test_tail_of_a_running_server_is_not_reported(tmp_path):
     with segments(tmp_path)[0].open("ab") as file:
         file.write(b"unfinished")
     inspector, items = inspect(tmp_path, live=True)
-    assert of(Finding, items) == []
+    assert of(InspectionFinding, items) == []
     assert inspector.totals.tail_bytes == 10
 
 
@@ -500,7 +506,7 @@ def test_torn_tail_with_a_batch_in_its_payload_is_not_damage(tmp_path):
     content[-1] ^= 1
     path.write_bytes(content)
     _, items = inspect(tmp_path)
-    assert [item.kind for item in of(Finding, items)] == ["torn-tail"]
+    assert [item.kind for item in of(InspectionFinding, items)] == ["torn-tail"]
 
 
 def test_wrong_index_with_valid_checksum_is_damage(tmp_path):
@@ -517,14 +523,14 @@ def test_wrong_index_with_valid_checksum_is_damage(tmp_path):
     shutil.copy(next((tmp_path / "b").glob("*.index")), index)
     size = os.path.getsize(index.with_suffix(".log"))
     _, items = inspect(tmp_path / "a")
-    kinds = [item.kind for item in of(Finding, items)]
+    kinds = [item.kind for item in of(InspectionFinding, items)]
     told = layout.parse_index(index.read_bytes()).end
     assert told != size
     assert kinds == (["lost"] if told > size else ["index-wrong"])
     shutil.copy(next((tmp_path / "b").glob("*.log")), index.with_suffix(".log"))
     shutil.copy(next((tmp_path / "b").glob("*.index")), index)
     _, items = inspect(tmp_path / "a")
-    assert of(Finding, items) == []
+    assert of(InspectionFinding, items) == []
 
 
 def test_foreign_files_are_reported(tmp_path):
@@ -533,14 +539,14 @@ def test_foreign_files_are_reported(tmp_path):
     for name in (*names, "compaction"):
         (tmp_path / name).write_bytes(b"?")
     _, items = inspect(tmp_path)
-    found = sorted((item.kind, item.path.name) for item in of(Finding, items))
+    found = sorted((item.kind, item.path.name) for item in of(InspectionFinding, items))
     assert found == [
         ("kept", "00000000000000000003.log.damaged"),
         ("leftover", "00000000000000000003.log.cleaned"),
         ("leftover", "x.tmp"),
         ("unknown", "notes.txt"),
     ]
-    assert not any(item.damage for item in of(Finding, items))
+    assert not any(item.damage for item in of(InspectionFinding, items))
 
 
 def test_segment_names_on_other_file_types_are_reported(tmp_path):
@@ -551,7 +557,7 @@ def test_segment_names_on_other_file_types_are_reported(tmp_path):
     (tmp_path / "00000000000000000102.log").symlink_to("nowhere")
     (tmp_path / "99999999999999999999.log").write_bytes(b"?" * 9000)
     inspector, items = inspect(tmp_path)
-    found = [(int(item.path.stem), item.kind) for item in of(Finding, items)]
+    found = [(int(item.path.stem), item.kind) for item in of(InspectionFinding, items)]
     assert found == [
         (100, "unreadable"),
         (102, "unreadable"),
@@ -567,19 +573,19 @@ def test_inspector_gets_stream_and_partition_from_the_path(tmp_path):
     directory.mkdir(parents=True)
     build(directory)
     _, items = inspect(directory)
-    assert [item.kind for item in of(Finding, items)] == ["foreign"]
+    assert [item.kind for item in of(InspectionFinding, items)] == ["foreign"]
     right = tmp_path / str(STREAM) / "3"
     right.parent.mkdir()
     directory.rename(right)
     _, items = inspect(right)
-    assert of(Finding, items) == []
+    assert of(InspectionFinding, items) == []
 
 
 def test_segments_before_the_given_offset_are_not_read(tmp_path):
     build(tmp_path, segment_max_bytes=300)
     read = []
     inspector, items = inspect(tmp_path, first_offset=9, read=read.append)
-    assert [item.base_offset for item in of(Segment, items)] == [9]
+    assert [item.base_offset for item in of(InspectedSegment, items)] == [9]
     assert sum(read) == segments(tmp_path)[3].stat().st_size - SEGMENT_HEADER
     assert (inspector.start_offset, inspector.next_offset) == (9, 12)
 
@@ -591,7 +597,7 @@ def test_length_in_a_header_is_checked_before_allocation(tmp_path):
     path.write_bytes(head.ljust(500, b"\1"))
     read = []
     with BufferedFile(path, read.append) as file:
-        with pytest.raises(FormatError, match="ends inside"):
+        with pytest.raises(LogFormatError, match="ends inside"):
             file.batch(0)
     assert sum(read) == 500
 
@@ -604,5 +610,5 @@ def test_truncation_across_segments_leaves_no_findings(tmp_path):
         log.maintenance.truncate(first + 3)
     log.close()
     _, items = inspect(tmp_path)
-    assert len(of(Segment, items)) == 4
-    assert of(Finding, items) == []
+    assert len(of(InspectedSegment, items)) == 4
+    assert of(InspectionFinding, items) == []

@@ -35,7 +35,13 @@ from log_helpers import (
 )
 
 from liftbridge.log import CorruptBatchError, Log, LogDamagedError, LogError
-from liftbridge.log.inspect import Batch, Finding, Index, LogInspector, Segment
+from liftbridge.log.inspect import (
+    InspectedBatch,
+    InspectedIndex,
+    InspectedSegment,
+    InspectionFinding,
+    LogInspector,
+)
 from liftbridge.log.start_note import START_NAME
 from liftbridge.proto import api_pb2
 
@@ -90,15 +96,15 @@ def regions(directory: Path) -> Iterator[Region]:
     end = 0
     for item in LogInspector(directory).items():
         match item:
-            case Segment():
+            case InspectedSegment():
                 yield Region(item.path.name, "segment header", 0, 128)
                 yield Region(item.path.name, "rest of the header block", 128, 4096)
-            case Batch():
+            case InspectedBatch():
                 body, end = item.position + 80, item.position + item.header.length
                 yield Region(item.path.name, "batch header", item.position, body)
                 yield Region(item.path.name, "record header", body, body + 28)
                 yield Region(item.path.name, "payload", body + 28, end)
-            case Index(content=content, path=path) if content is not None:
+            case InspectedIndex(content=content, path=path) if content is not None:
                 entries = content.start + len(content.data)
                 yield Region(path.name, "index summary", 0, content.start)
                 yield Region(path.name, "index entries", content.start, entries)
@@ -182,7 +188,7 @@ def batch_mutations(directory: Path) -> Iterator[Mutation]:
     """Whole good batches in places that are not theirs."""
     places: dict[str, list[slice]] = {}
     for item in LogInspector(directory).items():
-        if isinstance(item, Batch):
+        if isinstance(item, InspectedBatch):
             stretch = slice(item.position, item.position + item.header.length)
             places.setdefault(item.path.name, []).append(stretch)
     for file, batches in places.items():
@@ -292,7 +298,7 @@ def search(log: Log, written: dict[int, Record], served: Served) -> None:
         assert found == min(wanted, default=log.next_offset)
 
 
-def covered(findings: list[Finding], missing: set[int]) -> set[int]:
+def covered(findings: list[InspectionFinding], missing: set[int]) -> set[int]:
     """Those of the missing offsets that a finding accounts for."""
     told = set()
     for finding in findings:
@@ -306,11 +312,11 @@ def judge(mutation: Mutation, directory: Path, written: dict[int, Record], clean
     """Compare the log with the inspector's report, and both with the written records."""
     inspector = LogInspector(directory)
     items = list(inspector.items())
-    findings = [item for item in items if isinstance(item, Finding)]
+    findings = [item for item in items if isinstance(item, InspectionFinding)]
     whole = {
         record.offset
         for item in items
-        if isinstance(item, Batch) and item.problem is None
+        if isinstance(item, InspectedBatch) and item.problem is None
         for record in item.records() or ()
     }
     damage = [finding for finding in findings if finding.damage]
@@ -375,7 +381,7 @@ def test_unchanged_log_has_no_findings(tmp_path, clean):
     """This is the baseline for all mutations."""
     written = build(tmp_path, clean)
     inspector = LogInspector(tmp_path)
-    assert not [item for item in inspector.items() if isinstance(item, Finding)]
+    assert not [item for item in inspector.items() if isinstance(item, InspectionFinding)]
     assert (inspector.totals.records, inspector.next_offset) == (36, 36)
     served = serve(tmp_path, written)
     assert not served.damaged and served.offsets == set(range(36))

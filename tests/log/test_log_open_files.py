@@ -12,7 +12,7 @@ import pytest
 from disk.torture import ROUNDS
 from log_helpers import MEMORY, PREFIX, STREAM, messages, numbered, open_log, read_all, segments
 
-from liftbridge.log import Keyring, Log, LogFailedError, LogOptions
+from liftbridge.log import Log, LogFailedError, LogOptions, MasterKeyring
 from liftbridge.log.encryption_keys import MasterKey
 from liftbridge.log.open_files import MAX_EVICTION_ATTEMPTS, open_files
 
@@ -165,7 +165,7 @@ def test_all_operations_work_on_a_log_without_descriptor(tmp_path):
 
 def test_encrypted_log_releases_and_reopens_its_descriptor(tmp_path):
     options = LogOptions(encryption=True, compression="zstd")
-    keyring = Keyring(MasterKey.of(b"0123456789abcdef0123456789abcdef", "test"))
+    keyring = MasterKeyring(MasterKey.of(b"0123456789abcdef0123456789abcdef", "test"))
     log = Log.open(tmp_path, stream_id=STREAM, partition=3, options=options, keyring=keyring)
     for n in range(5):
         log.writer.append(numbered(n, 1))

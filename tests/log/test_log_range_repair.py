@@ -32,17 +32,17 @@ from repair_helpers import (
 from rounds import calls_of
 
 from liftbridge.log import (
-    CopiedRange,
     CorruptBatchError,
-    Keyring,
     Log,
     LogOptions,
+    MasterKeyring,
     RangeMismatchError,
     ReceivedBatches,
+    ReplicaBatchRange,
 )
 from liftbridge.log.encryption_keys import MasterKey
 from liftbridge.log.inspect import LogInspector
-from liftbridge.log.inspection_results import Finding
+from liftbridge.log.inspection_results import InspectionFinding
 
 
 def harm(chance, directory):
@@ -171,7 +171,7 @@ def test_offsets_removed_on_the_source_are_removed_by_repair(tmp_path):
 def test_repaired_batches_are_encrypted_with_the_logs_own_key(tmp_path, compression):
     def opened(name, text):
         options = LogOptions(**LIMITS, encryption=True, compression=compression)
-        keyring = Keyring(MasterKey.of(text, "a test"))
+        keyring = MasterKeyring(MasterKey.of(text, "a test"))
         return Log.open(tmp_path / name, stream_id=STREAM, partition=3, options=options, keyring=keyring)
 
     leader, log = opened("leader", b"k" * 32), opened("log", b"m" * 32)
@@ -207,7 +207,7 @@ def test_batches_of_a_wrong_epoch_are_rejected(tmp_path):
         other.writer.append(numbered(27, 3), epoch=epoch)
         payload, _ = other.reader.read_batches(27, epoch)
         with pytest.raises(RangeMismatchError, match=f"epoch {epoch}"):
-            log.maintenance.fill(27, [CopiedRange(27, 30, ReceivedBatches(payload, 27))])
+            log.maintenance.fill(27, [ReplicaBatchRange(27, 30, ReceivedBatches(payload, 27))])
         other.close()
     assert {path.name: path.read_bytes() for path in segments(tmp_path / "log")} == before
     repair(log, leader)
@@ -233,7 +233,9 @@ def test_inspector_finds_no_damage_in_a_repaired_log(tmp_path):
     lose(log, 3, 21, 45)
     repair(log, leader)
     log.close()
-    findings = [item for item in LogInspector(tmp_path / "log").items() if isinstance(item, Finding)]
+    findings = [
+        item for item in LogInspector(tmp_path / "log").items() if isinstance(item, InspectionFinding)
+    ]
     assert findings == []
 
 

@@ -21,7 +21,7 @@ from log_helpers import (
 )
 
 from liftbridge.log.accept_loss import repair
-from liftbridge.log.segments import PassThroughCodecs
+from liftbridge.log.segments import PassThroughCodecFactory
 
 LIMITS = {"segment_max_bytes": 1500}
 RECORDS = 60
@@ -45,7 +45,7 @@ def spoil(path, position, length=1):
 
 
 def accept(directory):
-    return repair(directory, STREAM, 3, PassThroughCodecs())
+    return repair(directory, STREAM, 3, PassThroughCodecFactory())
 
 
 @pytest.mark.parametrize("seed", range(25))

@@ -14,11 +14,11 @@ from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, pr
 from log_helpers import BATCH_HEADER, MEMORY, STREAM, Record, batch, numbered, numbers, read_all, segments
 from rounds import ROUNDS, examples
 
-from liftbridge.log import CorruptBatchError, Keyring, Log, LogClosedError, LogOptions, ReceivedBatches
+from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogOptions, MasterKeyring, ReceivedBatches
 from liftbridge.log.encryption_keys import MasterKey
-from liftbridge.log.inspect import Batch, LogInspector
+from liftbridge.log.inspect import InspectedBatch, LogInspector
 
-KEYRING = Keyring(MasterKey.of(b"sixteen bytes ok", "key"), ())
+KEYRING = MasterKeyring(MasterKey.of(b"sixteen bytes ok", "key"), ())
 NEVER = (1 << 63) - 1
 
 
@@ -144,7 +144,7 @@ def test_fetched_batches_name_their_predecessor(tmp_path):
         leader.writer.append(numbered(first, 10), 1)
     fetch_all(leader, follower, 3000)
     follower.close()
-    chains = [item.chain for item in LogInspector(tmp_path / "b").items() if isinstance(item, Batch)]
+    chains = [item.chain for item in LogInspector(tmp_path / "b").items() if isinstance(item, InspectedBatch)]
     assert chains == ["unchecked", *["good"] * 9]
 
 

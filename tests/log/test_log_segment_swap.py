@@ -13,12 +13,12 @@ from log_helpers import PREFIX, STREAM, messages, read_all, read_all_reverse, se
 
 import liftbridge.log.maintenance as maintenance_module
 from liftbridge.log import (
-    ForeignLogError,
+    DiskBandwidthThrottle,
     LogClosedError,
     LogDamagedError,
     LogFailedError,
+    LogIdentityMismatchError,
     LogOptions,
-    Throttle,
 )
 from liftbridge.log import files as files_module
 from liftbridge.log.compaction_state import STATE_NAME
@@ -26,7 +26,7 @@ from liftbridge.log.files import index_path
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.recovery import recover
 from liftbridge.log.segment_swap import CLEANED_SUFFIX, SWAP_SUFFIX, finish_swaps, swap_steps
-from liftbridge.log.segments import PassThroughCodecs, open_segments
+from liftbridge.log.segments import PassThroughCodecFactory, open_segments
 
 OPTIONS = {"segment_max_bytes": 600}
 
@@ -190,7 +190,7 @@ def test_invalid_swap_is_rejected(tmp_path, content):
     swap = tmp_path / f"{0:020d}.log{SWAP_SUFFIX}"
     swap.write_bytes(segments(tmp_path)[0].read_bytes() if content is None else content)
     with pytest.raises(LogDamagedError):
-        recover(tmp_path, log._state.stream_id, 3, PassThroughCodecs())
+        recover(tmp_path, log._state.stream_id, 3, PassThroughCodecFactory())
     assert names(tmp_path) == {*before, swap.name}, "nothing was removed for it"
 
 
@@ -200,8 +200,8 @@ def test_swap_of_another_log_is_rejected(tmp_path):
     before = names(tmp_path)
     swap = tmp_path / f"{0:020d}.log{SWAP_SUFFIX}"
     swap.write_bytes(SegmentHeader(uuid.uuid4(), 3, 0, 0, end_offset=10).encode(b""))
-    with pytest.raises(ForeignLogError, match="not to stream"):
-        recover(tmp_path, log._state.stream_id, 3, PassThroughCodecs())
+    with pytest.raises(LogIdentityMismatchError, match="not to stream"):
+        recover(tmp_path, log._state.stream_id, 3, PassThroughCodecFactory())
     assert names(tmp_path) == {*before, swap.name}, "nothing was removed for it"
 
 
@@ -252,13 +252,13 @@ def test_compacted_segment_with_read_errors_is_not_used(tmp_path, monkeypatch):
     log = build(tmp_path)
     before, there = stored(tmp_path), names(tmp_path)
 
-    class Lying(maintenance_module.Segment):
+    class Lying(maintenance_module.LogSegment):
         def scan(self, size):
             os.pwrite(self.fd, b"\xff", 4096 + 40)
             return super().scan(size)
 
     with monkeypatch.context() as patch:
-        patch.setattr("liftbridge.log.compaction.Segment", Lying)
+        patch.setattr("liftbridge.log.compaction.LogSegment", Lying)
         with pytest.raises(OSError, match="does not read back"):
             compact(log)
     assert (stored(tmp_path), names(tmp_path)) == (before, there)
@@ -328,7 +328,7 @@ def test_closing_during_a_compaction_ends_it(tmp_path):
     end = {m.key: m.offset for m in read_all(log)}
     log.close()
 
-    class Closing(Throttle):
+    class Closing(DiskBandwidthThrottle):
         left = 0
 
         def take(self, count):

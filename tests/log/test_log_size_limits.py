@@ -8,10 +8,10 @@ from functools import partial
 import pytest
 from log_helpers import STREAM, numbered, numbers, open_log, read_all, segments
 
-from liftbridge.log import Keyring, Log, LogOptions, Throttle, maintenance, size_limits
+from liftbridge.log import DiskBandwidthThrottle, Log, LogOptions, MasterKeyring, maintenance, size_limits
 from liftbridge.log.encryption_keys import MasterKey
 from liftbridge.log.inspect import LogInspector
-from liftbridge.log.inspection_results import Finding
+from liftbridge.log.inspection_results import InspectionFinding
 
 MESSAGE = 10_000
 LIMITS = [{"retention_max_bytes": 600 * MESSAGE}, {"retention_max_messages": 600}]
@@ -133,7 +133,7 @@ def test_shortening_on_a_full_disk_loses_nothing(tmp_path, unsynced, monkeypatch
 @pytest.mark.parametrize("erased", [False, True])
 def test_encrypted_segment_with_epochs_and_gaps_is_shortened(tmp_path, unsynced, erased):
     options = LogOptions(encryption=True, retention_max_messages=40)
-    keyring = Keyring(MasterKey.of(b"sixteen bytes ok", "key"))
+    keyring = MasterKeyring(MasterKey.of(b"sixteen bytes ok", "key"))
     reopen = partial(Log.open, tmp_path, stream_id=STREAM, partition=3, options=options, keyring=keyring)
     log = reopen()
     for first in range(0, 100, 2):
@@ -141,11 +141,11 @@ def test_encrypted_segment_with_epochs_and_gaps_is_shortened(tmp_path, unsynced,
             log.writer.begin_epoch(first + 1)
         log.writer.append(numbered(first, 2, MESSAGE), log.last_epoch)
     if erased:
-        log.maintenance.erase([90, 91], Throttle(0))
+        log.maintenance.erase([90, 91], DiskBandwidthThrottle(0))
     log.maintenance.retain(0, 100)
     log.writer.append(numbered(100, 2), log.last_epoch)
     log.close()
-    assert not [each for each in LogInspector(tmp_path).items() if isinstance(each, Finding)]
+    assert not [each for each in LogInspector(tmp_path).items() if isinstance(each, InspectionFinding)]
     log = reopen()
     start = log.start_offset
     assert start in (68, 70)

@@ -10,8 +10,8 @@ from log_helpers import STREAM, numbered, open_log, read_all, read_past_damage, 
 from liftbridge.log import CorruptBatchError
 from liftbridge.log.accept_loss import repair
 from liftbridge.log.files import index_path
-from liftbridge.log.inspect import Finding, LogInspector
-from liftbridge.log.segments import PassThroughCodecs
+from liftbridge.log.inspect import InspectionFinding, LogInspector
+from liftbridge.log.segments import PassThroughCodecFactory
 from liftbridge.log.start_note import NOTES, START_NAME, note_start, read_start
 
 
@@ -28,8 +28,8 @@ def offsets(log) -> list[int]:
     return [message.offset for message in read_all(log)]
 
 
-def findings(directory: Path) -> list[Finding]:
-    return [item for item in LogInspector(directory).items() if isinstance(item, Finding)]
+def findings(directory: Path) -> list[InspectionFinding]:
+    return [item for item in LogInspector(directory).items() if isinstance(item, InspectionFinding)]
 
 
 def test_start_file_exists_from_the_second_segment_on(tmp_path):
@@ -74,7 +74,7 @@ def test_missing_first_segments_are_a_hole(tmp_path, lost):
         assert [message.offset for message in messages] == list(range(2 * lost, 10))
         assert len(errors) == 1
         log.close()
-    assert len(repair(tmp_path, STREAM, 3, PassThroughCodecs())) == 1
+    assert len(repair(tmp_path, STREAM, 3, PassThroughCodecFactory())) == 1
     log = open_log(tmp_path)
     assert not log.damage
     assert offsets(log) == list(range(2 * lost, 10))

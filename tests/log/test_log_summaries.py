@@ -10,9 +10,9 @@ from compaction_helpers import UNTHROTTLED
 from log_helpers import PREFIX, SEGMENT_HEADER, STREAM, messages, segments
 
 from liftbridge._log import RecordFilter, admitted_ranges
-from liftbridge.log import BatchBuilder, CorruptBatchError, Keyring, Log, LogOptions, summaries
+from liftbridge.log import BatchBuilder, CorruptBatchError, Log, LogOptions, MasterKeyring, summaries
 from liftbridge.log.encryption_keys import MasterKey
-from liftbridge.log.search import FilteredSearch
+from liftbridge.log.search import FilteredLogReader
 
 pytestmark = pytest.mark.usefixtures("unsynced")
 COUNT = 20_000
@@ -26,7 +26,7 @@ def small_chunks(monkeypatch):
 
 
 def opened(directory, **options):
-    keyring = Keyring(MasterKey.of(b"sixteen bytes ok", "key"))
+    keyring = MasterKeyring(MasterKey.of(b"sixteen bytes ok", "key"))
     chosen = LogOptions(**{"segment_max_bytes": 6 << 20, **options})
     return Log.open(directory, stream_id=STREAM, partition=3, options=chosen, keyring=keyring)
 
@@ -47,7 +47,7 @@ def fill(log, rare=RARE, count=COUNT):
 def search(log, only=None, *, reverse=False):
     """The offsets that pass, and how many offsets the reads have checked."""
     only = only or RecordFilter([b"shop.rare.*"])
-    reads, found, checked = FilteredSearch(only), [], 0
+    reads, found, checked = FilteredLogReader(only), [], 0
     offset, bound = (
         (log.next_offset - 1, log.start_offset) if reverse else (log.start_offset, log.next_offset)
     )
@@ -106,7 +106,7 @@ def test_the_active_segment_has_summaries_while_it_grows(tmp_path):
 
 def test_the_event_loop_does_not_wait_for_summaries(tmp_path):
     log = fill(opened(tmp_path, segment_max_bytes=1 << 30))
-    reads = FilteredSearch(RecordFilter(keys=[b"none"]))
+    reads = FilteredLogReader(RecordFilter(keys=[b"none"]))
     _, offset = reads.read(log.reader, 0, COUNT, PREFIX)
     with pytest.raises(BlockingIOError):
         reads.read(log.reader, offset, COUNT, PREFIX, nowait=True)
@@ -208,7 +208,7 @@ def test_a_segment_that_is_removed_during_a_search_leaves_no_summary(tmp_path, m
         return summarise(*arguments)
 
     monkeypatch.setattr(summaries, "summarise", slowly)
-    reads, offset = FilteredSearch(RecordFilter(keys=[b"none"])), 0
+    reads, offset = FilteredLogReader(RecordFilter(keys=[b"none"])), 0
     while offset < COUNT:
         _, offset = reads.read(log.reader, offset, COUNT, PREFIX)
     assert {path.with_suffix(".log") for path in files(tmp_path)} <= set(segments(tmp_path))

@@ -4,7 +4,7 @@ import threading
 
 import pytest
 
-from liftbridge.log import CleaningStoppedError, Throttle
+from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle
 
 
 class Time:
@@ -24,7 +24,7 @@ class Time:
 
 def throttle(rate):
     time = Time()
-    return Throttle(rate, clock=time.clock, wait=time.wait), time
+    return DiskBandwidthThrottle(rate, clock=time.clock, wait=time.wait), time
 
 
 @pytest.mark.parametrize("piece", [1, 100, 5000])
@@ -59,7 +59,7 @@ def test_several_workers_share_the_rate():
         with lock:
             owed.append(seconds)
 
-    limiter = Throttle(1000, clock=clock.clock, wait=wait)
+    limiter = DiskBandwidthThrottle(1000, clock=clock.clock, wait=wait)
     workers = [threading.Thread(target=lambda: [limiter.take(100) for _ in range(100)]) for _ in range(4)]
     for worker in workers:
         worker.start()
@@ -71,7 +71,7 @@ def test_several_workers_share_the_rate():
 
 
 def test_stop_ends_a_wait():
-    limiter = Throttle(1)
+    limiter = DiskBandwidthThrottle(1)
     started = threading.Event()
     caught = []
 
@@ -94,4 +94,4 @@ def test_stop_ends_a_wait():
 
 def test_negative_rate_is_rejected():
     with pytest.raises(ValueError, match="not a valid rate"):
-        Throttle(-1)
+        DiskBandwidthThrottle(-1)

@@ -17,8 +17,8 @@ from google.protobuf.message import DecodeError
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from liftbridge.client._tables.columns import Column, columns_of, of_schema
-from liftbridge.client._tables.inference import JsonShape
+from liftbridge.client._tables.columns import TableColumnSpec, columns_of, of_schema
+from liftbridge.client._tables.inference import JsonTypeInferrer
 from liftbridge.client.values import nanoseconds_of
 from liftbridge.native._table import (
     ArrowBatchBuilder,
@@ -159,7 +159,7 @@ def test_utf8_is_checked_as_python_does():
         for fourth in (0x41, 0xBF)
         for size in (1, 2, 3, 4)
     ]
-    rows = ArrowBatchBuilder([Column("text", "value", "value")])
+    rows = ArrowBatchBuilder([TableColumnSpec("text", "value", "value")])
     found = table_of(rows, b"".join(frame(value=b"12345678" + each) for each in values))
     assert found["value"].to_pylist() == [text_or_none(b"12345678" + each) for each in values]
 
@@ -269,7 +269,7 @@ def without_nulls(value):
 def test_inferred_types_change_no_value_of_the_sample(values):
     texts, shape = (
         [json.dumps({"v": value}).replace('"\\ud83d"', '""').encode() for value in values],
-        JsonShape(),
+        JsonTypeInferrer(),
     )
     for text in texts:
         shape.add_document(text)
@@ -339,7 +339,7 @@ def test_deep_json_does_not_exhaust_the_stack():
     values = [b"[" * 256 + b"]" * 256, b"[" * 257 + b"]" * 257, b'{"a":' * 1_000_000]
     found, _ = parsed(of_schema("json"), values)
     assert found["value"].to_pylist() == [values[0].decode(), None, None]
-    shape = JsonShape()
+    shape = JsonTypeInferrer()
     for value in values:
         shape.add_document(value)
     assert parsed(shape.column(), values[:1])[0].num_rows == 1
@@ -402,7 +402,7 @@ def test_damaged_json_is_refused_exactly_when_python_refuses_it(at_the_edge):
     whole += '"t": "2024-02-29T01:02:03.5+01:00", "o": {"b": true, "c": null}}'
     schema = of_schema({"a": [float], "s": str, "t": datetime, "o": {"b": bool, "c": int}})
     typed = ArrowBatchBuilder(columns_of("bytes", "json", schema, None, flat=False))
-    plain, refused, no_objects = ArrowBatchBuilder([Column("json", "value", "document")]), 0, 0
+    plain, refused, no_objects = ArrowBatchBuilder([TableColumnSpec("json", "value", "document")]), 0, 0
     values = [*mutations(whole.encode(), b'{}[]",:\\ \t\n\x0c\0-+.0129eEutfn\xc3\xa9\xff', 20_000)]
     values += [
         part[:size] for part in (b"-1.5e+10", b"false", b'"\\u00e9"', b"-Infinity") for size in range(1, 10)
@@ -540,7 +540,12 @@ def test_messages_of_a_backup_become_frames(items):
 
 @pytest.mark.parametrize(
     "column",
-    [Column("list"), Column("int", source="key"), Column("map"), Column("int", children=(Column("int"),))],
+    [
+        TableColumnSpec("list"),
+        TableColumnSpec("int", source="key"),
+        TableColumnSpec("map"),
+        TableColumnSpec("int", children=(TableColumnSpec("int"),)),
+    ],
 )
 def test_columns_that_make_no_sense_are_refused(column):
     with pytest.raises(ValueError, match="cannot show"):

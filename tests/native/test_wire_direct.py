@@ -8,8 +8,8 @@ from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import (
     MAX_UNCONFIRMED_BYTES,
     AckRouter,
-    CopyQueue,
-    DirectPath,
+    DirectPublishState,
+    NatsCopyBuffer,
     NatsParser,
     PartitionSink,
     ReadCycle,
@@ -42,7 +42,7 @@ class Wire(SendBuffer):
         return payloads
 
 
-class Copies(CopyQueue):
+class Copies(NatsCopyBuffer):
     def wake(self):
         pass
 
@@ -67,7 +67,7 @@ class Leader:
             check_offsets=False,
             mark=copy_mark(bytes(16), 0),
         )
-        self.sink.path = DirectPath(self.copies, 7)
+        self.sink.path = DirectPublishState(self.copies, 7)
         self.parser = NatsParser()
         self.parser.attach(1, self.sink)
         table, route = RouteTable(self.copies), StreamRoute(b"s", b"s", 1, False)

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
-from liftbridge.native._wire import Http2FrameReader, InboundStream, whole_messages
+from liftbridge.native._wire import Http2FrameReader, InboundHttp2Stream, whole_messages
 from liftbridge.protocol import http2
 
 LARGEST = 50
@@ -23,7 +23,7 @@ def too_long(length):
     raise TooLongError(length)
 
 
-class Stream(InboundStream):
+class Stream(InboundHttp2Stream):
     """Records all events in their order."""
 
     def __init__(self, number, events):
@@ -66,7 +66,7 @@ def usual(model, flags, payload, window):
         return None
     try:
         data = http2.without_padding(flags, payload)
-    except http2.ConnectionFailure:
+    except http2.Http2ConnectionFailure:
         return None
     return data if data and len(payload) <= min(window, model.window) else None
 
@@ -96,7 +96,7 @@ def test_data_frames_go_to_their_stream_and_others_are_returned(script, cuts, st
         data = data[cut:]
     parts.append(data)
 
-    model_reader, window = http2.FrameReader(LARGEST), WINDOW
+    model_reader, window = http2.Http2FrameParser(LARGEST), WINDOW
     for part in parts:
         touched = []
 
@@ -123,7 +123,7 @@ def test_data_frames_go_to_their_stream_and_others_are_returned(script, cuts, st
                 model.content += content
                 model.fresh[0] += len(content)
                 model.fresh[1] += len(payload) - len(content)
-        except http2.ConnectionFailure:
+        except http2.Http2ConnectionFailure:
             failed = True
         notified()
 

@@ -11,7 +11,7 @@ from liftbridge._log import BatchBuilder, crc32c
 from liftbridge.log import Log, LogOptions
 from liftbridge.native._wire import (
     AckRouter,
-    CollectingSink,
+    MessageCollectingSink,
     NatsParser,
     PartitionSink,
     ProtocolError,
@@ -576,7 +576,7 @@ def test_garbage_in_an_envelope_is_stored_or_decoded_as_protobuf_does(tmp_path_f
 @given(st.binary(max_size=200))
 def test_garbage_from_nats_raises_an_error_or_is_a_control_line(data):
     parser = NatsParser(chunk=4096)
-    parser.attach(1, CollectingSink(None))
+    parser.attach(1, MessageCollectingSink(None))
     parser.feed(data)
     try:
         while parser.parse(NOW) is not None:
@@ -671,7 +671,7 @@ def test_message_with_invalid_ttl_is_refused(tmp_path, text):
 @given(st.binary(max_size=40))
 def test_random_ttl_header_is_handled(data):
     parser = NatsParser()
-    sink = CollectingSink("owner")
+    sink = MessageCollectingSink("owner")
     parser.attach(1, sink)
     parser.feed(hmsg(b"v", b"Nats-TTL:" + data))
     parser.parse(NOW)

@@ -12,7 +12,7 @@ from test_wire_ingest import NOW, Receiver, envelope, msg, published_acks
 
 from liftbridge._log import DeduplicationState
 from liftbridge.log import Log, LogOptions
-from liftbridge.log.clock import ClockHistory, machine_clock
+from liftbridge.log.clock import ClockSkewHistory, machine_clock
 from liftbridge.log.files import index_path
 from liftbridge.proto import api_pb2
 
@@ -190,7 +190,7 @@ def test_start_knows_the_last_producers_after_the_clock_was_set_back(leader):
 
 def test_start_knows_the_last_producers_after_the_clock_was_set_forward(leader, monkeypatch):
     assert [leader.publish(1, 0, -7200), leader.publish(2, 0)] == [0, 1]
-    history = ClockHistory().after_jump(leader.now - 7199 * SECOND, 7198 * SECOND)
+    history = ClockSkewHistory().after_jump(leader.now - 7199 * SECOND, 7198 * SECOND)
     monkeypatch.setattr(machine_clock, "history", history)
     leader.restart()
     assert leader.publish(1, 0, 1, age=33_000) == 0

@@ -1,13 +1,13 @@
-"""`SendBuffer` and `SocketCore` on a real socket pair."""
+"""`SendBuffer` and `NonBlockingSocket` on a real socket pair."""
 
 import socket
 
 import pytest
 
-from liftbridge.native._wire import ReadCycle, SocketCore
+from liftbridge.native._wire import NonBlockingSocket, ReadCycle
 
 
-class Connection(SocketCore):
+class Connection(NonBlockingSocket):
     def wait_writable(self):
         pass
 

@@ -16,21 +16,27 @@ from dataclasses import dataclass, replace
 
 from liftbridge.core.metadata import comparison, elections, replicas
 from liftbridge.core.metadata.broker_operations import ShutdownKind
-from liftbridge.core.metadata.controller_decisions import ControllerDecisions
+from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker
 from liftbridge.core.metadata.replica_operations import IsrChange
 from liftbridge.core.queues import stored
 from liftbridge.core.queues.core import QueueStateMachine
-from liftbridge.core.queues.table import QueueTable
+from liftbridge.core.queues.table import QueueStateTable
 from liftbridge.core.raft import quorum
-from liftbridge.core.raft.core import Raft
-from liftbridge.core.raft.entries import Log
+from liftbridge.core.raft.core import RaftStateMachine
+from liftbridge.core.raft.entries import InMemoryRaftLog
 from liftbridge.core.raft.leader import RaftLeaderState
-from liftbridge.core.raft.messages import Append, AppendReply, SnapshotReply, VoteReply, VoteRequest
+from liftbridge.core.raft.messages import (
+    AppendEntriesReply,
+    AppendEntriesRequest,
+    SnapshotReply,
+    VoteReply,
+    VoteRequest,
+)
 from liftbridge.core.raft.snapshot_receiver import SnapshotReceiver
 from liftbridge.core.replication import leader
-from liftbridge.core.replication.follower import Follower, sessions_of
+from liftbridge.core.replication.follower import FollowerStateMachine, sessions_of
 from liftbridge.core.replication.isr import IsrTracker, LeaderLogState
-from liftbridge.core.replication.leader import Leader
+from liftbridge.core.replication.leader import LeaderStateMachine
 from liftbridge.core.replication.progress import FollowerProgress
 from liftbridge.sim.cluster import replica as cluster_replica
 from liftbridge.sim.cluster.known_messages import (
@@ -41,7 +47,7 @@ from liftbridge.sim.cluster.known_messages import (
     SequencePosition,
 )
 from liftbridge.sim.cluster.messages import OUT_OF_ORDER, PublishAck
-from liftbridge.sim.cluster.publishers import SequenceProducer
+from liftbridge.sim.cluster.publishers import SequenceNumberProducer
 from liftbridge.sim.cluster.replica import SimulatedReplica
 
 
@@ -105,7 +111,7 @@ def around(owner: type, name: str) -> Callable[[Callable], None]:
 def send_before_disk(kind: type) -> None:
     """Send messages of a kind before the disk has what they promise."""
 
-    @around(Raft, "ready")
+    @around(RaftStateMachine, "ready")
     def ready(original, self):
         result = original(self)
         early = [message for message in result.later if isinstance(message, kind)]
@@ -128,7 +134,7 @@ def candidate_before_disk():
 @consensus
 def entries_acked_before_disk():
     """Entries are acked before the disk has them."""
-    send_before_disk(AppendReply)
+    send_before_disk(AppendEntriesReply)
 
 
 @consensus
@@ -142,7 +148,7 @@ def vote_not_stored():
     """Only new terms are stored, not the votes in them."""
     stored = {}
 
-    @around(Raft, "ready")
+    @around(RaftStateMachine, "ready")
     def ready(original, self):
         result = original(self)
         hard, before = result.hard_state, stored.get(self)
@@ -154,14 +160,14 @@ def vote_not_stored():
 @consensus
 def two_votes_in_a_term():
     """A node forgets for whom it has voted."""
-    override(Raft, Raft.vote, property(lambda self: None))
+    override(RaftStateMachine, RaftStateMachine.vote, property(lambda self: None))
 
 
 @consensus
 def any_log_gets_a_vote():
     """A candidate with an older log gets votes."""
 
-    @around(Raft, "_on_vote_request")
+    @around(RaftStateMachine, "_on_vote_request")
     def on_vote_request(original, self, request):
         original(self, replace(request, last_term=max(request.last_term, self.log.last_term + 1)))
 
@@ -188,14 +194,14 @@ def learners_commit():
 @consensus
 def leader_deposed_needlessly():
     """Nodes that hear from their leader help to replace it."""
-    override(Raft, Raft._hears_leader, property(lambda self: self._lead is not None))
+    override(RaftStateMachine, RaftStateMachine._hears_leader, property(lambda self: self._lead is not None))
 
 
 @consensus
 def entries_follow_anything():
     """A follower appends entries without comparing the one before."""
 
-    @around(Raft, "_on_append")
+    @around(RaftStateMachine, "_on_append")
     def on_append(original, self, message):
         term = self.log.term_at(message.prev_index)
         original(self, message if term is None else replace(message, prev_term=term))
@@ -205,7 +211,7 @@ def entries_follow_anything():
 def whole_log_acked():
     """A follower acks its whole log, not the part that was compared."""
 
-    @around(Raft, "_append_reply")
+    @around(RaftStateMachine, "_append_reply")
     def append_reply(original, self, message, *, accepted, match):
         return original(
             self, message, accepted=accepted, match=max(match, self.log.persisted) if accepted else match
@@ -216,10 +222,10 @@ def whole_log_acked():
 def unproven_entries_committed():
     """A follower commits entries that no message has compared."""
 
-    @around(Raft, "_on_append")
+    @around(RaftStateMachine, "_on_append")
     def on_append(original, self, message):
         original(self, message)
-        if isinstance(message, Append):
+        if isinstance(message, AppendEntriesRequest):
             self.log.commit = max(self.log.commit, min(message.commit, self.log.last_index))
 
 
@@ -240,8 +246,8 @@ def old_term_committed_by_counting():
 def applied_before_disk():
     """Entries are applied that the own disk lacks."""
     override(
-        Raft,
-        Raft._applicable,
+        RaftStateMachine,
+        RaftStateMachine._applicable,
         property(lambda self: self._applied if self._installing is not None else self.log.commit),
     )
 
@@ -262,7 +268,11 @@ def members_change_early():
 @consensus
 def members_change_when_committed():
     """A change of members holds when it is committed, not when it is in the log."""
-    override(Log, Log.members, property(lambda self: self.members_at(max(self.commit, self.base_index))))
+    override(
+        InMemoryRaftLog,
+        InMemoryRaftLog.members,
+        property(lambda self: self.members_at(max(self.commit, self.base_index))),
+    )
 
 
 @consensus
@@ -309,7 +319,7 @@ def commits_alone():
 @cluster
 def commits_below_min_isr():
     """A leader commits with too few in-sync replicas (W-R18)."""
-    override(Leader, Leader.under_min_isr, property(lambda self: False))
+    override(LeaderStateMachine, LeaderStateMachine.under_min_isr, property(lambda self: False))
 
 
 @cluster
@@ -327,14 +337,14 @@ def written_counts_as_synced():
 @cluster
 def own_disk_ignored():
     """With sync `always`, messages count that the leader has only written."""
-    override(Leader, Leader._end, property(lambda self: self._log.next_offset))
+    override(LeaderStateMachine, LeaderStateMachine._end, property(lambda self: self._log.next_offset))
 
 
 @cluster
 def logs_not_compared():
     """A follower's log counts as equal unless it is longer than the leader's (W-R01)."""
 
-    @around(Leader, "_compare")
+    @around(LeaderStateMachine, "_compare")
     def compare(original, self, fetch):
         return None if fetch.next_offset <= self._log.next_offset else original(self, fetch)
 
@@ -363,7 +373,7 @@ def lost_positions_count():
 def everything_is_committed():
     """A new leader takes its whole log for committed."""
 
-    @around(Leader, "__init__")
+    @around(LeaderStateMachine, "__init__")
     def begin(original, self, *arguments, high_watermark, **options):
         original(self, *arguments, high_watermark=1 << 60, **options)
 
@@ -371,7 +381,7 @@ def everything_is_committed():
 @cluster
 def acks_without_lease():
     """A leader acks alone however long it has heard of nobody (W-R19)."""
-    override(Leader, Leader.leased, lambda self, lease, now: True)
+    override(LeaderStateMachine, LeaderStateMachine.leased, lambda self, lease, now: True)
 
 
 @cluster
@@ -383,7 +393,7 @@ def eligible_replicas_not_asked():
 @cluster
 def commits_of_earlier_leaders_unknown():
     """A new leader answers before it knows what earlier ones have committed."""
-    override(Leader, Leader.established, property(lambda self: True))
+    override(LeaderStateMachine, LeaderStateMachine.established, property(lambda self: True))
 
 
 @cluster
@@ -409,7 +419,7 @@ def unanswered_proposal_ignored():
 def truncates_to_the_high_watermark():
     """A follower truncates its log at its own high watermark (W-R02)."""
 
-    @around(Follower, "_diverging")
+    @around(FollowerStateMachine, "_diverging")
     def diverging(original, self, message):
         return original(self, replace(message, end_offset=self._high_watermark + 1))
 
@@ -417,7 +427,11 @@ def truncates_to_the_high_watermark():
 @cluster
 def shows_what_it_lacks():
     """A follower's high watermark is beyond the end of its log (W-R06)."""
-    override(Follower, Follower.high_watermark, property(lambda self: self._leader_committed))
+    override(
+        FollowerStateMachine,
+        FollowerStateMachine.high_watermark,
+        property(lambda self: self._leader_committed),
+    )
 
 
 @cluster
@@ -433,7 +447,7 @@ def sessions_numbered_anew():
 def new_leader_forgets_ids():
     """A new leader does not know the ids of the messages in its log."""
 
-    @around(Leader, "__init__")
+    @around(LeaderStateMachine, "__init__")
     def begin(original, self, *arguments, **options):
         original(self, *arguments, **options)
         self._log.ids = MessageIdTable()
@@ -443,7 +457,7 @@ def new_leader_forgets_ids():
 def new_leader_forgets_lanes():
     """A new leader does not know the numbers of the messages in its log."""
 
-    @around(Leader, "__init__")
+    @around(LeaderStateMachine, "__init__")
     def begin(original, self, *arguments, **options):
         original(self, *arguments, **options)
         self._log.producers = ProducerSequenceTable()
@@ -498,7 +512,7 @@ def lane_replaced_after_a_gap():
     def find(original, self, producer, number, unacked, now):
         return original(self, producer, number, 1, now)
 
-    @around(SequenceProducer, "receive")
+    @around(SequenceNumberProducer, "receive")
     def receive(original, self, source, message):
         refused = isinstance(message, PublishAck) and message.refused == OUT_OF_ORDER
         sent = self._sent.get(message.number) if refused else None
@@ -577,7 +591,9 @@ def shortest_log_leads():
 def nobody_asked_for_the_rest():
     """If no replica has everything, the controller does not ask what each one has."""
     override(
-        ControllerDecisions, ControllerDecisions._recovery_candidates, lambda self, stream, partition: ()
+        ControllerDecisionMaker,
+        ControllerDecisionMaker._recovery_candidates,
+        lambda self, stream, partition: (),
     )
 
 
@@ -585,7 +601,7 @@ def nobody_asked_for_the_rest():
 def fenced_within_the_lease():
     """A broker is fenced while it may still ack alone."""
 
-    @around(ControllerDecisions, "_session_deadline")
+    @around(ControllerDecisionMaker, "_session_deadline")
     def ends(original, self, session):
         return original(self, session) - 2 * self._session / 3
 
@@ -593,13 +609,13 @@ def fenced_within_the_lease():
 @cluster
 def heartbeat_confirmed_beside_a_fence():
     """The controller confirms a heartbeat while it is fencing the same broker."""
-    override(ControllerDecisions, ControllerDecisions._may_be_fenced, lambda self, record: False)
+    override(ControllerDecisionMaker, ControllerDecisionMaker._may_be_fenced, lambda self, record: False)
 
 
 @cluster
 def dead_brokers_keep_their_sessions():
     """The controller never declares a silent broker dead."""
-    override(ControllerDecisions, ControllerDecisions._silent, lambda self, record, now: False)
+    override(ControllerDecisionMaker, ControllerDecisionMaker._silent, lambda self, record, now: False)
 
 
 @cluster
@@ -631,7 +647,7 @@ def done_confirmed_before_the_write():
 def old_leader_confirms_jobs():
     """An earlier leader of a queue takes its refused writes for stored."""
 
-    @around(QueueTable, "decide")
+    @around(QueueStateTable, "decide")
     def decide(original, self, request):
         answer, records = original(self, request)
         if request.kind == request.WRITE:

@@ -9,10 +9,10 @@ import sys
 import pytest
 from rounds import soak
 
-from liftbridge.core.metadata.controller_decisions import ControllerDecisions
-from liftbridge.core.replication.follower import Follower
-from liftbridge.core.replication.leader import Leader
-from liftbridge.sim.cluster.faults import PROFILES, ROTATION, ClusterFaults
+from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker
+from liftbridge.core.replication.follower import FollowerStateMachine
+from liftbridge.core.replication.leader import LeaderStateMachine
+from liftbridge.sim.cluster.faults import PROFILES, ROTATION, ClusterFaultInjector
 from liftbridge.sim.cluster.scenarios import SCENARIOS
 from liftbridge.sim.cluster.simulation import ClusterSimulation
 from liftbridge.sim.seeds import SimulationTotals, profile_of, runs
@@ -93,20 +93,22 @@ def test_seeds_cover_all_profiles():
 
 def test_every_fault_of_every_profile_exists():
     names = {name for profile in PROFILES.values() for name in profile}
-    assert all(name in SCENARIOS or callable(getattr(ClusterFaults, f"_{name}", None)) for name in names)
+    assert all(
+        name in SCENARIOS or callable(getattr(ClusterFaultInjector, f"_{name}", None)) for name in names
+    )
     assert set(PROFILES["plots"]) == set(SCENARIOS)
 
 
 def test_finding_has_a_description_and_a_command(monkeypatch):
     """The broken leader exposes uncommitted messages. A second run reproduces the finding."""
-    real = Leader.commit
+    real = LeaderStateMachine.commit
 
     def commit(leader):
         real(leader)
         leader.high_watermark = leader._log.next_offset - 1
         return leader.high_watermark
 
-    monkeypatch.setattr(Leader, "commit", commit)
+    monkeypatch.setattr(LeaderStateMachine, "commit", commit)
     result = run(0, "network")
     assert result.problem.startswith("J-1")
     text = result.report()
@@ -120,15 +122,15 @@ def test_exception_of_a_server_is_a_finding(monkeypatch):
     def handle_fetch(leader, fetch, now):
         raise KeyError("gone")
 
-    monkeypatch.setattr(Leader, "handle_fetch", handle_fetch)
+    monkeypatch.setattr(LeaderStateMachine, "handle_fetch", handle_fetch)
     result = run(0, "network")
     assert result.problem.startswith("a broker raised an exception:")
     assert "KeyError: 'gone'" in result.problem
 
 
 def test_follower_without_progress_is_a_finding(monkeypatch):
-    monkeypatch.setattr(Follower, "progress", lambda follower: None)
-    monkeypatch.setattr(Follower, "position", lambda follower: None)
+    monkeypatch.setattr(FollowerStateMachine, "progress", lambda follower: None)
+    monkeypatch.setattr(FollowerStateMachine, "position", lambda follower: None)
     problems = (run(seed, "network").problem for seed in range(8))
     assert any(
         problem.startswith("J-21") and "after all faults healed the cluster does not" in problem
@@ -137,7 +139,7 @@ def test_follower_without_progress_is_a_finding(monkeypatch):
 
 
 def test_inactive_controller_is_a_finding(monkeypatch):
-    monkeypatch.setattr(ControllerDecisions, "due", lambda control, now: [])
+    monkeypatch.setattr(ControllerDecisionMaker, "due", lambda control, now: [])
     assert any(run(seed, "failover").problem.startswith("J-22") for seed in range(4))
 
 

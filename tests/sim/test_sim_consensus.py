@@ -10,9 +10,17 @@ from random import Random
 import pytest
 from rounds import soak
 
-from liftbridge.core.raft import Entry, EntryKind, Members, Raft, Ready, Snapshot, SnapshotMeta
+from liftbridge.core.raft import (
+    EntryKind,
+    RaftLogEntry,
+    RaftMembership,
+    RaftReadyBatch,
+    RaftStateMachine,
+    RaftStateSnapshot,
+    SnapshotMeta,
+)
 from liftbridge.sim.disk import SimulatedDisk, SyncLatency
-from liftbridge.sim.raft.faults import PROFILES, RaftFaults
+from liftbridge.sim.raft.faults import PROFILES, RaftFaultInjector
 from liftbridge.sim.raft.host import RaftHost
 from liftbridge.sim.raft.simulation import RaftSimulation
 from liftbridge.sim.raft.storage import RaftStorage
@@ -72,19 +80,19 @@ def test_seeds_cover_all_profiles():
 
 def test_every_fault_of_every_profile_exists():
     names = {name for profile in PROFILES.values() for name in profile}
-    assert all(callable(getattr(RaftFaults, f"_{name}", None)) for name in names)
+    assert all(callable(getattr(RaftFaultInjector, f"_{name}", None)) for name in names)
 
 
 def test_finding_has_a_description_and_a_command(monkeypatch):
     """The broken node sends a vote before it is stored. A second run reproduces the finding."""
-    real = Raft.ready
+    real = RaftStateMachine.ready
 
     def ready(core):
         found = real(core)
         votes = [message for message in found.later if type(message).__name__ == "VoteReply"]
         return found if not votes else _moved(found, votes)
 
-    monkeypatch.setattr(Raft, "ready", ready)
+    monkeypatch.setattr(RaftStateMachine, "ready", ready)
     result = run(0, "network")
     assert "its disk" in result.problem
     text = result.report()
@@ -105,7 +113,7 @@ def test_exception_of_a_node_is_a_finding(monkeypatch):
     def tick(core, jitter):
         raise KeyError("gone")
 
-    monkeypatch.setattr(Raft, "tick", tick)
+    monkeypatch.setattr(RaftStateMachine, "tick", tick)
     result = run(0, "network")
     assert result.problem.startswith("a node raised an exception:")
     assert "KeyError: 'gone'" in result.problem
@@ -113,8 +121,8 @@ def test_exception_of_a_node_is_a_finding(monkeypatch):
 
 def test_cluster_without_progress_is_a_finding(monkeypatch):
     monkeypatch.setattr(RaftHost, "expire_election_timeout", lambda host: None)
-    monkeypatch.setattr(Raft, "campaign", lambda core: None)
-    monkeypatch.setattr(Raft, "tick", lambda core, jitter: None)
+    monkeypatch.setattr(RaftStateMachine, "campaign", lambda core: None)
+    monkeypatch.setattr(RaftStateMachine, "tick", lambda core, jitter: None)
     result = run(0, "network")
     assert "after all faults healed the cluster does not come to rest" in result.problem
     assert "follower in 1" in result.problem
@@ -133,14 +141,14 @@ def test_log_continues_behind_a_snapshot_whose_record_is_missing():
         return storage
 
     def save(storage, snapshot, *indices):
-        entries = [Entry(index, 1, EntryKind.COMMAND) for index in indices]
-        storage.save(Ready(0, (), snapshot, None, entries, (), (), ()), lambda: None)
+        entries = [RaftLogEntry(index, 1, EntryKind.COMMAND) for index in indices]
+        storage.save(RaftReadyBatch(0, (), snapshot, None, entries, (), (), ()), lambda: None)
         scheduler.run(scheduler.now + SECOND)
 
     storage = start()
     save(storage, None, 1, 2)
     disk.crash_after(2)  # the snapshot and its sync
-    save(storage, Snapshot(SnapshotMeta(5, 1, Members()), b""))
+    save(storage, RaftStateSnapshot(SnapshotMeta(5, 1, RaftMembership()), b""))
     assert len(deaths) == 1
     disk.kill()
     save(start(), None, 6)

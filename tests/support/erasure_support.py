@@ -9,7 +9,7 @@ from pathlib import Path
 from harness import Server, run_command
 
 from liftbridge.log.batch_codec import BatchCodec
-from liftbridge.log.encryption_keys import Keyring, key_of
+from liftbridge.log.encryption_keys import MasterKeyring, key_of
 from liftbridge.log.layout import BATCH_MAGIC, HEADER_BLOCK, parse_batch_header, parse_header_block
 
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef0123456789abcdef"}
@@ -47,7 +47,7 @@ def _opened(path: Path, content: bytes) -> list[bytes]:
         return []
     block, bodies, at = content[:HEADER_BLOCK], [], HEADER_BLOCK
     segment, wrapped = parse_header_block(block), key_of(block, path)
-    key = None if wrapped is None else Keyring.load(KEY).unwrap(wrapped, path)
+    key = None if wrapped is None else MasterKeyring.load(KEY).unwrap(wrapped, path)
     codec = BatchCodec(segment.stream_id, segment.partition, data_key=key)
     while content.startswith(BATCH_MAGIC, at):
         header = parse_batch_header(content[at : at + 100])

@@ -5,30 +5,30 @@ from __future__ import annotations
 import uuid
 from pathlib import Path
 
-from liftbridge.broker.metadata.journal import Journal, read_entries
-from liftbridge.core.raft import Entry, EntryKind, Members, Snapshot, SnapshotMeta
+from liftbridge.broker.metadata.journal import MetadataJournal, read_entries
+from liftbridge.core.raft import EntryKind, RaftLogEntry, RaftMembership, RaftStateSnapshot, SnapshotMeta
 
 CLUSTER = uuid.UUID(int=7)
 NODE = 77
-MEMBERS = Members(voters=frozenset({NODE}), learners=frozenset())
+MEMBERS = RaftMembership(voters=frozenset({NODE}), learners=frozenset())
 
 
-def entry(index: int, data: bytes | None = None, term: int = 1) -> Entry:
+def entry(index: int, data: bytes | None = None, term: int = 1) -> RaftLogEntry:
     """A command."""
-    return Entry(index, term, EntryKind.COMMAND, b"operation %d" % index if data is None else data)
+    return RaftLogEntry(index, term, EntryKind.COMMAND, b"operation %d" % index if data is None else data)
 
 
-def append(journal: Journal, index: int, payload: bytes, term: int = 1) -> None:
+def append(journal: MetadataJournal, index: int, payload: bytes, term: int = 1) -> None:
     """Store one command."""
     journal.save(None, [entry(index, payload, term)])
 
 
-def snapshot_of(index: int, state: bytes, term: int = 1) -> Snapshot:
+def snapshot_of(index: int, state: bytes, term: int = 1) -> RaftStateSnapshot:
     """The state after an entry."""
-    return Snapshot(SnapshotMeta(index, term, MEMBERS), state)
+    return RaftStateSnapshot(SnapshotMeta(index, term, MEMBERS), state)
 
 
-def snapshot(journal: Journal, state: bytes) -> None:
+def snapshot(journal: MetadataJournal, state: bytes) -> None:
     """Take one after the newest entry."""
     journal.write_snapshot(snapshot_of(journal.last_index, state))
 
@@ -40,7 +40,7 @@ def read(directory: Path, after: int, last: int) -> list[tuple[int, bytes]]:
 
 def state_of(directory: Path) -> tuple[int, list[bytes]]:
     """What the journal says: the newest index and all payloads, snapshots being the payloads before them."""
-    journal, recovered = Journal.open(directory)
+    journal, recovered = MetadataJournal.open(directory)
     journal.close()
     payloads = []
     if recovered.snapshot is not None:
@@ -55,9 +55,11 @@ def state_of(directory: Path) -> tuple[int, list[bytes]]:
     return journal.last_index, payloads
 
 
-def filled(directory: Path, payloads: list[bytes], *, snapshot_after: tuple[int, ...] = ()) -> Journal:
+def filled(
+    directory: Path, payloads: list[bytes], *, snapshot_after: tuple[int, ...] = ()
+) -> MetadataJournal:
     """A journal of these payloads, with snapshots after the given indices."""
-    journal = Journal.create(directory, CLUSTER, NODE)
+    journal = MetadataJournal.create(directory, CLUSTER, NODE)
     for index, payload in enumerate(payloads, 1):
         append(journal, index, payload)
         if index in snapshot_after:

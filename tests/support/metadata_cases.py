@@ -9,44 +9,49 @@ from collections.abc import Sequence
 from hypothesis import strategies as st
 
 from liftbridge.core.metadata.broker_operations import (
-    AdmitBroker,
-    DrainBroker,
-    FenceBroker,
-    MarkBroker,
-    OperatorMark,
-    RegisterBroker,
+    AdmitBrokerOperation,
+    BrokerMaintenanceFlag,
+    DrainBrokerOperation,
+    FenceBrokerOperation,
+    MarkBrokerOperation,
+    RegisterBrokerOperation,
     ShutdownKind,
-    UnfenceBroker,
-    UnregisterBroker,
-    WithdrawReplicas,
+    UnfenceBrokerOperation,
+    UnregisterBrokerOperation,
+    WithdrawReplicasOperation,
 )
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import Guarantees, StreamSettings
+from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.operations import (
-    AddPartitions,
-    CreateStream,
-    DeleteStream,
-    FinishUpgrade,
-    JoinGroup,
-    LeaveGroup,
+    AddPartitionsOperation,
+    CreateStreamOperation,
+    DeleteStreamOperation,
+    FinishUpgradeOperation,
+    JoinGroupOperation,
+    LeaveGroupOperation,
     Operation,
-    PauseStream,
-    ResumeStream,
-    SetStreamReadonly,
+    PauseStreamOperation,
+    ResumeStreamOperation,
+    SetStreamReadonlyOperation,
 )
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.replica_operations import (
-    AlterIsr,
-    Balance,
-    ChangeLeaders,
+    AlterIsrOperation,
+    ChangeLeadersOperation,
     ElectionMode,
     IsrChange,
     LeaderChange,
-    Reassignment,
-    ReassignPartitions,
+    ReassignPartitionsOperation,
+    RebalanceOperation,
+    ReplicaReassignment,
 )
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.stream_operations import EditStream, EraseMessages, Purge, PurgeStream
+from liftbridge.core.metadata.stream_operations import (
+    EditStreamOperation,
+    EraseMessagesOperation,
+    PartitionPurgePoint,
+    PurgeStreamOperation,
+)
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.stream_settings import FIELDS
 from liftbridge.util.quantities import INT64_MAX
@@ -72,11 +77,11 @@ settings = st.builds(
 )
 
 placements = st.lists(st.sampled_from(BROKERS), min_size=1, max_size=3, unique=True).flatmap(
-    lambda replicas: st.builds(Placement, st.just(tuple(replicas)), st.sampled_from(replicas))
+    lambda replicas: st.builds(ReplicaPlacement, st.just(tuple(replicas)), st.sampled_from(replicas))
 )
 
 creates = st.builds(
-    CreateStream,
+    CreateStreamOperation,
     name=st.sampled_from(NAMES),
     subject=st.text(min_size=1, max_size=8),
     group=st.text(max_size=4),
@@ -84,17 +89,17 @@ creates = st.builds(
     creation_ns=int64s,
     settings=settings,
     partitions=st.lists(placements, min_size=1, max_size=3).map(tuple),
-    guarantees=st.builds(Guarantees, st.integers(1, 3), st.booleans(), st.booleans()),
+    guarantees=st.builds(DurabilitySettings, st.integers(1, 3), st.booleans(), st.booleans()),
 )
 additions = st.builds(
-    AddPartitions,
+    AddPartitionsOperation,
     name=st.sampled_from(NAMES),
     stream_id=stream_ids,
     first=st.integers(0, 3),
     partitions=st.lists(placements, min_size=1, max_size=2).map(tuple),
 )
 deletes = st.builds(
-    DeleteStream,
+    DeleteStreamOperation,
     name=st.sampled_from(NAMES),
     stream_id=stream_ids,
     request=st.integers(min_value=0, max_value=2**64 - 1),
@@ -106,7 +111,7 @@ deletes_by_name = st.sampled_from(NAMES)
 # Few enough that most are there, and some are not.
 partition_ids = st.lists(st.integers(0, 2) | int32s, max_size=3).map(tuple)
 pauses = st.builds(
-    PauseStream,
+    PauseStreamOperation,
     name=st.sampled_from(NAMES),
     stream_id=stream_ids,
     partitions=partition_ids,
@@ -114,14 +119,14 @@ pauses = st.builds(
     time_ns=int64s,
 )
 resumes = st.builds(
-    ResumeStream,
+    ResumeStreamOperation,
     name=st.sampled_from(NAMES),
     stream_id=stream_ids,
     partitions=partition_ids,
     time_ns=int64s,
 )
 readonlys = st.builds(
-    SetStreamReadonly,
+    SetStreamReadonlyOperation,
     name=st.sampled_from(NAMES),
     stream_id=stream_ids,
     partitions=partition_ids,
@@ -130,23 +135,26 @@ readonlys = st.builds(
 )
 of_partitions = pauses | resumes | readonlys
 edits = st.builds(
-    EditStream,
+    EditStreamOperation,
     name=st.sampled_from(NAMES),
     stream_id=stream_ids,
     settings=settings,
     reset=st.lists(st.sampled_from(list(FIELDS)), max_size=2).map(tuple),
-    guarantees=st.builds(Guarantees, st.integers(1, 3), st.booleans(), st.booleans()),
+    guarantees=st.builds(DurabilitySettings, st.integers(1, 3), st.booleans(), st.booleans()),
 )
 purges = st.builds(
-    PurgeStream,
+    PurgeStreamOperation,
     name=st.sampled_from(NAMES),
     stream_id=stream_ids,
     partitions=st.lists(
-        st.builds(Purge, st.integers(0, 2), st.integers(0, 2**63 - 1), st.integers(0, 2**64 - 1)), max_size=2
+        st.builds(
+            PartitionPurgePoint, st.integers(0, 2), st.integers(0, 2**63 - 1), st.integers(0, 2**64 - 1)
+        ),
+        max_size=2,
     ).map(tuple),
 )
 erasures = st.builds(
-    EraseMessages,
+    EraseMessagesOperation,
     name=st.sampled_from(NAMES),
     stream_id=stream_ids,
     partition=st.integers(0, 2),
@@ -165,7 +173,7 @@ epochs = st.integers(0, 2**64 - 1)
 uuids = st.uuids()
 wishes = st.lists(st.tuples(stream_ids, st.integers(0, 2), brokers), max_size=2).map(tuple)
 registers = st.builds(
-    RegisterBroker,
+    RegisterBrokerOperation,
     brokers,
     uuids,
     st.lists(st.text(max_size=8), max_size=2).map(tuple),
@@ -176,14 +184,14 @@ registers = st.builds(
 )
 of_brokers = (
     registers
-    | st.builds(FenceBroker, brokers, epochs, wishes)
-    | st.builds(UnfenceBroker, brokers, epochs)
-    | st.builds(AdmitBroker, brokers, epochs)
-    | st.builds(DrainBroker, brokers, epochs, wishes)
-    | st.builds(UnregisterBroker, brokers, epochs)
-    | st.builds(MarkBroker, brokers, st.sampled_from(OperatorMark), st.booleans())
+    | st.builds(FenceBrokerOperation, brokers, epochs, wishes)
+    | st.builds(UnfenceBrokerOperation, brokers, epochs)
+    | st.builds(AdmitBrokerOperation, brokers, epochs)
+    | st.builds(DrainBrokerOperation, brokers, epochs, wishes)
+    | st.builds(UnregisterBrokerOperation, brokers, epochs)
+    | st.builds(MarkBrokerOperation, brokers, st.sampled_from(BrokerMaintenanceFlag), st.booleans())
     | st.builds(
-        WithdrawReplicas,
+        WithdrawReplicasOperation,
         brokers,
         epochs,
         st.lists(st.tuples(stream_ids, st.integers(0, 2)), max_size=3).map(tuple),
@@ -198,7 +206,7 @@ def _batches(changes: st.SearchStrategy[object]) -> st.SearchStrategy[object]:
 
 of_replicas = (
     st.builds(
-        AlterIsr,
+        AlterIsrOperation,
         _batches(
             st.builds(
                 IsrChange,
@@ -213,7 +221,7 @@ of_replicas = (
         ),
     )
     | st.builds(
-        ChangeLeaders,
+        ChangeLeadersOperation,
         _batches(
             st.builds(
                 LeaderChange, stream_ids, st.integers(0, 3), epochs, brokers, st.sampled_from(ElectionMode)
@@ -221,10 +229,10 @@ of_replicas = (
         ),
     )
     | st.builds(
-        ReassignPartitions,
+        ReassignPartitionsOperation,
         _batches(
             st.builds(
-                Reassignment,
+                ReplicaReassignment,
                 stream_ids,
                 st.integers(0, 3),
                 epochs,
@@ -233,18 +241,18 @@ of_replicas = (
         ),
     )
 )
-balances = st.builds(Balance, st.booleans())
-finishes = st.builds(FinishUpgrade, st.just(FEATURE_LEVEL))
+balances = st.builds(RebalanceOperation, st.booleans())
+finishes = st.builds(FinishUpgradeOperation, st.just(FEATURE_LEVEL))
 consumers = st.sampled_from(("c1", "c2"))
 of_groups = st.builds(
-    JoinGroup,
+    JoinGroupOperation,
     st.just("g"),
     consumers,
     st.sets(st.sampled_from(NAMES), min_size=1, max_size=2).map(lambda names: tuple(sorted(names))),
     brokers,
     instance=st.sampled_from(["", "first run", "second run"]),
     replaced=st.integers(0, 5),
-) | st.builds(LeaveGroup, st.just("g"), consumers, st.integers(0, 5), st.booleans())
+) | st.builds(LeaveGroupOperation, st.just("g"), consumers, st.integers(0, 5), st.booleans())
 # They fit the state when their turn comes, as far as names of brokers allow it.
 fitting = (of_brokers | of_replicas | of_groups).map(lambda operation: ("fitting", operation))
 
@@ -273,7 +281,7 @@ cluster_histories = st.tuples(
 ).map(
     lambda parts: [
         *parts[0],
-        *(("fitting", UnfenceBroker(name, 0)) for name in BROKERS),
+        *(("fitting", UnfenceBrokerOperation(name, 0)) for name in BROKERS),
         *parts[1],
     ]
 )
@@ -287,7 +295,7 @@ def run(history: Sequence[Operation | str | tuple[str, Operation]]) -> list[tupl
         if isinstance(step, str):
             if step not in state.streams:
                 continue
-            step = DeleteStream(step, state.streams[step].stream_id)
+            step = DeleteStreamOperation(step, state.streams[step].stream_id)
         if isinstance(step, tuple) and step[0] == "fitting":
             step = fitted(state, step[1])
         if isinstance(step, tuple):
@@ -295,7 +303,7 @@ def run(history: Sequence[Operation | str | tuple[str, Operation]]) -> list[tupl
             if step.name not in state.streams:
                 continue
             step = dataclasses.replace(step, stream_id=state.streams[step.name].stream_id)
-            if isinstance(step, AddPartitions):
+            if isinstance(step, AddPartitionsOperation):
                 step = dataclasses.replace(step, first=len(state.streams[step.name].partitions))
         before = copy_of(state)
         try:
@@ -308,25 +316,25 @@ def run(history: Sequence[Operation | str | tuple[str, Operation]]) -> list[tupl
 
 def fitted(state: ClusterState, operation: Operation) -> Operation:
     """An operation on brokers, replicas or groups, so changed that it fits the state."""
-    if isinstance(operation, RegisterBroker | MarkBroker):
+    if isinstance(operation, RegisterBrokerOperation | MarkBrokerOperation):
         return operation
-    if isinstance(operation, AlterIsr | ChangeLeaders | ReassignPartitions):
+    if isinstance(operation, AlterIsrOperation | ChangeLeadersOperation | ReassignPartitionsOperation):
         if not state.streams:
             return operation
         return dataclasses.replace(
             operation, changes=tuple(_fitted_change(state, change) for change in operation.changes)
         )
-    if isinstance(operation, JoinGroup | LeaveGroup):
+    if isinstance(operation, JoinGroupOperation | LeaveGroupOperation):
         group = state.groups.get(operation.group_id)
         member = None if group is None else group.members.get(operation.consumer_id)
         joined = 0 if member is None else member.joined
-        if isinstance(operation, LeaveGroup):
+        if isinstance(operation, LeaveGroupOperation):
             return dataclasses.replace(operation, joined=joined)
         streams = tuple(name for name in operation.streams if name in state.streams)
         return dataclasses.replace(operation, streams=streams or operation.streams, replaced=joined)
     record = state.brokers.get(operation.broker)
     changes: dict[str, object] = {"broker_epoch": record.epoch if record else 0}
-    if isinstance(operation, WithdrawReplicas):
+    if isinstance(operation, WithdrawReplicasOperation):
         changes["replicas"] = tuple(
             (stream.stream_id, partition.id)
             for stream in state.streams.values()
@@ -336,7 +344,7 @@ def fitted(state: ClusterState, operation: Operation) -> Operation:
     return dataclasses.replace(operation, **changes)  # type: ignore[arg-type]
 
 
-def _fitted_change(state: ClusterState, change: IsrChange | LeaderChange | Reassignment) -> object:
+def _fitted_change(state: ClusterState, change: IsrChange | LeaderChange | ReplicaReassignment) -> object:
     streams = list(state.streams.values())
     stream = streams[change.stream_id.int % len(streams)]
     partition = stream.partitions[change.partition % len(stream.partitions)]
@@ -358,7 +366,7 @@ def copy_of(state: ClusterState) -> ClusterState:
     return copy
 
 
-def create(name: str = "orders", number: int = 1, **changes: object) -> CreateStream:
+def create(name: str = "orders", number: int = 1, **changes: object) -> CreateStreamOperation:
     """A valid operation to create a stream; `number` makes its UUID."""
     values: dict[str, object] = {
         "name": name,
@@ -367,6 +375,6 @@ def create(name: str = "orders", number: int = 1, **changes: object) -> CreateSt
         "stream_id": uuid.UUID(int=number),
         "creation_ns": 1_700_000_000_000_000_000,
         "settings": StreamSettings(),
-        "partitions": (Placement(("alpha",), "alpha"),),
+        "partitions": (ReplicaPlacement(("alpha",), "alpha"),),
     }
-    return CreateStream(**{**values, **changes})  # type: ignore[arg-type]
+    return CreateStreamOperation(**{**values, **changes})  # type: ignore[arg-type]

@@ -10,7 +10,7 @@ from contextlib import asynccontextmanager, contextmanager
 import trio
 from harness import Nats
 
-from liftbridge.native._wire import CollectingSink
+from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats import asyncio_bridge
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import NatsCredentials
@@ -48,7 +48,7 @@ class Inbox:
     """The owner of a sink that tests wait for."""
 
     def __init__(self):
-        self.sink = CollectingSink(self)
+        self.sink = MessageCollectingSink(self)
         self.values = []
         self.news = trio.Event()
 

@@ -13,11 +13,16 @@ import trio
 from trio.testing import wait_all_tasks_blocked
 
 from liftbridge.broker.peers import LinkToFollower, LinkToLeader, PeerLinkManager, ServerIdentity, handshake
-from liftbridge.broker.peers.call_pipe import HandshakeMessages, dial
-from liftbridge.broker.peers.model import LEVEL, LinkPurpose
-from liftbridge.broker.timeouts import Timeouts
-from liftbridge.core.raft import Append, Entry, EntryKind, Message, TimeoutNow
-from liftbridge.core.replication.messages import BatchInfo, Data, FetchAccepted, FetchPosition
+from liftbridge.broker.peers.call_pipe import HandshakeChannel, dial
+from liftbridge.broker.peers.model import LEVEL, PeerLinkKind
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
+from liftbridge.core.raft import AppendEntriesRequest, EntryKind, RaftLogEntry, RaftMessageBase, TimeoutNow
+from liftbridge.core.replication.messages import (
+    BatchInfo,
+    FetchAcceptedResponse,
+    FetchPosition,
+    ReplicationDataMessage,
+)
 from liftbridge.net.rpc import RpcLimits, RpcServer
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.proto import api_grpc, api_pb2
@@ -72,11 +77,11 @@ class Node:
         limits: RpcLimits | None = None,
         guard: Any = None,
         level: int = LEVEL,
-        timeouts: Timeouts | None = None,
+        timeouts: FailureDetectionTimeouts | None = None,
     ) -> None:
         self.own = own
         self.map = Map(own.server_id if own else "")
-        self.delivered: list[Message] = []
+        self.delivered: list[RaftMessageBase] = []
         self.asked: list[tuple[str, str, bytes]] = []
         self.answer: Callable[[str, str, bytes], Awaitable[bytes]] = self._echo
         self.changed = trio.Event()
@@ -111,7 +116,7 @@ class Node:
         assert self.own is not None
         return self.own.server_id
 
-    def _deliver(self, message: Message) -> None:
+    def _deliver(self, message: RaftMessageBase) -> None:
         self.delivered.append(message)
         self.notify()
 
@@ -205,10 +210,10 @@ async def refused(node: Node, reason: Any) -> None:
         await trio.sleep(0.01)
 
 
-def append(one: Node, other: Node, sequence: int, size: int = 0) -> Append:
+def append(one: Node, other: Node, sequence: int, size: int = 0) -> AppendEntriesRequest:
     """A message of the consensus: with an entry of `size` bytes, or without one."""
-    entries = (Entry(sequence + 1, 1, EntryKind.COMMAND, b"e" * size),) if size else ()
-    return Append(one.node, other.node, 1, 5, sequence, sequence, 1, entries, 0)
+    entries = (RaftLogEntry(sequence + 1, 1, EntryKind.COMMAND, b"e" * size),) if size else ()
+    return AppendEntriesRequest(one.node, other.node, 1, 5, sequence, sequence, 1, entries, 0)
 
 
 def timeout_now(one: Node, other: Node, term: int = 1) -> TimeoutNow:
@@ -221,10 +226,10 @@ def fetch(broker: str, session: int = 1, **changes: int) -> FetchPosition:
     return replace(FetchPosition(broker, 3, 4, session, 0, 0, 0, 0), **changes)
 
 
-def data(session: int, first: int, *sizes: int, high_watermark: int = -1) -> Data:
+def data(session: int, first: int, *sizes: int, high_watermark: int = -1) -> ReplicationDataMessage:
     """A Data with a batch of one record for each size."""
     batches = tuple(BatchInfo(first + i, first + i + 1, 4, size) for i, size in enumerate(sizes))
-    return Data(4, session, batches, high_watermark, 0)
+    return ReplicationDataMessage(4, session, batches, high_watermark, 0)
 
 
 class Ends:
@@ -271,14 +276,14 @@ async def declare(follow: LinkToLeader, lead: LinkToFollower, key: Any = KEY, se
     follow.send(key, fetch("s1", session))
     ((heard, stated),) = await lead.receive()
     assert (heard, stated) == (key, fetch("s1", session))
-    lead.send(key, FetchAccepted(4, session, -1))
-    assert await follow.receive() == [(key, FetchAccepted(4, session, -1), b"")]
+    lead.send(key, FetchAcceptedResponse(4, session, -1))
+    assert await follow.receive() == [(key, FetchAcceptedResponse(4, session, -1), b"")]
 
 
 @asynccontextmanager
 async def stranger(
-    node: Node, purpose: LinkPurpose, tls: ssl.SSLContext | None = None
-) -> AsyncIterator[tuple[HandshakeMessages, Any]]:
+    node: Node, purpose: PeerLinkKind, tls: ssl.SSLContext | None = None
+) -> AsyncIterator[tuple[HandshakeChannel, Any]]:
     """A connection to a server on which nothing was said yet."""
     async with trio.open_nursery() as nursery:
         sender, receiver = trio.open_memory_channel[Any](0)
@@ -289,7 +294,7 @@ async def stranger(
 
         nursery.start_soon(dial, node.address, tls, purpose, work, ReadCycle())
         pipe = await receiver.receive()
-        yield HandshakeMessages(pipe), pipe
+        yield HandshakeChannel(pipe), pipe
         nursery.cancel_scope.cancel()
 
 
@@ -302,7 +307,7 @@ class Bold(handshake.LinkHandshake):
 
 async def greet(
     messages: Any,
-    purpose: LinkPurpose,
+    purpose: PeerLinkKind,
     as_who: ServerIdentity | None,
     wanted: Node,
     secret: bytes = SECRET,

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from log_helpers import indexes, numbered, numbers, open_log, read_all, read_all_reverse
 
-from liftbridge.log import CopiedRange, Damage, Log, ReceivedBatches, read_range
+from liftbridge.log import DamagedLogRange, Log, ReceivedBatches, ReplicaBatchRange, read_range
 
 LIMITS = {"segment_max_bytes": 1500}
 RECORDS = 60
@@ -34,7 +34,7 @@ def follow(leader: Log, directory: Path, **options: int) -> Log:
     return log
 
 
-def copied_from(source: Log, first: int, following: int, max_bytes: int = 500) -> list[CopiedRange]:
+def copied_from(source: Log, first: int, following: int, max_bytes: int = 500) -> list[ReplicaBatchRange]:
     """What a log has of a range, as it comes over the network."""
     found, place = [], first
     while place < following or not found:
@@ -44,7 +44,7 @@ def copied_from(source: Log, first: int, following: int, max_bytes: int = 500) -
             break
         place = pieces[-1].next_offset
     return [
-        CopiedRange(
+        ReplicaBatchRange(
             each.first, each.next_offset, ReceivedBatches(each.batches, each.first) if each.batches else None
         )
         for each in found
@@ -52,7 +52,7 @@ def copied_from(source: Log, first: int, following: int, max_bytes: int = 500) -
     ]
 
 
-def damage_of(log: Log) -> list[tuple[int, list[Damage]]]:
+def damage_of(log: Log) -> list[tuple[int, list[DamagedLogRange]]]:
     """Everything that is damaged, by segment: offset and holes."""
     found, offset = [], log.start_offset
     while offset < log.next_offset:

@@ -12,8 +12,8 @@ from log_helpers import STREAM, numbered, numbers, open_log, read_all
 from repair_helpers import follow, spoil
 
 from liftbridge.broker.metadata.forwarding import UnreachableError
-from liftbridge.broker.replication.range_transfer import RangeSource
-from liftbridge.broker.replication.repairer import Repairer
+from liftbridge.broker.replication.range_transfer import RepairRangeServer
+from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.log import Log
 
 RECORDS = 30
@@ -60,9 +60,9 @@ class Cluster:
             id=3, replicas=("s0", "s1", "s2"), isr=("s0", "s1", "s2"), leader="s0", leader_epoch=1
         )
         self.replicas = {name: Replica(log, self.model) for name, log in logs.items()}
-        self.repairers = {name: Repairer(name, partial(self.ask, name)) for name in logs}
+        self.repairers = {name: DamagedLogRepairer(name, partial(self.ask, name)) for name in logs}
         self.sources = {
-            name: RangeSource(name, lambda key, name=name: self.replicas[name], lambda *_: None)
+            name: RepairRangeServer(name, lambda key, name=name: self.replicas[name], lambda *_: None)
             for name in logs
         }
         self.asked = []

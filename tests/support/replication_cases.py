@@ -8,10 +8,10 @@ from typing import Any
 
 from replica_log import ReplicaLog
 
-from liftbridge.core.metadata.model import Guarantees, Partition
-from liftbridge.core.replication.follower import Follower
-from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.messages import BatchInfo, Data, FetchPosition
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
+from liftbridge.core.replication.follower import FollowerStateMachine
+from liftbridge.core.replication.leader import LeaderStateMachine
+from liftbridge.core.replication.messages import BatchInfo, FetchPosition, ReplicationDataMessage
 
 STREAM = uuid.UUID(int=9)
 EPOCH = 5
@@ -27,7 +27,7 @@ def log_of(*batches: tuple[int, int], start: int = 0) -> ReplicaLog:
     return log
 
 
-def partition(isr: tuple[str, ...] = ("a", "b", "c"), **changes: Any) -> Partition:
+def partition(isr: tuple[str, ...] = ("a", "b", "c"), **changes: Any) -> PartitionRecord:
     """Partition 0 on a, b and c, led by a in epoch 5."""
     values: dict[str, Any] = {
         "id": 0,
@@ -37,7 +37,7 @@ def partition(isr: tuple[str, ...] = ("a", "b", "c"), **changes: Any) -> Partiti
         "leader_epoch": EPOCH,
         "epoch": EPOCH,
     }
-    return Partition(**{**values, **changes})
+    return PartitionRecord(**{**values, **changes})
 
 
 def leader(
@@ -50,15 +50,15 @@ def leader(
     high_watermark: int = -1,
     now: float = 0.0,
     **changes: Any,
-) -> Leader:
+) -> LeaderStateMachine:
     """Broker a, leading from where `log` ends; `unclean`: whether the stream allows unclean elections."""
     log.append(EPOCH)
     log.sync()
-    return Leader(
+    return LeaderStateMachine(
         "a",
         STREAM,
         partition(isr, **changes),
-        Guarantees(min_isr, unclean, synced),
+        DurabilitySettings(min_isr, unclean, synced),
         log,
         high_watermark=high_watermark,
         broker_epochs=BROKER_EPOCHS,
@@ -82,9 +82,9 @@ def said(broker: str, next_offset: int, last_epoch: int = EPOCH, **changes: Any)
     return FetchPosition(**{**values, **changes})
 
 
-def follower(log: ReplicaLog, *, high_watermark: int = -1, **changes: Any) -> Follower:
+def follower(log: ReplicaLog, *, high_watermark: int = -1, **changes: Any) -> FollowerStateMachine:
     """Broker b, following a, with session 1 begun."""
-    machine = Follower(
+    machine = FollowerStateMachine(
         "b",
         BROKER_EPOCHS["b"],
         partition(**changes),
@@ -96,7 +96,7 @@ def follower(log: ReplicaLog, *, high_watermark: int = -1, **changes: Any) -> Fo
     return machine
 
 
-def data(*batches: tuple[int, int, int], high_watermark: int = -1, **changes: Any) -> Data:
+def data(*batches: tuple[int, int, int], high_watermark: int = -1, **changes: Any) -> ReplicationDataMessage:
     """What the leader sends: batches of (first, next offset, epoch)."""
     values: dict[str, Any] = {
         "leader_epoch": EPOCH,
@@ -105,4 +105,4 @@ def data(*batches: tuple[int, int, int], high_watermark: int = -1, **changes: An
         "high_watermark": high_watermark,
         "log_start": 0,
     }
-    return Data(**{**values, **changes})
+    return ReplicationDataMessage(**{**values, **changes})

@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from liftbridge.util import file_watch
-from liftbridge.util.file_watch import FileWatch
+from liftbridge.util.file_watch import FileChangeWatcher
 
 
 def write_in_place(path):
@@ -45,7 +45,7 @@ def _path(tmp_path):
 
 @pytest.mark.parametrize("change", [write_in_place, rename_over, remove, exchange_link])
 async def test_each_way_to_replace_a_file_is_noticed_once(path, change, autojump_clock):
-    watch = FileWatch([path])
+    watch = FileChangeWatcher([path])
     change(path)
     await watch.wait_changed()
     watch.note_reading()
@@ -57,7 +57,7 @@ async def test_each_way_to_replace_a_file_is_noticed_once(path, change, autojump
 async def test_file_is_left_alone_while_it_is_written(tmp_path, autojump_clock):
     path = tmp_path / "file"
     path.write_text("")
-    watch = FileWatch([path])
+    watch = FileChangeWatcher([path])
 
     async def write_slowly():
         with path.open("w") as file:
@@ -73,6 +73,6 @@ async def test_file_is_left_alone_while_it_is_written(tmp_path, autojump_clock):
 
 
 async def test_nothing_wakes_up_without_files(nursery):
-    nursery.start_soon(FileWatch([]).wait_changed)
+    nursery.start_soon(FileChangeWatcher([]).wait_changed)
     await trio.testing.wait_all_tasks_blocked()
     assert trio.lowlevel.current_statistics().seconds_to_next_deadline == math.inf

@@ -10,11 +10,14 @@ import trio
 from calls import TIMEOUT
 from harness import Nats, Server
 
-from liftbridge.util.launcher import Readiness, ReadyNotification
+from liftbridge.util.launcher import ReadyNotification, ServerReadinessListener
 
 
 def test_server_reports_its_addresses_without_credentials(tmp_path):
-    with Nats(tmp_path / "nats", "authorization { token: hidden }") as nats, Readiness() as readiness:
+    with (
+        Nats(tmp_path / "nats", "authorization { token: hidden }") as nats,
+        ServerReadinessListener() as readiness,
+    ):
         config = {"nats.servers": [f"nats://hidden@127.0.0.1:{nats.port}"]}
         with Server(tmp_path / "server", config, embedded=False, environment=readiness.environment) as server:
             ready = readiness.wait(server.process.poll, TIMEOUT)
@@ -26,13 +29,13 @@ def test_server_reports_its_addresses_without_credentials(tmp_path):
 
 
 def test_wait_ends_when_the_process_exits_or_time_is_up():
-    with Readiness() as readiness, subprocess.Popen([sys.executable, "-c", ""]) as process:
+    with ServerReadinessListener() as readiness, subprocess.Popen([sys.executable, "-c", ""]) as process:
         assert readiness.wait(process.poll, float("inf")) is None
         assert readiness.wait(lambda: None, 0.01) is None
 
 
 async def test_async_wait_can_be_cancelled():
-    with Readiness() as readiness, trio.move_on_after(0.01) as scope:
+    with ServerReadinessListener() as readiness, trio.move_on_after(0.01) as scope:
         await readiness.wait_async(lambda: None, float("inf"))
     assert scope.cancelled_caught
 
@@ -41,5 +44,5 @@ def test_temporary_directory_may_be_too_long_for_a_socket(tmp_path, monkeypatch)
     deep = tmp_path / ("x" * 120)
     deep.mkdir()
     monkeypatch.setattr(tempfile, "tempdir", str(deep))
-    with Readiness() as readiness:
+    with ServerReadinessListener() as readiness:
         assert os.path.exists(readiness.environment["NOTIFY_SOCKET"])

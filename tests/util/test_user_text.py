@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from liftbridge.util.user_text import TextError, decode, path_in, suspicion, unwrapped
+from liftbridge.util.user_text import TextDecodingError, decode, path_in, suspicion, unwrapped
 
 TEXT = "# für die Küche\nname: Zürich\n"
 
@@ -19,16 +19,18 @@ def test_unicode_is_decoded_whatever_marks_and_line_ends_it_has(encoding, end):
 def test_other_encoding_is_refused_with_line_and_reading():
     for end in ("\n", "\r\n", "\r"):
         data = "a: 1\nname: Zürich\n".replace("\n", end).encode("windows-1252")
-        with pytest.raises(TextError, match=r"^line 2 is not UTF-8. .* windows-1252, .* 'name: Zürich'"):
+        with pytest.raises(
+            TextDecodingError, match=r"^line 2 is not UTF-8. .* windows-1252, .* 'name: Zürich'"
+        ):
             decode(data)
-        with pytest.raises(TextError) as error:
+        with pytest.raises(TextDecodingError) as error:
             decode(data, secret=True)
         assert "rich" not in str(error.value)
 
 
 def test_comment_may_have_any_encoding():
     assert decode(b"  # f\xfcr\nname: \xc3\xbc", comment="#").splitlines()[1] == "name: ü"
-    with pytest.raises(TextError, match="line 2"):
+    with pytest.raises(TextDecodingError, match="line 2"):
         decode(b"# f\xfcr\nname: \xfc", comment="#")
 
 
@@ -36,7 +38,7 @@ def test_comment_may_have_any_encoding():
     ("data", "cause"), [(b"a\nb\0c", "line 2 has a NUL"), (b"\xff\xfea", "UTF-16-LE throughout")]
 )
 def test_other_bytes_are_no_text(data, cause):
-    with pytest.raises(TextError, match=cause):
+    with pytest.raises(TextDecodingError, match=cause):
         decode(data)
 
 

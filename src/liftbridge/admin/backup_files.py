@@ -15,13 +15,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, BinaryIO
 
 from liftbridge.admin.deferred import backup_pb2, lc, trio
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.backup.reporting import BackupReporter
 from liftbridge.util.private_files import open_private
 
 if TYPE_CHECKING:
     from liftbridge.backup.export import StreamExporter
-    from liftbridge.backup.file_format import Writable
+    from liftbridge.backup.file_format import BinaryDestination
 
 
 async def write_backup_file(
@@ -49,7 +49,7 @@ async def write_backup_file(
 
 
 async def write_backup(
-    client: lc.Client, file: Writable, names: Sequence[str], reporter: BackupReporter
+    client: lc.Client, file: BinaryDestination, names: Sequence[str], reporter: BackupReporter
 ) -> StreamExporter:
     """Write a backup of the named streams to an open file."""
     from liftbridge.backup.export import StreamExporter
@@ -105,4 +105,4 @@ def _read_blocks(file: BinaryIO, name: str) -> Iterator[backup_pb2.Block]:
 
 
 def _unreadable(name: str, error: OSError) -> CommandError:
-    return CommandError(f"{name} cannot be read: {error.strerror or error}", Exit.USAGE)
+    return CommandError(f"{name} cannot be read: {error.strerror or error}", ExitStatus.USAGE)

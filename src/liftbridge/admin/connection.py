@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any
 from liftbridge.admin import context_file
 from liftbridge.admin.context_file import ConnectionContext
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit, unreadable_file_error
+from liftbridge.admin.errors import CommandError, ExitStatus, unreadable_file_error
 from liftbridge.admin.values import seconds
 
 if TYPE_CHECKING:
@@ -67,7 +67,7 @@ def from_environment(environ: Mapping[str, str]) -> ConnectionContext:
     value = {name: unwrapped(environ.get(ENV_PREFIX + name, "")) or None for name in names}
     tls = (value["TLS"] or "").lower()
     if tls and tls not in (*_YES, *_NO):
-        raise CommandError(f"{ENV_PREFIX}TLS is {value['TLS']!r}; set it to true or false", Exit.USAGE)
+        raise CommandError(f"{ENV_PREFIX}TLS is {value['TLS']!r}; set it to true or false", ExitStatus.USAGE)
     timeout = value["TIMEOUT"]
     try:
         servers = [item.strip() for item in (value["SERVER"] or "").split(",") if item.strip()]
@@ -83,7 +83,7 @@ def from_environment(environ: Mapping[str, str]) -> ConnectionContext:
         )
     except ValueError as error:
         raise CommandError(
-            f"environment variables {ENV_PREFIX}SERVER, {ENV_PREFIX}TIMEOUT: {error}", Exit.USAGE
+            f"environment variables {ENV_PREFIX}SERVER, {ENV_PREFIX}TIMEOUT: {error}", ExitStatus.USAGE
         ) from None
 
 
@@ -103,19 +103,19 @@ def resolve_target(
     try:
         check_addresses(chosen.servers)
     except ValueError as error:
-        raise CommandError(f"context {name!r}: {error}; save the context again", Exit.USAGE) from None
+        raise CommandError(f"context {name!r}: {error}; save the context again", ExitStatus.USAGE) from None
     files = tuple(_expand_path(file) for file in (chosen.ca, chosen.certificate, chosen.key))
     ca, certificate, key = files
     wanted = any(files) if chosen.tls is None else chosen.tls
     try:
         tls = lc.tls_context(ca=ca, certificate=certificate, key=key) if wanted else None
     except ValueError as error:
-        raise CommandError(f"--tls-key: {error}", Exit.USAGE) from error
+        raise CommandError(f"--tls-key: {error}", ExitStatus.USAGE) from error
     except ssl.SSLError as error:
         shown = ", ".join(file for file in files if file)
         reason = (error.reason or "no certificate or key in PEM form").lower().replace("_", " ")
         text = f"{shown}: cannot be used for TLS ({reason}); give PEM files, and the certificate's own key"
-        raise CommandError(text, Exit.USAGE) from error
+        raise CommandError(text, ExitStatus.USAGE) from error
     except OSError as error:
         missing = next((file for file in files if file and not os.access(file, os.R_OK)), "a TLS file")
         raise unreadable_file_error(missing, error) from error
@@ -148,7 +148,7 @@ def _resolve_token(
     except OSError as error:
         raise unreadable_file_error(where, error) from error
     except ValueError as error:
-        raise CommandError(f"{where}: {error}", Exit.USAGE) from None
+        raise CommandError(f"{where}: {error}", ExitStatus.USAGE) from None
     return None if file is None else Path(file)
 
 
@@ -165,4 +165,4 @@ def _expand_path(file: str | None) -> str | None:
     try:
         return file and str(path_in(file))
     except ValueError as error:
-        raise CommandError(f"{file}: {error}", Exit.USAGE) from None
+        raise CommandError(f"{file}: {error}", ExitStatus.USAGE) from None

@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field, fields
 from pathlib import Path
 from typing import Any
 
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.util.user_text import decode
 
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,63}")
@@ -38,7 +38,7 @@ class ConnectionContext:
 
 
 @dataclass
-class SavedContexts:
+class SavedConnectionContexts:
     """All saved contexts, and the name of the one that commands use by default."""
 
     current: str | None = None
@@ -52,7 +52,7 @@ class SavedContexts:
                 f"there is no context {name!r} (saved contexts: {known}); `liftbridge context save` creates "
                 "one"
             )
-            raise CommandError(text, Exit.NOT_FOUND)
+            raise CommandError(text, ExitStatus.NOT_FOUND)
         return self.contexts[name]
 
 
@@ -71,26 +71,26 @@ def check_name(name: str) -> str:
     """Return `name` if it is a valid context name, or raise CommandError."""
     if not _NAME.fullmatch(name):
         text = f"{name!r} is not a valid context name: use at most 64 letters, digits, `.`, `_` and `-`"
-        raise CommandError(text, Exit.USAGE)
+        raise CommandError(text, ExitStatus.USAGE)
     return name
 
 
-def load(file: Path | None) -> SavedContexts:
+def load(file: Path | None) -> SavedConnectionContexts:
     """Read the context file. A missing file means no contexts; an invalid one raises CommandError."""
     if file is None:
-        return SavedContexts()
+        return SavedConnectionContexts()
     try:
         with file.open("rb") as opened:
             return _parse_file(opened.read(_MAX_BYTES + 1))
     except FileNotFoundError:
-        return SavedContexts()
+        return SavedConnectionContexts()
     except OSError as error:
         if isinstance(error, PermissionError) and _belongs_to_another_user(file):
-            return SavedContexts()
-        raise CommandError(f"{file}: {error.strerror}; check its permissions", Exit.USAGE) from error
+            return SavedConnectionContexts()
+        raise CommandError(f"{file}: {error.strerror}; check its permissions", ExitStatus.USAGE) from error
     except (ValueError, RecursionError) as error:
         text = f"{file}: {error}; fix the file, or remove it and save the contexts again"
-        raise CommandError(text, Exit.USAGE) from error
+        raise CommandError(text, ExitStatus.USAGE) from error
 
 
 def _belongs_to_another_user(file: Path) -> bool:
@@ -104,10 +104,12 @@ def _belongs_to_another_user(file: Path) -> bool:
         return True
 
 
-def save(file: Path | None, contexts: SavedContexts) -> None:
+def save(file: Path | None, contexts: SavedConnectionContexts) -> None:
     """Replace the context file atomically. Raises CommandError if it cannot be written."""
     if file is None:
-        raise CommandError("there is no home directory for the contexts; set XDG_CONFIG_HOME", Exit.USAGE)
+        raise CommandError(
+            "there is no home directory for the contexts; set XDG_CONFIG_HOME", ExitStatus.USAGE
+        )
     document = {
         "current": contexts.current,
         "contexts": {
@@ -125,7 +127,7 @@ def save(file: Path | None, contexts: SavedContexts) -> None:
         raise CommandError(f"{file}: {error.strerror}; the contexts are unchanged") from error
 
 
-def _parse_file(raw: bytes) -> SavedContexts:
+def _parse_file(raw: bytes) -> SavedConnectionContexts:
     """Parse the contents of a context file. Raises ValueError."""
     if len(raw) > _MAX_BYTES:
         raise ValueError(f"the file is larger than {_MAX_BYTES} bytes")
@@ -137,7 +139,7 @@ def _parse_file(raw: bytes) -> SavedContexts:
     current = document.get("current")
     if current is not None and not (isinstance(current, str) and current in contexts):
         raise ValueError(f"`current` names {current!r}, which is not a saved context")
-    return SavedContexts(current, contexts)
+    return SavedConnectionContexts(current, contexts)
 
 
 def _parse_context(name: str, entry: Any) -> ConnectionContext:

@@ -20,7 +20,7 @@ if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
 
 
-class Exit(enum.IntEnum):
+class ExitStatus(enum.IntEnum):
     """The exit status of a command."""
 
     OK = 0
@@ -49,7 +49,7 @@ class Exit(enum.IntEnum):
 class CommandError(Exception):
     """An expected failure of a command. The message gives the cause and the next step."""
 
-    def __init__(self, text: str, status: Exit = Exit.FAILED) -> None:
+    def __init__(self, text: str, status: ExitStatus = ExitStatus.FAILED) -> None:
         super().__init__(text)
         self.status = status
 
@@ -61,7 +61,7 @@ def unreadable_file_error(file: object, error: OSError) -> CommandError:
         errno.EISDIR: "name a file",
     }
     return CommandError(
-        f"{file}: {error.strerror}; {advice.get(error.errno or 0, 'check the path')}", Exit.USAGE
+        f"{file}: {error.strerror}; {advice.get(error.errno or 0, 'check the path')}", ExitStatus.USAGE
     )
 
 
@@ -74,49 +74,49 @@ _NO_CONTROLLER = (
 
 
 @functools.cache
-def _error_table() -> tuple[tuple[type[lc.LiftbridgeError], Exit, str], ...]:
+def _error_table() -> tuple[tuple[type[lc.LiftbridgeError], ExitStatus, str], ...]:
     """Return the exit status and advice for each client error class. The first matching row applies.
 
     The advice is empty where the error's own message already includes it.
     """
     return (
-        (lc.TlsError, Exit.DENIED, "check --tls-ca, --tls-cert and --tls-key, or those of the context"),
+        (lc.TlsError, ExitStatus.DENIED, "check --tls-ca, --tls-cert and --tls-key, or those of the context"),
         (
             lc.UnknownOutcomeError,
-            Exit.UNKNOWN_OUTCOME,
+            ExitStatus.UNKNOWN_OUTCOME,
             f"read the end of the stream before sending it again; {_STATUS}",
         ),
-        (lc.UnreachableServerError, Exit.UNAVAILABLE, ""),
-        (lc.UnavailableError, Exit.UNAVAILABLE, f"try again; {_STATUS}"),
-        (lc.DeadlineExceededError, Exit.TIMED_OUT, f"{_STATUS}; if none is, raise --timeout"),
-        (lc.StreamDeletedError, Exit.NOT_FOUND, ""),
-        (lc.CursorsDisabledError, Exit.NOT_FOUND, ""),
-        (lc.NotFoundError, Exit.NOT_FOUND, _LIST_STREAMS),
+        (lc.UnreachableServerError, ExitStatus.UNAVAILABLE, ""),
+        (lc.UnavailableError, ExitStatus.UNAVAILABLE, f"try again; {_STATUS}"),
+        (lc.DeadlineExceededError, ExitStatus.TIMED_OUT, f"{_STATUS}; if none is, raise --timeout"),
+        (lc.StreamDeletedError, ExitStatus.NOT_FOUND, ""),
+        (lc.CursorsDisabledError, ExitStatus.NOT_FOUND, ""),
+        (lc.NotFoundError, ExitStatus.NOT_FOUND, _LIST_STREAMS),
         (
             lc.StreamExistsError,
-            Exit.EXISTS,
+            ExitStatus.EXISTS,
             "choose another name, or accept it with --if-not-exists; `liftbridge stream info` shows it",
         ),
         (
             lc.PermissionDeniedError,
-            Exit.DENIED,
+            ExitStatus.DENIED,
             "ask the server's operator for a rule in its policy, or use another certificate or token",
         ),
-        (lc.PartitionPausedError, Exit.NOT_OPEN, "`liftbridge stream resume STREAM` resumes it"),
+        (lc.PartitionPausedError, ExitStatus.NOT_OPEN, "`liftbridge stream resume STREAM` resumes it"),
         (
             lc.PartitionReadonlyError,
-            Exit.NOT_OPEN,
+            ExitStatus.NOT_OPEN,
             "`liftbridge stream readonly STREAM --off` makes it writable; a mirror has to be promoted",
         ),
-        (lc.MessageTooLargeError, Exit.FAILED, "split it, or raise that limit"),
+        (lc.MessageTooLargeError, ExitStatus.FAILED, "split it, or raise that limit"),
         (
             lc.IncorrectOffsetError,
-            Exit.FAILED,
+            ExitStatus.FAILED,
             "another message was published first; read the newest message before retrying",
         ),
-        (lc.UnsupportedError, Exit.FAILED, "this server is too old for the command"),
-        (lc.UnauthenticatedError, Exit.DENIED, "give a valid token with --token-file, or --tls-cert"),
-        (lc.LogTruncatedError, Exit.FAILED, ""),
+        (lc.UnsupportedError, ExitStatus.FAILED, "this server is too old for the command"),
+        (lc.UnauthenticatedError, ExitStatus.DENIED, "give a valid token with --token-file, or --tls-cert"),
+        (lc.LogTruncatedError, ExitStatus.FAILED, ""),
     )
 
 
@@ -141,7 +141,7 @@ _CAUSES = (
 """Phrases that identify the cause of an error, with the advice for each. The first match applies."""
 
 
-def explain(error: BaseException) -> tuple[Exit, str] | None:
+def explain(error: BaseException) -> tuple[ExitStatus, str] | None:
     """Return the exit status and message for an expected error, or None for a bug that needs a traceback."""
     if isinstance(error, BaseExceptionGroup):
         found = [explain(inner) for inner in error.exceptions]
@@ -149,13 +149,13 @@ def explain(error: BaseException) -> tuple[Exit, str] | None:
     if isinstance(error, CommandError):
         return error.status, str(error)
     if isinstance(error, BackupError):
-        return Exit[error.failure.name], str(error)
+        return ExitStatus[error.failure.name], str(error)
     if isinstance(error, lc.LiftbridgeError):
         for kind, status, advice in _error_table():
             if isinstance(error, kind):
                 return status, _error_text(error, _advice_on(error, advice))
         leaderless = isinstance(error, lc.RpcError) and error.reason == Reason.NO_CONTROLLER
-        return Exit.FAILED, _error_text(error, _NO_CONTROLLER if leaderless else "")
+        return ExitStatus.FAILED, _error_text(error, _NO_CONTROLLER if leaderless else "")
     return None
 
 

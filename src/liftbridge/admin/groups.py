@@ -30,7 +30,7 @@ Members = Mapping[str, Sequence[str]]
 
 
 @dataclass(frozen=True)
-class GroupListing:
+class ConsumerGroupListing:
     """Consumer groups keyed by id, with warnings about information that could not be retrieved."""
 
     groups: Mapping[str, ConsumerGroup]
@@ -38,17 +38,17 @@ class GroupListing:
     warnings: Sequence[str] = ()
 
 
-async def find_groups(client: lc.Client, ids: Sequence[str]) -> GroupListing:
+async def find_groups(client: lc.Client, ids: Sequence[str]) -> ConsumerGroupListing:
     """Return the given groups, or all groups if `ids` is empty."""
     try:
         found = await client.cluster.groups(ids)
     except (lc.UnsupportedError, lc.PermissionDeniedError):
         return await (describe_groups(client, ids) if ids else list_groups(client))
     warnings = [f"groups or positions may be missing: {found.incomplete}"] if found.incomplete else []
-    return GroupListing(found.groups, warnings=warnings)
+    return ConsumerGroupListing(found.groups, warnings=warnings)
 
 
-async def list_groups(client: lc.Client) -> GroupListing:
+async def list_groups(client: lc.Client) -> ConsumerGroupListing:
     """Find all groups with members in the activity stream. Raises CommandError if that stream is disabled."""
     try:
         members = await _members_of_groups(client)
@@ -56,10 +56,12 @@ async def list_groups(client: lc.Client) -> GroupListing:
         text = f"groups cannot be listed: {error}. With its id, `liftbridge group describe ID` shows a group"
         raise CommandError(text, error.status) from error
     groups = await _existing_groups(client, sorted(members))
-    return GroupListing({name: _group(info, members[name], ()) for name, info in sorted(groups.items())})
+    return ConsumerGroupListing(
+        {name: _group(info, members[name], ()) for name, info in sorted(groups.items())}
+    )
 
 
-async def describe_groups(client: lc.Client, ids: Sequence[str]) -> GroupListing:
+async def describe_groups(client: lc.Client, ids: Sequence[str]) -> ConsumerGroupListing:
     """Describe the given groups without the `DescribeGroups` call. Groups without members are omitted."""
     groups = await _existing_groups(client, ids)
     warnings: list[str] = []
@@ -74,7 +76,7 @@ async def describe_groups(client: lc.Client, ids: Sequence[str]) -> GroupListing
         of_group = None if members is None else members.get(name, {})
         positions = await _positions(client, name, of_group, streams, warnings)
         found[name] = _group(info, of_group or {}, positions)
-    return GroupListing(found, members is not None, warnings)
+    return ConsumerGroupListing(found, members is not None, warnings)
 
 
 def _group(info: GroupInfo, members: Members, positions: Sequence[ConsumerPosition]) -> ConsumerGroup:

@@ -8,8 +8,8 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
-from liftbridge.util.user_text import TextError, decode
+from liftbridge.admin.errors import CommandError, ExitStatus
+from liftbridge.util.user_text import TextDecodingError, decode
 
 if TYPE_CHECKING:
     from liftbridge.client import Move
@@ -24,9 +24,9 @@ def read_moves(file: str) -> list[Move]:
     try:
         lines = decode(sys.stdin.buffer.read() if file == "-" else Path(file).read_bytes()).split("\n")
     except OSError as error:
-        raise CommandError(f"{file}: {error.strerror}; check the path", Exit.USAGE) from error
-    except TextError as error:
-        raise CommandError(f"{name}: {error}", Exit.USAGE) from error
+        raise CommandError(f"{file}: {error.strerror}; check the path", ExitStatus.USAGE) from error
+    except TextDecodingError as error:
+        raise CommandError(f"{name}: {error}", ExitStatus.USAGE) from error
     moves = []
     for number, line in enumerate(lines, 1):
         if line.strip():
@@ -34,9 +34,9 @@ def read_moves(file: str) -> list[Move]:
                 moves.append(_move_of(json.loads(line)))
             except (ValueError, KeyError, TypeError, RecursionError) as error:
                 text = f"{name}, line {number}: this is not a valid move; {_MOVE_FORM}"
-                raise CommandError(text, Exit.USAGE) from error
+                raise CommandError(text, ExitStatus.USAGE) from error
     if not moves:
-        raise CommandError(f"{name}: there are no moves in it; {_MOVE_FORM}", Exit.USAGE)
+        raise CommandError(f"{name}: there are no moves in it; {_MOVE_FORM}", ExitStatus.USAGE)
     return moves
 
 

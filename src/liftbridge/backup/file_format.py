@@ -55,7 +55,7 @@ class BackupFileError(BackupError):
     """A file is not a backup, or is damaged or incomplete. The message names the cause and the remedy."""
 
 
-class Writable(Protocol):
+class BinaryDestination(Protocol):
     """A binary destination for a backup, such as a file or a pipe."""
 
     def write(self, data: bytes, /) -> object:
@@ -63,7 +63,7 @@ class Writable(Protocol):
 
 
 class BackupWriter:
-    def __init__(self, file: Writable, magic: bytes = MAGIC, level: int = 3) -> None:
+    def __init__(self, file: BinaryDestination, magic: bytes = MAGIC, level: int = 3) -> None:
         self._file = file
         self._compressor = zstandard.ZstdCompressor(level=level)
         self._file.write(magic + _VERSION.pack(VERSION))

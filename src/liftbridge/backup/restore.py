@@ -25,7 +25,7 @@ from liftbridge.backup.export import Advance
 from liftbridge.backup.file_format import gap_text
 from liftbridge.backup.plan import NextBlock, PlannedStream, RestoreOptions, RestorePlanner
 from liftbridge.backup.reporting import BackupError, BackupReporter
-from liftbridge.backup.selection import MessageSelection
+from liftbridge.backup.selection import RestoreMessageFilter
 from liftbridge.broker.stream_state.kinds import PAGE_BYTES, kind_of
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of, stored_form
 from liftbridge.broker.stream_state.state import ItemKey, by_key, changes, in_batches, limited
@@ -63,7 +63,7 @@ class RestoredStream:
     """
 
     plan: PlannedStream
-    selection: MessageSelection
+    selection: RestoreMessageFilter
     restore_id: bytes = field(default_factory=lambda: secrets.token_bytes(16))
     created: int = 0
     partitions: defaultdict[int, RestoredPartition] = field(
@@ -94,7 +94,7 @@ class RestoreDryRun:
     async def read_messages(self, block: backup_pb2.Block, next_block: NextBlock) -> None:
         """Process the rest of the backup, from the block that the planning returned. Raises BackupError."""
         for name, planned in self.plan.streams.items():
-            selection = MessageSelection(self.plan.choices.until, planned.letters_end)
+            selection = RestoreMessageFilter(self.plan.choices.until, planned.letters_end)
             self.streams[name] = RestoredStream(planned, selection)
         await self._begin()
         while not block.HasField("end"):

@@ -19,7 +19,7 @@ from liftbridge.proto import api_pb2
 from liftbridge.util.words import DEAD_LETTER_HEADER
 
 
-class MessageSelection:
+class RestoreMessageFilter:
     """The filter that decides which messages of one stream are restored.
 
     Arguments:

@@ -40,7 +40,7 @@ class DeliveryTracker:
     @property
     def latency(self) -> LatencyHistogram: ...
 
-class LoadReceiver:
+class BenchmarkReceiver:
     @property
     def messages(self) -> int: ...
     @property
@@ -50,7 +50,7 @@ class LoadReceiver:
     def receive(self, fd: int, messages: int, timeout_ms: int) -> None: ...
     def feed(self, data: Buffer) -> bytes: ...
 
-class GrpcReceiver(LoadReceiver):
+class GrpcReceiver(BenchmarkReceiver):
     @property
     def message_bytes(self) -> int: ...
     @property
@@ -62,12 +62,12 @@ class GrpcReceiver(LoadReceiver):
     @property
     def header_blocks(self) -> list[bytes]: ...
 
-class SubscribeCounter(GrpcReceiver):
+class SubscribeMessageCounter(GrpcReceiver):
     def __init__(self, *, window: int, max_frame: int = 16384, stamped: int = 0) -> None: ...
     @property
     def stamps(self) -> DeliveryTracker: ...
 
-class JetStreamCounter(LoadReceiver):
+class JetStreamMessageCounter(BenchmarkReceiver):
     def __init__(self, *, stamped: int = 0) -> None: ...
     @property
     def stamps(self) -> DeliveryTracker: ...
@@ -79,7 +79,7 @@ class JetStreamCounter(LoadReceiver):
     def answer(self) -> bytes: ...
     def pull(self, request: bytes, batch: int) -> None: ...
 
-class LoadPublisher:
+class BenchmarkPublisher:
     @property
     def acks(self) -> AckTracker: ...
     @property
@@ -95,7 +95,7 @@ class LoadPublisher:
     def run(self, fd: int, silence_ms: int) -> None: ...
     def feed(self, data: Buffer) -> bytes: ...
 
-class NatsPublisher(LoadPublisher):
+class NatsPublisher(BenchmarkPublisher):
     def __init__(
         self,
         template: bytes,
@@ -111,7 +111,7 @@ class NatsPublisher(LoadPublisher):
         acks: str = "envelope",
     ) -> None: ...
 
-class GrpcPublisher(LoadPublisher):
+class GrpcPublisher(BenchmarkPublisher):
     def __init__(
         self,
         template: bytes,

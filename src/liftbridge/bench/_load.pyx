@@ -10,9 +10,11 @@ The included files define these classes:
 * `LatencyHistogram` counts times in the buckets of an HdrHistogram.
 * `AckTracker` tracks outstanding messages, checks that each gets exactly one ack, and records the latency.
 * `DeliveryTracker` tracks which messages of a run were delivered, and records the latency.
-* `LoadReceiver` is the receive loop. `SubscribeCounter` (through `GrpcReceiver`) counts the messages of a gRPC
-  subscription, and `JetStreamCounter` those of a JetStream ordered consumer.
-* `LoadPublisher` is the publish loop, limited by a rate or by a window of outstanding acks. `NatsPublisher` publishes
+* `BenchmarkReceiver` is the receive loop. `SubscribeMessageCounter` (through `GrpcReceiver`) counts the messages of a
+gRPC
+  subscription, and `JetStreamMessageCounter` those of a JetStream ordered consumer.
+* `BenchmarkPublisher` is the publish loop, limited by a rate or by a window of outstanding acks. `NatsPublisher`
+publishes
   through NATS, and `GrpcPublisher` through PublishAsync or unary Publish.
 
 Invariants:

@@ -1,6 +1,6 @@
 # The gRPC publisher: one PublishAsync call for all messages, or one unary call for each.
 
-cdef class PublishResponses(GrpcReceiver):
+cdef class AckResponseParser(GrpcReceiver):
     """The parser of the `PublishResponse` messages that carry a publisher's acks."""
 
     cdef AckTracker acks
@@ -32,8 +32,8 @@ cdef class PublishResponses(GrpcReceiver):
         return self.acks.take_oldest() if ack == NULL else take_ack(self.acks, ack, ack_size)
 
 
-cdef class GrpcPublisher(LoadPublisher):
-    """A `LoadPublisher` whose template is a `PublishRequest` with its gRPC prefix.
+cdef class GrpcPublisher(BenchmarkPublisher):
+    """A `BenchmarkPublisher` whose template is a `PublishRequest` with its gRPC prefix.
 
     The caller has sent the preface and settings. If `headers` is given, each message is its own unary call; otherwise
     the caller has sent the headers of one `PublishAsync` on stream 1. As in gRPC libraries, each message is one DATA
@@ -45,7 +45,7 @@ cdef class GrpcPublisher(LoadPublisher):
         max_frame: SETTINGS_MAX_FRAME_SIZE as the caller has announced it.
     """
 
-    cdef PublishResponses responses
+    cdef AckResponseParser responses
     cdef uint8_t* headers
     cdef size_t headers_size
     cdef bint unary
@@ -56,7 +56,7 @@ cdef class GrpcPublisher(LoadPublisher):
     def __cinit__(
         self, bytes template, *, int64_t receive_window, int64_t max_frame=16384, bytes headers=b"", **other
     ):
-        self.responses = PublishResponses(self.acks, receive_window, max_frame)
+        self.responses = AckResponseParser(self.acks, receive_window, max_frame)
         self.unary = len(headers) > 0
         if self.unary and self.acks.window != 1:
             raise ValueError("unary calls require a window of 1")

@@ -36,7 +36,7 @@ cdef inline uint32_t big_endian(const uint8_t* p) noexcept nogil:
     return (<uint32_t> p[0] << 24) | (<uint32_t> p[1] << 16) | (<uint32_t> p[2] << 8) | p[3]
 
 
-cdef class GrpcReceiver(LoadReceiver):
+cdef class GrpcReceiver(BenchmarkReceiver):
     """The receiving half of an HTTP/2 connection with one gRPC call at a time, starting on stream 1.
 
     It counts the messages of the call. If a subclass sets `whole`, each message is also passed to `take_message`.

@@ -16,7 +16,7 @@ cdef struct Word:
     size_t size
 
 
-cdef class JetStreamCounter(LoadReceiver):
+cdef class JetStreamMessageCounter(BenchmarkReceiver):
     """A counter of the messages of one JetStream ordered consumer. Like the ordered consumers of NATS clients, it
     detects missing messages by the consumer sequence and responds to flow control.
 
@@ -72,7 +72,7 @@ cdef class JetStreamCounter(LoadReceiver):
     cdef check(self, int error):
         if error == REFUSED:
             raise RefusedError(_ERRORS[error], "text", self.detail[:self.detail_size])
-        LoadReceiver.check(self, error)
+        BenchmarkReceiver.check(self, error)
 
     cdef bint waiting(self, int64_t messages) noexcept nogil:
         return self.messages < messages or not self.answered

@@ -23,8 +23,8 @@ cdef uint8_t ENVELOPE_MAGIC[5]
 ENVELOPE_MAGIC[:] = [0xB9, 0x0E, 0x43, 0xB4, 0]
 
 
-cdef class NatsPublisher(LoadPublisher):
-    """A `LoadPublisher` whose template is a whole PUB, payload and line end included.
+cdef class NatsPublisher(BenchmarkPublisher):
+    """A `BenchmarkPublisher` whose template is a whole PUB, payload and line end included.
 
     The caller has sent CONNECT and subscribed to the ack inbox. `acks` selects the ack format:
 

@@ -9,7 +9,7 @@ cdef enum:
     CLOSING
     CLOSED
 
-cdef class LoadPublisher:
+cdef class BenchmarkPublisher:
     """The base of publishers that send `messages` messages on one connection and check their acks.
 
     Each message is `template` with up to two fields patched in. At `serial_at` goes the serial number that identifies

@@ -6,7 +6,7 @@ cdef enum:
     MAX_REPLY = 65536
 
 
-cdef class LoadReceiver:
+cdef class BenchmarkReceiver:
     """The base of subscribers that count received messages. A subclass implements the protocol."""
 
     cdef readonly int64_t messages  # the number of complete messages received

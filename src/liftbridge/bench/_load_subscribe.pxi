@@ -1,6 +1,6 @@
 # A gRPC subscriber that counts messages and optionally measures their latency.
 
-cdef class SubscribeCounter(GrpcReceiver):
+cdef class SubscribeMessageCounter(GrpcReceiver):
     """A counter of the messages of a Subscribe call on stream 1 of an HTTP/2 connection.
 
     Args:

@@ -19,7 +19,7 @@ from liftbridge.bench.errors import BenchError
 from liftbridge.bench.latency import merged, run_figures
 from liftbridge.bench.publishing import PublishResult, publishers
 from liftbridge.bench.report import Run
-from liftbridge.bench.target import Load, Received, Subscriber, Target
+from liftbridge.bench.target import BenchmarkSubscriber, BenchmarkTarget, PublishWorkload, SubscriberResult
 
 SUBSCRIBE_TIMEOUT = 30.0
 POLL_INTERVAL = 0.002
@@ -34,7 +34,7 @@ class DeliveryResult:
     """
 
     published: PublishResult
-    received: list[Received]
+    received: list[SubscriberResult]
     pids: dict[str, int | None]
     used: dict[str, float | None]
     latency: LatencyHistogram = field(compare=False)
@@ -45,7 +45,7 @@ class DeliveryResult:
         ends = [self.published.end_ns, *(one.end_ns for one in self.received)]
         return (max(ends) - self.published.first_ns) / 1e9
 
-    def figures(self, load: Load) -> Run:
+    def figures(self, load: PublishWorkload) -> Run:
         """Return the throughput, CPU and latency figures; `messages_per_second` counts deliveries."""
         count = load.messages * len(self.received)
         generator = self.published.cpu_ns + sum(one.cpu_ns for one in self.received)
@@ -63,7 +63,9 @@ class DeliveryResult:
         return figures | run_figures("ack", self.published.latency)
 
 
-async def deliver(target: Target, load: Load, subscribers: int, window: int, label: str) -> DeliveryResult:
+async def deliver(
+    target: BenchmarkTarget, load: PublishWorkload, subscribers: int, window: int, label: str
+) -> DeliveryResult:
     """Publish to a new stream while subscribers tail it. `window` is their flow-control window in bytes.
 
     Raises BenchError if a message was lost, refused or delivered twice.
@@ -76,9 +78,9 @@ async def deliver(target: Target, load: Load, subscribers: int, window: int, lab
             for _ in range(subscribers)
         ]
         source = await stack.enter_async_context(publishers(target, stream, load))
-        received: list[Received] = []
+        received: list[SubscriberResult] = []
 
-        async def follow(follower: Subscriber) -> None:
+        async def follow(follower: BenchmarkSubscriber) -> None:
             received.append(await follower.follow(stream, load.messages))
 
         async with trio.open_nursery() as watching:
@@ -95,7 +97,7 @@ async def deliver(target: Target, load: Load, subscribers: int, window: int, lab
     return DeliveryResult(published, received, target.server.pids, used, latencies)
 
 
-async def show_received(subscribers: list[Subscriber], messages: int, label: str) -> None:
+async def show_received(subscribers: list[BenchmarkSubscriber], messages: int, label: str) -> None:
     """Show a progress bar until cancelled. Each subscriber is expected to receive `messages` messages."""
 
     def received() -> int:
@@ -104,7 +106,7 @@ async def show_received(subscribers: list[Subscriber], messages: int, label: str
     await common.show_progress(received, messages * len(subscribers), label)
 
 
-async def _until_live(followers: list[Subscriber]) -> None:
+async def _until_live(followers: list[BenchmarkSubscriber]) -> None:
     with trio.move_on_after(SUBSCRIBE_TIMEOUT):
         # Poll, because `live` changes in C threads without the GIL, which cannot set a Trio event.
         while not all(follower.live for follower in followers):  # noqa: ASYNC110

@@ -10,27 +10,27 @@ from __future__ import annotations
 import argparse
 
 from liftbridge.bench import common, delivery, latency, publish, rounds, subscribe
-from liftbridge.bench.report import Figure, Result
-from liftbridge.bench.target import Target
+from liftbridge.bench.report import ReportMetric, WorkloadResult
+from liftbridge.bench.target import BenchmarkTarget
 
 RATE = 10_000.0
 MESSAGES = 100_000
 WINDOW = 1 << 16
 
 TIME_FIGURES = (
-    Figure("server_cpu_us_per_message", "server CPU us/delivery", 3),
-    Figure("nats_cpu_us_per_message", "nats-server CPU us/delivery", 3),
-    Figure("all_cpu_us_per_message", "CPU us/delivery of all servers", 3),
-    Figure("generator_cpu_us_per_message", "load CPU us/delivery", 3),
-    Figure("seconds", "seconds", 3),
+    ReportMetric("server_cpu_us_per_message", "server CPU us/delivery", 3),
+    ReportMetric("nats_cpu_us_per_message", "nats-server CPU us/delivery", 3),
+    ReportMetric("all_cpu_us_per_message", "CPU us/delivery of all servers", 3),
+    ReportMetric("generator_cpu_us_per_message", "load CPU us/delivery", 3),
+    ReportMetric("seconds", "seconds", 3),
 )
 FIGURES = (
     *latency.figures("delivery", "publish to delivery"),
     *latency.figures("ack", "publish to ack"),
-    Figure("published_per_second", "messages/s published"),
-    Figure("messages_per_second", "messages/s delivered"),
+    ReportMetric("published_per_second", "messages/s published"),
+    ReportMetric("messages_per_second", "messages/s delivered"),
     *TIME_FIGURES,
-    Figure("delivered", "messages delivered"),
+    ReportMetric("delivered", "messages delivered"),
 )
 
 
@@ -42,16 +42,16 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     subscribe.add_subscriber_arguments(parser)
 
 
-async def run(options: argparse.Namespace) -> list[Result]:
+async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     return await follow(options, FIGURES)
 
 
-async def follow(options: argparse.Namespace, figures: tuple[Figure, ...]) -> list[Result]:
+async def follow(options: argparse.Namespace, figures: tuple[ReportMetric, ...]) -> list[WorkloadResult]:
     """Run publishers and subscribers concurrently, for this workload and `mixed`. Raises BenchError."""
     rounds.check(options)
     load = publish.load_of(options, stamped=True)
 
-    async def once(target: Target, _: None, label: str, warm_up: bool) -> rounds.Measured:
+    async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.RunMeasurement:
         this = load.only(load.messages // publish.WARM_UP_SHARE) if warm_up else load
         delivered = await delivery.deliver(
             target, this, options.subscribers, options.flow_control_window, label
@@ -59,7 +59,7 @@ async def follow(options: argparse.Namespace, figures: tuple[Figure, ...]) -> li
         latencies = {"delivery": delivered.latency}
         if this.acked:
             latencies["ack"] = delivered.published.latency
-        return rounds.Measured(delivered.figures(this), latencies)
+        return rounds.RunMeasurement(delivered.figures(this), latencies)
 
     settings = publish.settings_of(load) | {"subscribers": options.subscribers}
     return await rounds.measure(options, figures, settings, once, rounds.nothing)

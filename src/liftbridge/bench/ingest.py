@@ -25,18 +25,18 @@ import trio
 from liftbridge.bench import common, publish, rounds
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.publishing import PublishResult, publishers
-from liftbridge.bench.report import Figure, Result
+from liftbridge.bench.report import ReportMetric, WorkloadResult
 from liftbridge.bench.sockets import connect_nats, receive_in_thread
-from liftbridge.bench.target import Load, Target
+from liftbridge.bench.target import BenchmarkTarget, PublishWorkload
 
 WARM_UP_MESSAGES = 100_000
 RECEIVE_BYTES = 1 << 20
 
 FIGURES = (
     *publish.SPEED_FIGURES,
-    Figure("published_seconds", "seconds until NATS had all", 3),
-    Figure("nats_alone_messages_per_second", "messages/s of NATS alone"),
-    Figure("lost", "messages lost"),
+    ReportMetric("published_seconds", "seconds until NATS had all", 3),
+    ReportMetric("nats_alone_messages_per_second", "messages/s of NATS alone"),
+    ReportMetric("lost", "messages lost"),
 )
 
 
@@ -58,9 +58,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
-async def run(options: argparse.Namespace) -> list[Result]:
+async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     rounds.check(options)
-    load = Load(
+    load = PublishWorkload(
         options.messages,
         options.size,
         publishers=options.publishers,
@@ -69,12 +69,12 @@ async def run(options: argparse.Namespace) -> list[Result]:
         rate=options.rate,
     )
 
-    async def once(target: Target, _: None, label: str, warm_up: bool) -> rounds.Measured:
+    async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.RunMeasurement:
         if warm_up:
             return await publish.run_once(target, load.only(WARM_UP_MESSAGES), label)
         alone = None if options.no_ceiling or load.rate else await measure_nats(target, load)
         measured = await publish.run_once(target, load, label)
-        return rounds.Measured({**measured.figures, "nats_alone_messages_per_second": alone})
+        return rounds.RunMeasurement({**measured.figures, "nats_alone_messages_per_second": alone})
 
     settings: dict[str, str | int | bool] = {
         "messages": load.messages,
@@ -87,7 +87,7 @@ async def run(options: argparse.Namespace) -> list[Result]:
     return await rounds.measure(options, FIGURES, settings, once, rounds.nothing)
 
 
-async def measure_nats(target: Target, load: Load) -> float:
+async def measure_nats(target: BenchmarkTarget, load: PublishWorkload) -> float:
     """Measure how fast NATS alone delivers the same messages to a client that discards them.
 
     Returns messages per second, from the first send to the last receipt. Raises BenchError if any are lost.

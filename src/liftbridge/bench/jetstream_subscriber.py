@@ -19,10 +19,10 @@ from contextlib import asynccontextmanager
 import trio
 
 from liftbridge.bench import messages as encoded
-from liftbridge.bench._load import JetStreamCounter, ProtocolError, RefusedError
+from liftbridge.bench._load import JetStreamMessageCounter, ProtocolError, RefusedError
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.sockets import connect, greet
-from liftbridge.bench.target import Received, Subscriber
+from liftbridge.bench.target import BenchmarkSubscriber, SubscriberResult
 
 KINDS = ("push", "pull")
 HEARTBEAT_NS = 5_000_000_000  # the value that NATS clients use for ordered push consumers
@@ -30,13 +30,13 @@ PULL_MESSAGES = 8192
 SILENCE_MS = 30_000
 
 
-class OrderedConsumer(Subscriber):
+class JetStreamSubscriber(BenchmarkSubscriber):
     """A benchmark subscriber that reads through an ordered JetStream consumer."""
 
-    _counter: JetStreamCounter
+    _counter: JetStreamMessageCounter
 
     def __init__(self, connection: socket.socket, inbox: str, kind: str, stamped: int = 0) -> None:
-        super().__init__(connection, JetStreamCounter(stamped=stamped), stamped)
+        super().__init__(connection, JetStreamMessageCounter(stamped=stamped), stamped)
         self._inbox = inbox
         self._kind = kind
 
@@ -48,7 +48,7 @@ class OrderedConsumer(Subscriber):
     def live(self) -> bool:
         return self._counter.answered
 
-    def _receive(self, stream: str, messages: int, *, new: bool) -> Received:
+    def _receive(self, stream: str, messages: int, *, new: bool) -> SubscriberResult:
         counter, fd = self._counter, self._connection.fileno()
         name = f"bench-{secrets.token_hex(4)}"
         cpu = time.thread_time_ns()
@@ -69,7 +69,7 @@ class OrderedConsumer(Subscriber):
         end = time.monotonic_ns()
         cpu = time.thread_time_ns() - cpu
         self._check(messages, whole=not new)
-        return Received(begin, end, cpu, counter.data_bytes, 0)
+        return SubscriberResult(begin, end, cpu, counter.data_bytes, 0)
 
     def _check(self, messages: int, *, whole: bool) -> None:
         counter = self._counter
@@ -112,7 +112,9 @@ class OrderedConsumer(Subscriber):
 
 
 @asynccontextmanager
-async def consumer(nats: tuple[str, int], kind: str, *, stamped: int = 0) -> AsyncIterator[OrderedConsumer]:
+async def consumer(
+    nats: tuple[str, int], kind: str, *, stamped: int = 0
+) -> AsyncIterator[JetStreamSubscriber]:
     """Connect to a nats-server for one ordered consumer. `kind` is one of `KINDS`.
 
     Raises BenchError if the server cannot be reached.
@@ -121,7 +123,7 @@ async def consumer(nats: tuple[str, int], kind: str, *, stamped: int = 0) -> Asy
     subscriptions = f"SUB {inbox}.messages 1\r\nSUB {inbox}.answer 2\r\n".encode()
     connection = await trio.to_thread.run_sync(_connect, nats, subscriptions)
     with connection:
-        yield OrderedConsumer(connection, inbox, kind, stamped)
+        yield JetStreamSubscriber(connection, inbox, kind, stamped)
 
 
 def _connect(nats: tuple[str, int], subscriptions: bytes) -> socket.socket:

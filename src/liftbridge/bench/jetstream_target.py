@@ -27,14 +27,21 @@ from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_subscriber import KINDS, consumer
 from liftbridge.bench.server import NATS_SETTINGS, ServerUnderTest, address, write_settings
 from liftbridge.bench.sockets import CONNECT_SECONDS, connect, greet
-from liftbridge.bench.target import Load, Publisher, PublisherShare, Subscriber, Target, nats_publisher
+from liftbridge.bench.target import (
+    BenchmarkSubscriber,
+    BenchmarkTarget,
+    Publisher,
+    PublisherLoadShare,
+    PublishWorkload,
+    nats_publisher,
+)
 from liftbridge.nats.embedded import EmbeddedNats, EmbeddedNatsError
 
 SYNC_INTERVALS = {"never": "24h", "interval": "50ms", "always": "always"}
 MAX_RESPONSE_BYTES = 1 << 20
 
 
-class JetStreamTarget(Target):
+class JetStreamTarget(BenchmarkTarget):
     """A benchmark target that consists of one nats-server with JetStream."""
 
     name = "jetstream"
@@ -62,7 +69,9 @@ class JetStreamTarget(Target):
         count = int((await self._call(f"STREAM.INFO.{stream}", {}))["state"]["messages"])
         return count, count
 
-    def publisher(self, stream: str, load: Load, share: PublisherShare) -> tuple[socket.socket, Publisher]:
+    def publisher(
+        self, stream: str, load: PublishWorkload, share: PublisherLoadShare
+    ) -> tuple[socket.socket, Publisher]:
         inbox = f"_INBOX.{secrets.token_hex(8)}"
         value = messages.value(load.size, stamped=load.stamped)
         template = messages.plain(stream, inbox, value, load.policy)
@@ -77,7 +86,9 @@ class JetStreamTarget(Target):
             acks="json",
         )
 
-    def subscriber(self, window: int, *, stamped: int = 0) -> AbstractAsyncContextManager[Subscriber]:
+    def subscriber(
+        self, window: int, *, stamped: int = 0
+    ) -> AbstractAsyncContextManager[BenchmarkSubscriber]:
         return consumer(self.server.nats, self._consumer_kind, stamped=stamped)
 
     async def _call(self, method: str, request: dict[str, object]) -> dict[str, Any]:

@@ -12,14 +12,21 @@ from liftbridge.bench import common, messages, replay, streams
 from liftbridge.bench._load import STREAM_ID, GrpcPublisher
 from liftbridge.bench.server import ServerUnderTest
 from liftbridge.bench.sockets import connect
-from liftbridge.bench.target import Load, Publisher, PublisherShare, Subscriber, Target, nats_publisher
+from liftbridge.bench.target import (
+    BenchmarkSubscriber,
+    BenchmarkTarget,
+    Publisher,
+    PublisherLoadShare,
+    PublishWorkload,
+    nats_publisher,
+)
 from liftbridge.protocol import http2
 
 # A publisher's HTTP/2 receive window. Acks are small, so the server never fills it.
 RECEIVE_WINDOW = 16 << 20
 
 
-class LiftbridgeTarget(Target):
+class LiftbridgeTarget(BenchmarkTarget):
     """A Liftbridge server, with a connection to its API."""
 
     name = "liftbridge"
@@ -36,18 +43,22 @@ class LiftbridgeTarget(Target):
         high_watermark, newest = await self._api.offsets(stream)
         return high_watermark + 1, newest + 1
 
-    def publisher(self, stream: str, load: Load, share: PublisherShare) -> tuple[socket.socket, Publisher]:
+    def publisher(
+        self, stream: str, load: PublishWorkload, share: PublisherLoadShare
+    ) -> tuple[socket.socket, Publisher]:
         """Connect a publisher that uses NATS, `PublishAsync`, or the unary `Publish` if the window is 1."""
         value = messages.value(load.size, stamped=load.stamped)
         if load.via not in ("grpc", "async"):
             return self._nats_publisher(stream, load, share, value)
         return self._grpc_publisher(stream, load, share, value)
 
-    def subscriber(self, window: int, *, stamped: int = 0) -> AbstractAsyncContextManager[Subscriber]:
+    def subscriber(
+        self, window: int, *, stamped: int = 0
+    ) -> AbstractAsyncContextManager[BenchmarkSubscriber]:
         return replay.connect(self.server.grpc, window, stamped=stamped)
 
     def _nats_publisher(
-        self, stream: str, load: Load, share: PublisherShare, value: bytes
+        self, stream: str, load: PublishWorkload, share: PublisherLoadShare, value: bytes
     ) -> tuple[socket.socket, Publisher]:
         inbox = f"_INBOX.{secrets.token_hex(8)}"
         if load.via == "plain":
@@ -59,7 +70,7 @@ class LiftbridgeTarget(Target):
         return nats_publisher(self.server.nats, template, load, share, size=size, inbox=inbox)
 
     def _grpc_publisher(
-        self, stream: str, load: Load, share: PublisherShare, value: bytes
+        self, stream: str, load: PublishWorkload, share: PublisherLoadShare, value: bytes
     ) -> tuple[socket.socket, Publisher]:
         unary = load.unary
         template = messages.request(stream, value, load.policy)

@@ -66,7 +66,7 @@ def parser() -> argparse.ArgumentParser:
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run the command line; returns the exit status."""
     options = parser().parse_args(arguments)
-    stop = _StopRequest()
+    stop = _SigtermHandler()
     # Describe the machine before the benchmark runs, so that the load average shows only other programs.
     described = machine.describe()
     try:
@@ -83,7 +83,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     return _verdict(results)
 
 
-class _StopRequest:
+class _SigtermHandler:
     """A SIGTERM handler that cancels the benchmark like Ctrl-C, so its servers and files are cleaned up.
 
     The signal may come twice: `timeout` of coreutils sends it to the process and to its group. The second one
@@ -100,9 +100,11 @@ class _StopRequest:
         self._asked = True
         self._cancel()
 
-    async def run(self, work: Callable[[], Awaitable[list[report.Result]]]) -> list[report.Result]:
+    async def run(
+        self, work: Callable[[], Awaitable[list[report.WorkloadResult]]]
+    ) -> list[report.WorkloadResult]:
         """Run `work`. Raises KeyboardInterrupt if the signal arrives before it finishes."""
-        results: list[report.Result] = []
+        results: list[report.WorkloadResult] = []
         token = trio.lowlevel.current_trio_token()
         with trio.CancelScope() as scope:
             self._cancel = lambda: token.run_sync_soon(scope.cancel)
@@ -114,7 +116,7 @@ class _StopRequest:
         return results
 
 
-def _verdict(results: Sequence[report.Result]) -> int:
+def _verdict(results: Sequence[report.WorkloadResult]) -> int:
     # Only messages lost by the first target fail the command. Losses of a compared system are just reported.
     ours = [
         result for result in results if result.settings.get("target") == results[0].settings.get("target")

@@ -27,7 +27,7 @@ _ANY_OFFSET = -1
 
 
 @dataclass(frozen=True)
-class Template:
+class MessageTemplate:
     """An encoded message, with the positions of its serial number and timestamp (-1 if it has none)."""
 
     data: bytes
@@ -46,7 +46,7 @@ def value(size: int, *, stamped: bool) -> bytes:
     return _STAMP + letters[STAMP_BYTES:] if stamped else letters
 
 
-def envelope(subject: str, inbox: str, value: bytes, policy: str) -> Template:
+def envelope(subject: str, inbox: str, value: bytes, policy: str) -> MessageTemplate:
     """Return a NATS PUB with a publish envelope, whose ack has the serial number as correlation id."""
     acked = policy != "none"
     message = api_pb2.Message(
@@ -59,7 +59,7 @@ def envelope(subject: str, inbox: str, value: bytes, policy: str) -> Template:
     return _template(nats_pub(subject, _ENVELOPE_HEADER + message.SerializeToString()))
 
 
-def plain(subject: str, inbox: str, value: bytes, policy: str) -> Template:
+def plain(subject: str, inbox: str, value: bytes, policy: str) -> MessageTemplate:
     """Return a NATS PUB with only the value. Its reply subject ends with the message's serial number.
 
     Without acks, the value begins with the serial number if there is room, so that all values differ.
@@ -71,7 +71,7 @@ def plain(subject: str, inbox: str, value: bytes, policy: str) -> Template:
     return _template(nats_pub(subject, value))
 
 
-def request(stream: str, value: bytes, policy: str) -> Template:
+def request(stream: str, value: bytes, policy: str) -> MessageTemplate:
     """Return a `PublishRequest` with its gRPC prefix, whose correlation id is the serial number."""
     message = api_pb2.PublishRequest(
         stream=stream,
@@ -114,5 +114,5 @@ def nats_pub(subject: str, payload: bytes, reply: str = "") -> bytes:
     return f"PUB {subject} {reply + ' ' if reply else ''}{len(payload)}\r\n".encode() + payload + b"\r\n"
 
 
-def _template(data: bytes) -> Template:
-    return Template(data, data.find(_SERIAL.encode()), data.find(_STAMP))
+def _template(data: bytes) -> MessageTemplate:
+    return MessageTemplate(data, data.find(_SERIAL.encode()), data.find(_STAMP))

@@ -9,17 +9,17 @@ from __future__ import annotations
 import argparse
 
 from liftbridge.bench import common, e2e, latency, publish, rounds, subscribe
-from liftbridge.bench.report import Figure, Result
+from liftbridge.bench.report import ReportMetric, WorkloadResult
 
 MESSAGES = 500_000
 
 FIGURES = (
-    Figure("published_per_second", "messages/s published"),
-    Figure("messages_per_second", "messages/s delivered, all"),
-    Figure("megabytes_per_second", "MB/s of payload delivered", 1),
+    ReportMetric("published_per_second", "messages/s published"),
+    ReportMetric("messages_per_second", "messages/s delivered, all"),
+    ReportMetric("megabytes_per_second", "MB/s of payload delivered", 1),
     *e2e.TIME_FIGURES,
-    Figure("acks", "acks"),
-    Figure("delivered", "messages delivered"),
+    ReportMetric("acks", "acks"),
+    ReportMetric("delivered", "messages delivered"),
     *latency.figures("ack", "publish to ack"),
     *latency.figures("delivery", "publish to delivery"),
 )
@@ -33,5 +33,5 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     subscribe.add_subscriber_arguments(parser, subscribers=4)
 
 
-async def run(options: argparse.Namespace) -> list[Result]:
+async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     return await e2e.follow(options, FIGURES)

@@ -33,7 +33,9 @@ def check(options: argparse.Namespace) -> None:
             raise BenchError(f"{Path(name).parent} is no directory; create it, or write elsewhere")
 
 
-def write(options: argparse.Namespace, machine: Mapping[str, str], results: Sequence[report.Result]) -> None:
+def write(
+    options: argparse.Namespace, machine: Mapping[str, str], results: Sequence[report.WorkloadResult]
+) -> None:
     """Write the results as the options say. Raises OSError."""
     if options.json:
         print(json.dumps(report.as_json(options.command, machine, results), indent=2))
@@ -53,7 +55,7 @@ def write(options: argparse.Namespace, machine: Mapping[str, str], results: Sequ
 
 
 def write_csv(
-    file: TextIO, command: str, machine: Mapping[str, str], results: Sequence[report.Result]
+    file: TextIO, command: str, machine: Mapping[str, str], results: Sequence[report.WorkloadResult]
 ) -> None:
     """Write a line for each run with its settings and all figures."""
     rows = [

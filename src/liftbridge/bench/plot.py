@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import Any
 
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.report import Result
+from liftbridge.bench.report import WorkloadResult
 
 _INCHES = (8.0, 4.5)
 _THROUGHPUT = "messages_per_second"
@@ -26,7 +26,7 @@ def check(path: Path) -> None:
         raise BenchError("--plot needs matplotlib: run `pip install '.[bench]'` in the repository")
 
 
-def draw(path: Path, command: str, machine: Mapping[str, str], results: Sequence[Result]) -> None:
+def draw(path: Path, command: str, machine: Mapping[str, str], results: Sequence[WorkloadResult]) -> None:
     """Draw results into a file."""
     from matplotlib.backends.backend_agg import FigureCanvasAgg  # noqa: F401  # no display is needed
     from matplotlib.figure import Figure
@@ -46,7 +46,7 @@ def draw(path: Path, command: str, machine: Mapping[str, str], results: Sequence
     figure.savefig(path, dpi=150)
 
 
-def _draw_latencies(axes: Any, results: Sequence[Result]) -> None:
+def _draw_latencies(axes: Any, results: Sequence[WorkloadResult]) -> None:
     """Plot latency by percentile, on an axis with equal spacing for 90, 99, 99.9 and so on."""
     for result in results:
         for name, points in result.curves.items():
@@ -62,7 +62,7 @@ def _draw_latencies(axes: Any, results: Sequence[Result]) -> None:
     axes.legend(fontsize=7)
 
 
-def _draw_throughput(axes: Any, results: Sequence[Result]) -> None:
+def _draw_throughput(axes: Any, results: Sequence[WorkloadResult]) -> None:
     """Plot the median of each result, with a line from the smallest to the largest value."""
     shown = [(result, speeds) for result in results if (speeds := _speeds(result))]
     medians = [speeds["median"] for _, speeds in shown]
@@ -76,11 +76,11 @@ def _draw_throughput(axes: Any, results: Sequence[Result]) -> None:
     axes.grid(visible=True, axis="y", alpha=0.3)
 
 
-def _speeds(result: Result) -> dict[str, float] | None:
+def _speeds(result: WorkloadResult) -> dict[str, float] | None:
     keys = {figure.key for figure in result.figures}
     return result.summary(_THROUGHPUT) if _THROUGHPUT in keys else None
 
 
-def _label(result: Result) -> str:
+def _label(result: WorkloadResult) -> str:
     settings = result.settings
     return ", ".join(str(settings[name]) for name in ("target", "via", "sync") if name in settings)

@@ -21,8 +21,8 @@ from liftbridge.bench.cpu import CpuMeter, cpu_figures
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.messages import POLICIES
 from liftbridge.bench.publishing import PublisherGroup, PublishResult, publishers
-from liftbridge.bench.report import Figure, Result
-from liftbridge.bench.target import Load, Target
+from liftbridge.bench.report import ReportMetric, WorkloadResult
+from liftbridge.bench.target import BenchmarkTarget, PublishWorkload
 from liftbridge.util.progress import ProgressBar
 
 DEFAULT_WINDOW = 1024
@@ -38,18 +38,18 @@ SYNCHRONOUS_MESSAGES = 20_000
 WARM_UP_SHARE = 10
 
 SPEED_FIGURES = (
-    Figure("messages_per_second", "messages/s"),
-    Figure("megabytes_per_second", "MB/s of payload", 1),
-    Figure("server_cpu_us_per_message", "server CPU us/message", 3),
-    Figure("nats_cpu_us_per_message", "nats-server CPU us/message", 3),
-    Figure("all_cpu_us_per_message", "CPU us/message of all servers", 3),
-    Figure("generator_cpu_us_per_message", "publisher CPU us/message", 3),
-    Figure("seconds", "seconds", 3),
+    ReportMetric("messages_per_second", "messages/s"),
+    ReportMetric("megabytes_per_second", "MB/s of payload", 1),
+    ReportMetric("server_cpu_us_per_message", "server CPU us/message", 3),
+    ReportMetric("nats_cpu_us_per_message", "nats-server CPU us/message", 3),
+    ReportMetric("all_cpu_us_per_message", "CPU us/message of all servers", 3),
+    ReportMetric("generator_cpu_us_per_message", "publisher CPU us/message", 3),
+    ReportMetric("seconds", "seconds", 3),
 )
 FIGURES = (
     *SPEED_FIGURES,
-    Figure("acks", "acks"),
-    Figure("lost", "messages lost"),
+    ReportMetric("acks", "acks"),
+    ReportMetric("lost", "messages lost"),
     *latency.figures("ack", "ack latency"),
 )
 
@@ -101,16 +101,16 @@ def add_rate(parser: argparse.ArgumentParser, without: str, rate: float = 0.0) -
     )
 
 
-def rate_of(load: Load) -> str:
+def rate_of(load: PublishWorkload) -> str:
     """Return the description of a load's rate."""
     if load.rate:
         return f"{load.rate:,.0f}/s, open loop"
     return "closed loop" if load.acked else "as fast as it is taken"
 
 
-def load_of(options: argparse.Namespace, *, stamped: bool = False) -> Load:
+def load_of(options: argparse.Namespace, *, stamped: bool = False) -> PublishWorkload:
     default = SYNCHRONOUS_MESSAGES if options.window == 1 else PIPELINED_MESSAGES
-    return Load(
+    return PublishWorkload(
         messages=default if options.messages is None else options.messages,
         size=options.size,
         publishers=options.publishers,
@@ -122,7 +122,7 @@ def load_of(options: argparse.Namespace, *, stamped: bool = False) -> Load:
     )
 
 
-def settings_of(load: Load) -> dict[str, str | int | bool]:
+def settings_of(load: PublishWorkload) -> dict[str, str | int | bool]:
     return {
         "via": load.via,
         "acks": load.policy,
@@ -135,22 +135,22 @@ def settings_of(load: Load) -> dict[str, str | int | bool]:
     }
 
 
-async def run(options: argparse.Namespace) -> list[Result]:
+async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     rounds.check(options)
     return await measure(options)
 
 
-async def measure(options: argparse.Namespace, targets: rounds.Targets | None = None) -> list[Result]:
+async def measure(options: argparse.Namespace, targets: rounds.Targets | None = None) -> list[WorkloadResult]:
     """Run the publish workload. `targets` is passed to `rounds.measure`."""
     load = load_of(options)
 
-    async def once(target: Target, _: None, label: str, warm_up: bool) -> rounds.Measured:
+    async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.RunMeasurement:
         return await run_once(target, load.only(load.messages // WARM_UP_SHARE) if warm_up else load, label)
 
     return await rounds.measure(options, FIGURES, settings_of(load), once, rounds.nothing, targets)
 
 
-async def run_once(target: Target, load: Load, label: str) -> rounds.Measured:
+async def run_once(target: BenchmarkTarget, load: PublishWorkload, label: str) -> rounds.RunMeasurement:
     """Publish to a new stream. Raises BenchError."""
     async with target.stream() as stream, publishers(target, stream, load) as source:
         cpu = CpuMeter(target.server.pids)
@@ -176,17 +176,17 @@ async def run_once(target: Target, load: Load, label: str) -> rounds.Measured:
         "lost": load.messages - stored,
     }
     figures |= latency.run_figures("ack", published.latency)
-    return rounds.Measured(figures, {"ack": published.latency} if load.acked else {})
+    return rounds.RunMeasurement(figures, {"ack": published.latency} if load.acked else {})
 
 
-async def store(target: Target, stream: str, load: Load, label: str) -> None:
+async def store(target: BenchmarkTarget, stream: str, load: PublishWorkload, label: str) -> None:
     """Fill an empty stream and wait for the acks, without measuring. Raises BenchError."""
     async with publishers(target, stream, load) as source:
         await watched(source, load, label)
     await check_stored(target, stream, load.messages, load.messages)
 
 
-async def watched(source: PublisherGroup, load: Load, label: str) -> PublishResult:
+async def watched(source: PublisherGroup, load: PublishWorkload, label: str) -> PublishResult:
     """Publish with a progress bar. Raises BenchError."""
     async with trio.open_nursery() as nursery:
         nursery.start_soon(common.show_progress, lambda: source.done, load.messages, label)
@@ -195,7 +195,7 @@ async def watched(source: PublisherGroup, load: Load, label: str) -> PublishResu
     return published
 
 
-async def wait_stored(target: Target, stream: str, messages: int, label: str) -> tuple[int, int]:
+async def wait_stored(target: BenchmarkTarget, stream: str, messages: int, label: str) -> tuple[int, int]:
     """Wait until all published messages are committed, or no more are stored.
 
     Returns the number of committed messages, and when that count was first seen, in monotonic ns.
@@ -218,7 +218,7 @@ async def wait_stored(target: Target, stream: str, messages: int, label: str) ->
     return stored, changed
 
 
-async def check_stored(target: Target, stream: str, messages: int, committed: int) -> None:
+async def check_stored(target: BenchmarkTarget, stream: str, messages: int, committed: int) -> None:
     """Raise BenchError unless the server has stored every committed message once."""
     stored = (await target.stored(stream))[1]
     if stored > messages or stored < committed:

@@ -15,7 +15,7 @@ from liftbridge.bench.errors import BenchError
 from liftbridge.bench.latency import merged
 from liftbridge.bench.replay import grpc_status
 from liftbridge.bench.sockets import receive_in_thread
-from liftbridge.bench.target import Load, Publisher, Target
+from liftbridge.bench.target import BenchmarkTarget, Publisher, PublishWorkload
 from liftbridge.proto import api_pb2
 
 SILENCE_MS = 30_000
@@ -46,7 +46,10 @@ class PublisherGroup:
     """The connected publishers of one load."""
 
     def __init__(
-        self, target: Target, load: Load, members: Sequence[tuple[socket.socket, Publisher]]
+        self,
+        target: BenchmarkTarget,
+        load: PublishWorkload,
+        members: Sequence[tuple[socket.socket, Publisher]],
     ) -> None:
         self._target = target
         self._load = load
@@ -87,7 +90,7 @@ class PublisherGroup:
             raise BenchError("the acks of different messages have the same offset, or offsets are missing")
 
 
-def _running(publisher: Publisher, connection: socket.socket, load: Load) -> Callable[[], None]:
+def _running(publisher: Publisher, connection: socket.socket, load: PublishWorkload) -> Callable[[], None]:
     def run() -> None:
         try:
             publisher.run(connection.fileno(), SILENCE_MS)
@@ -124,7 +127,9 @@ def explain(refused: RefusedError, publisher: Publisher) -> str:
 
 
 @asynccontextmanager
-async def publishers(target: Target, stream: str, load: Load) -> AsyncIterator[PublisherGroup]:
+async def publishers(
+    target: BenchmarkTarget, stream: str, load: PublishWorkload
+) -> AsyncIterator[PublisherGroup]:
     """Connect the publishers of a load for the duration of the `async with` block. Raises BenchError."""
     members: list[tuple[socket.socket, Publisher]] = []
     try:

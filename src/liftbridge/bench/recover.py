@@ -17,8 +17,8 @@ from liftbridge.bench import common, disk, publish, server, streams
 from liftbridge.bench.cpu import cpu_seconds
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.liftbridge_target import LiftbridgeTarget
-from liftbridge.bench.report import Figure, Result, Run
-from liftbridge.bench.target import Load
+from liftbridge.bench.report import ReportMetric, Run, WorkloadResult
+from liftbridge.bench.target import PublishWorkload
 from liftbridge.util.progress import ProgressBar
 
 GIB = 1 << 30
@@ -26,14 +26,14 @@ START_SECONDS = 600.0
 FILL_WINDOW = 8192
 
 FIGURES = (
-    Figure("gib_per_second", "GiB/s", 3),
-    Figure("cpu_seconds_per_gib", "server CPU s/GiB", 3),
-    Figure("seconds", "seconds until it serves", 3),
-    Figure("cpu_seconds", "CPU seconds until then", 3),
-    Figure("empty_seconds", "seconds without data", 3),
-    Figure("empty_cpu_seconds", "CPU seconds without data", 3),
-    Figure("gib", "GiB in the log", 3),
-    Figure("lost", "messages lost"),
+    ReportMetric("gib_per_second", "GiB/s", 3),
+    ReportMetric("cpu_seconds_per_gib", "server CPU s/GiB", 3),
+    ReportMetric("seconds", "seconds until it serves", 3),
+    ReportMetric("cpu_seconds", "CPU seconds until then", 3),
+    ReportMetric("empty_seconds", "seconds without data", 3),
+    ReportMetric("empty_cpu_seconds", "CPU seconds without data", 3),
+    ReportMetric("gib", "GiB in the log", 3),
+    ReportMetric("lost", "messages lost"),
 )
 
 
@@ -46,7 +46,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--scan", action="store_true", help="remove index files first, so that all is read")
 
 
-async def run(options: argparse.Namespace) -> list[Result]:
+async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     if options.server is not None:
         raise BenchError("`recover` kills and restarts its own server, so it takes no --server")
     common.check_data_dir(options)
@@ -65,7 +65,7 @@ async def run(options: argparse.Namespace) -> list[Result]:
         "partitions": 1,
         "index files": "removed" if options.scan else "kept",
     }
-    return [Result(settings, FIGURES, runs, speed)]
+    return [WorkloadResult(settings, FIGURES, runs, speed)]
 
 
 async def _fill(directory: Path, messages: int, size: int) -> str:
@@ -73,7 +73,7 @@ async def _fill(directory: Path, messages: int, size: int) -> str:
     async with server.run(directory, "never") as life, streams.connect(life.server) as api:
         target = LiftbridgeTarget(life.server, api)
         stream = await api.create()
-        load = Load(messages=messages, size=size, window=FILL_WINDOW)
+        load = PublishWorkload(messages=messages, size=size, window=FILL_WINDOW)
         await publish.store(target, stream, load, "filling the log")
         await life.kill()
     return stream

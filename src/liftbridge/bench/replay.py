@@ -17,10 +17,10 @@ from hpack import Decoder, HPACKError
 
 from liftbridge.bench import messages as encoded
 from liftbridge.bench import sockets
-from liftbridge.bench._load import STREAM_ID, ProtocolError, SubscribeCounter
+from liftbridge.bench._load import STREAM_ID, ProtocolError, SubscribeMessageCounter
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.sockets import receive_in_thread
-from liftbridge.bench.target import Received, Subscriber
+from liftbridge.bench.target import BenchmarkSubscriber, SubscriberResult
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import message_frame
@@ -30,13 +30,13 @@ SILENCE_MS = 30_000
 RESOURCE_EXHAUSTED = 8  # the gRPC status of a subscription that has reached its stop position
 
 
-class Replay(Subscriber):
+class LiftbridgeSubscriber(BenchmarkSubscriber):
     """A benchmark subscriber that reads one Liftbridge subscription over raw HTTP/2."""
 
-    _counter: SubscribeCounter
+    _counter: SubscribeMessageCounter
 
     def __init__(self, connection: socket.socket, authority: str, window: int, stamped: int = 0) -> None:
-        counter = SubscribeCounter(window=window, max_frame=http2.DEFAULT_FRAME_SIZE, stamped=stamped)
+        counter = SubscribeMessageCounter(window=window, max_frame=http2.DEFAULT_FRAME_SIZE, stamped=stamped)
         super().__init__(connection, counter, stamped)
         self._authority = authority
         connection.sendall(encoded.opening(window))
@@ -50,17 +50,17 @@ class Replay(Subscriber):
     def live(self) -> bool:
         return self._counter.messages > 0
 
-    async def subscribe(self, request: api_pb2.SubscribeRequest, messages: int) -> Received:
+    async def subscribe(self, request: api_pb2.SubscribeRequest, messages: int) -> SubscriberResult:
         """Like `run`, for any subscription that reaches its stop position after `messages` messages."""
         return await receive_in_thread(self._connection, lambda: self._count(request, messages, ends=True))
 
-    def _receive(self, stream: str, messages: int, *, new: bool) -> Received:
+    def _receive(self, stream: str, messages: int, *, new: bool) -> SubscriberResult:
         request = api_pb2.SubscribeRequest(stream=stream, startPosition=api_pb2.NEW_ONLY)
         if not new:
             request.startPosition, request.stopPosition = api_pb2.EARLIEST, api_pb2.STOP_LATEST
         return self._count(request, messages, ends=not new)
 
-    def _count(self, request: api_pb2.SubscribeRequest, messages: int, *, ends: bool) -> Received:
+    def _count(self, request: api_pb2.SubscribeRequest, messages: int, *, ends: bool) -> SubscriberResult:
         counter, expected = self._counter, messages + 1
         fd = self._connection.fileno()
         cpu = time.thread_time_ns()
@@ -78,7 +78,7 @@ class Replay(Subscriber):
             self._check_end(expected)
         else:
             self._check_stamps(messages)
-        return Received(start, end, cpu, counter.data_bytes, counter.data_frames)
+        return SubscriberResult(start, end, cpu, counter.data_bytes, counter.data_frames)
 
     def _check_end(self, expected: int) -> None:
         counter = self._counter
@@ -92,7 +92,9 @@ class Replay(Subscriber):
 
 
 @asynccontextmanager
-async def connect(server: tuple[str, int], window: int, *, stamped: int = 0) -> AsyncIterator[Replay]:
+async def connect(
+    server: tuple[str, int], window: int, *, stamped: int = 0
+) -> AsyncIterator[LiftbridgeSubscriber]:
     """Connect to the gRPC API of a server for one subscription. `window` is the flow-control window.
 
     Raises BenchError if the server cannot be reached.
@@ -104,7 +106,7 @@ async def connect(server: tuple[str, int], window: int, *, stamped: int = 0) -> 
         raise BenchError(f"no server answers at {host}:{port}: {error}") from error
     with connection:
         connection.settimeout(None)  # the C receive loop needs a blocking socket and has its own timeout
-        yield Replay(connection, f"{host}:{port}", window, stamped)
+        yield LiftbridgeSubscriber(connection, f"{host}:{port}", window, stamped)
 
 
 def grpc_status(header_blocks: list[bytes]) -> tuple[int | None, str]:

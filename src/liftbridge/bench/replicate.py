@@ -22,9 +22,9 @@ from liftbridge.bench import common, publish, rounds, streams
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_cluster import jetstream_cluster
 from liftbridge.bench.liftbridge_target import LiftbridgeTarget
-from liftbridge.bench.report import Result
+from liftbridge.bench.report import WorkloadResult
 from liftbridge.bench.server import ServerUnderTest, own_cluster
-from liftbridge.bench.target import Target
+from liftbridge.bench.target import BenchmarkTarget
 from liftbridge.proto import api_pb2
 
 SERVERS = 3
@@ -73,14 +73,14 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.set_defaults(messages=None, ack_policy="all")
 
 
-async def run(options: argparse.Namespace) -> list[Result]:
+async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     if options.server is not None:
         raise BenchError("replicate runs servers of its own, so it takes no --server")
     return await publish.measure(options, _targets)
 
 
 @asynccontextmanager
-async def _targets(options: argparse.Namespace, sync: str) -> AsyncIterator[list[Target]]:
+async def _targets(options: argparse.Namespace, sync: str) -> AsyncIterator[list[BenchmarkTarget]]:
     common.check_data_dir(options)
     async with own_cluster(sync, options.data_dir, SERVERS) as server, AsyncExitStack() as stack:
         apis = {

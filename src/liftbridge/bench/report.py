@@ -19,7 +19,7 @@ Settings = Mapping[str, str | int | bool]
 
 
 @dataclass(frozen=True)
-class Figure:
+class ReportMetric:
     """A measured value: its key in a run, its label, and a sensible number of decimals."""
 
     key: str
@@ -31,7 +31,7 @@ class Figure:
 
 
 @dataclass(frozen=True)
-class Result:
+class WorkloadResult:
     """One or several runs of a workload under the same settings.
 
     `figures` are in the order of display. `curves` maps each kind of latency to its (percentile,
@@ -39,7 +39,7 @@ class Result:
     """
 
     settings: Settings
-    figures: Sequence[Figure]
+    figures: Sequence[ReportMetric]
     runs: Sequence[Run]
     disk: Mapping[str, float] = field(default_factory=dict)
     curves: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)
@@ -53,7 +53,7 @@ class Result:
         return {"median": statistics.median(known), "min": min(known), "max": max(known)}
 
 
-def ratios(results: Sequence[Result]) -> list[dict[str, object]]:
+def ratios(results: Sequence[WorkloadResult]) -> list[dict[str, object]]:
     """Return how the first target compares with each other one, under each sync policy.
 
     Each comparison has the keys `target`, `against`, `sync` and `ratios`. `ratios` maps each figure to the
@@ -74,7 +74,7 @@ def ratios(results: Sequence[Result]) -> list[dict[str, object]]:
     ]
 
 
-def _ratios(first: Result, other: Result) -> dict[str, float]:
+def _ratios(first: WorkloadResult, other: WorkloadResult) -> dict[str, float]:
     """Divide the median of `first` by that of `other`, for each figure that both results have."""
     found = {}
     for figure in first.figures:
@@ -84,7 +84,7 @@ def _ratios(first: Result, other: Result) -> dict[str, float]:
     return found
 
 
-def ratio_table(results: Sequence[Result]) -> str:
+def ratio_table(results: Sequence[WorkloadResult]) -> str:
     """Format the ratios between targets as text. Returns "" if there is nothing to compare."""
     labels = {figure.key: figure.label for result in results for figure in result.figures}
     lines = []
@@ -103,7 +103,7 @@ def percentile(values: Sequence[float], percent: float) -> float:
     return ordered[max(0, math.ceil(len(ordered) * percent / 100) - 1)]
 
 
-def as_json(command: str, machine: Mapping[str, str], results: Sequence[Result]) -> dict[str, object]:
+def as_json(command: str, machine: Mapping[str, str], results: Sequence[WorkloadResult]) -> dict[str, object]:
     """Return all results and their context, ready for `json.dumps`."""
     return {
         "format": FORMAT_VERSION,
@@ -136,7 +136,7 @@ def header(command: str, machine: Mapping[str, str]) -> str:
     )
 
 
-def table(result: Result) -> str:
+def table(result: WorkloadResult) -> str:
     """Return the figures of one result, one line each."""
     lines = [
         ", ".join(f"{name.replace('_', ' ')} {_setting(value)}" for name, value in result.settings.items())

@@ -17,12 +17,12 @@ from liftbridge.bench._load import LatencyHistogram
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_target import jetstream
 from liftbridge.bench.liftbridge_target import liftbridge
-from liftbridge.bench.report import Figure, Result, Run, Settings
-from liftbridge.bench.target import Target
+from liftbridge.bench.report import ReportMetric, Run, Settings, WorkloadResult
+from liftbridge.bench.target import BenchmarkTarget
 
 
 @dataclass(frozen=True)
-class Measured:
+class RunMeasurement:
     """The figures of one run, and its latency histograms by kind."""
 
     figures: Run
@@ -34,28 +34,28 @@ T = TypeVar("T")
 OTHERS = {"jetstream": jetstream}
 """The servers that a workload can run against, by their names on the command line."""
 
-Once = Callable[[Target, T, str, bool], Awaitable[Measured]]
+Once = Callable[[BenchmarkTarget, T, str, bool], Awaitable[RunMeasurement]]
 """One run of a workload, given the target, the result of `prepare`, a label, and whether it is a warm-up."""
 
 
-Targets = Callable[[argparse.Namespace, str], AbstractAsyncContextManager[list[Target]]]
+Targets = Callable[[argparse.Namespace, str], AbstractAsyncContextManager[list[BenchmarkTarget]]]
 """A context manager factory that starts the targets with a given sync policy."""
 
 
 @asynccontextmanager
-async def nothing(target: Target) -> AsyncIterator[None]:
+async def nothing(target: BenchmarkTarget) -> AsyncIterator[None]:
     """Prepare nothing, for workloads that need no preparation."""
     yield
 
 
 async def measure(
     options: argparse.Namespace,
-    figures: Sequence[Figure],
+    figures: Sequence[ReportMetric],
     settings: Settings,
     once: Once[T],
-    prepare: Callable[[Target], AbstractAsyncContextManager[T]],
+    prepare: Callable[[BenchmarkTarget], AbstractAsyncContextManager[T]],
     targets: Targets | None = None,
-) -> list[Result]:
+) -> list[WorkloadResult]:
     """Run a workload as often as the options say. Returns a result for each sync policy and target.
 
     Args:
@@ -72,7 +72,7 @@ async def measure(
             prepared = [(target, await stack.enter_async_context(prepare(target))) for target in running]
             for target, ready in prepared:
                 await once(target, ready, f"warm-up, {target.name}", True)
-            rounds: list[list[Measured]] = [[] for _ in range(options.repeat)]
+            rounds: list[list[RunMeasurement]] = [[] for _ in range(options.repeat)]
             for number, measured in enumerate(rounds, 1):
                 for target, ready in prepared:
                     label = f"{options.command}, {target.name}, sync {target.server.sync}"
@@ -83,7 +83,9 @@ async def measure(
                 setting = {"target": target.name, "sync": target.server.sync, **settings}
                 if target.via is not None:
                     setting["via"] = target.via
-                results.append(Result(setting, figures, [run.figures for run in runs], disk, _curves(runs)))
+                results.append(
+                    WorkloadResult(setting, figures, [run.figures for run in runs], disk, _curves(runs))
+                )
     return results
 
 
@@ -103,16 +105,16 @@ def check(options: argparse.Namespace) -> None:
 
 
 @asynccontextmanager
-async def compared(options: argparse.Namespace, sync: str) -> AsyncIterator[list[Target]]:
+async def compared(options: argparse.Namespace, sync: str) -> AsyncIterator[list[BenchmarkTarget]]:
     """Start all targets for the block. Raises BenchError."""
     async with AsyncExitStack() as stack:
-        running: list[Target] = [await stack.enter_async_context(liftbridge(options, sync))]
+        running: list[BenchmarkTarget] = [await stack.enter_async_context(liftbridge(options, sync))]
         for name in getattr(options, "against", None) or ():
             running.append(await stack.enter_async_context(OTHERS[name](options, sync)))  # noqa: PERF401
         yield running
 
 
-def _curves(runs: Sequence[Measured]) -> dict[str, Sequence[tuple[float, float]]]:
+def _curves(runs: Sequence[RunMeasurement]) -> dict[str, Sequence[tuple[float, float]]]:
     return {
         name: latency.curve(latency.merged(run.latencies[name] for run in runs)) for name in runs[0].latencies
     }

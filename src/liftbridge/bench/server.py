@@ -23,7 +23,7 @@ import trio
 
 from liftbridge.bench.errors import BenchError
 from liftbridge.nats.embedded import MAX_PENDING_BYTES, WRITE_DEADLINE_SECONDS
-from liftbridge.util.launcher import COMMAND, Readiness
+from liftbridge.util.launcher import COMMAND, ServerReadinessListener
 from liftbridge.util.processes import OWN_GROUP
 
 START_SECONDS = 30.0
@@ -108,11 +108,11 @@ async def own_cluster(sync: str, parent: Path, count: int) -> AsyncIterator[Serv
             yield replace(first.server, others=tuple(others))
 
 
-class Life:
+class RunningServerProcess:
     """A running server process that the benchmark has started. It became ready after `start_seconds`."""
 
     def __init__(
-        self, process: trio.Process, log: ServerLog, server: ServerUnderTest, start_seconds: float
+        self, process: trio.Process, log: ServerOutputReader, server: ServerUnderTest, start_seconds: float
     ) -> None:
         self.server = server
         self.start_seconds = start_seconds
@@ -134,7 +134,7 @@ async def run(
     *,
     joins: str = "",
     more: Mapping[str, object] | None = None,
-) -> AsyncIterator[Life]:
+) -> AsyncIterator[RunningServerProcess]:
     """Run a server while the block is active. `directory` may hold the data of an earlier run.
 
     Args:
@@ -150,7 +150,7 @@ async def run(
     directory.mkdir(exist_ok=True)
     started = time.monotonic()
     inherited = {key: value for key, value in os.environ.items() if not key.startswith("LIFTBRIDGE_")}
-    readiness = Readiness()
+    readiness = ServerReadinessListener()
     process = await trio.lowlevel.open_process(
         command(directory, sync, joins, more),
         stdin=subprocess.DEVNULL,
@@ -161,7 +161,7 @@ async def run(
     )
     try:
         async with trio.open_nursery() as nursery:
-            log = ServerLog(process)
+            log = ServerOutputReader(process)
             nursery.start_soon(log.read)
             ready = await readiness.wait_async(lambda: None, start_seconds)  # `log.read` reports an exit
             took = time.monotonic() - started
@@ -170,7 +170,7 @@ async def run(
             nats = address(ready.nats[0], 4222)
             nats_pid = _nats_pid(directory)
             server = ServerUnderTest((ready.host, ready.port), nats, sync, process.pid, nats_pid, directory)
-            yield Life(process, log, server, took)
+            yield RunningServerProcess(process, log, server, took)
             log.ending = True
             process.terminate()
             with trio.move_on_after(STOP_SECONDS):
@@ -221,7 +221,7 @@ def _nats_pid(directory: Path) -> int | None:
     return None
 
 
-class ServerLog:
+class ServerOutputReader:
     """A reader of a server's output, which keeps the last lines for error messages.
 
     Set `ending` before stopping the server, so that its exit is not reported as an error.

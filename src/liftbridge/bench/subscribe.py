@@ -20,22 +20,22 @@ import trio
 from liftbridge.bench import common, delivery, publish, replay, rounds
 from liftbridge.bench.cpu import CpuMeter, cpu_figures
 from liftbridge.bench.jetstream_subscriber import KINDS
-from liftbridge.bench.report import Figure, Result
-from liftbridge.bench.target import Load, Received, Subscriber, Target
+from liftbridge.bench.report import ReportMetric, WorkloadResult
+from liftbridge.bench.target import BenchmarkSubscriber, BenchmarkTarget, PublishWorkload, SubscriberResult
 
 # Large enough that the server never waits for window updates on one machine.
 DEFAULT_WINDOW = 16 << 20
 FILL_WINDOW = 8192
 
 FIGURES = (
-    Figure("messages_per_second", "messages/s, all subscribers"),
-    Figure("megabytes_per_second", "MB/s of payload", 1),
-    Figure("server_cpu_us_per_message", "server CPU us/message", 3),
-    Figure("all_cpu_us_per_message", "CPU us/message of all servers", 3),
-    Figure("generator_cpu_us_per_message", "subscriber CPU us/message", 3),
-    Figure("seconds", "seconds", 3),
-    Figure("wire_bytes_per_message", "bytes/message on the wire", 1),
-    Figure("bytes_per_data_frame", "bytes/DATA frame"),
+    ReportMetric("messages_per_second", "messages/s, all subscribers"),
+    ReportMetric("megabytes_per_second", "MB/s of payload", 1),
+    ReportMetric("server_cpu_us_per_message", "server CPU us/message", 3),
+    ReportMetric("all_cpu_us_per_message", "CPU us/message of all servers", 3),
+    ReportMetric("generator_cpu_us_per_message", "subscriber CPU us/message", 3),
+    ReportMetric("seconds", "seconds", 3),
+    ReportMetric("wire_bytes_per_message", "bytes/message on the wire", 1),
+    ReportMetric("bytes_per_data_frame", "bytes/DATA frame"),
 )
 
 
@@ -73,9 +73,9 @@ def add_subscriber_arguments(
     )
 
 
-async def run(options: argparse.Namespace) -> list[Result]:
+async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     rounds.check(options)
-    load = Load(options.messages, options.size, publishers=options.publishers, window=FILL_WINDOW)
+    load = PublishWorkload(options.messages, options.size, publishers=options.publishers, window=FILL_WINDOW)
     settings = {
         "messages": options.messages,
         "size": options.size,
@@ -84,7 +84,9 @@ async def run(options: argparse.Namespace) -> list[Result]:
         "window": options.window,
     }
 
-    async def replayed(target: Target, stream: str, label: str, warm_up: bool) -> rounds.Measured:
+    async def replayed(
+        target: BenchmarkTarget, stream: str, label: str, warm_up: bool
+    ) -> rounds.RunMeasurement:
         async with AsyncExitStack() as stack:
             subscribers = [
                 await stack.enter_async_context(target.subscriber(options.window))
@@ -96,13 +98,13 @@ async def run(options: argparse.Namespace) -> list[Result]:
         seconds = (max(one.end_ns for one in received) - min(one.begin_ns for one in received)) / 1e9
         return _measured(options, target, received, seconds, used)
 
-    async def followed(target: Target, _: None, label: str, warm_up: bool) -> rounds.Measured:
+    async def followed(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.RunMeasurement:
         this = load.only(load.messages // publish.WARM_UP_SHARE) if warm_up else load
         done = await delivery.deliver(target, this, options.subscribers, options.window, label)
         return _measured(options, target, done.received, done.seconds, done.used)
 
     @asynccontextmanager
-    async def filled(target: Target) -> AsyncIterator[str]:
+    async def filled(target: BenchmarkTarget) -> AsyncIterator[str]:
         async with target.stream() as stream:
             await publish.store(target, stream, load, f"filling the stream, {target.name}")
             yield stream
@@ -113,10 +115,12 @@ async def run(options: argparse.Namespace) -> list[Result]:
     return await rounds.measure(options, FIGURES, settings, replayed, filled)
 
 
-async def _replay(subscribers: list[Subscriber], stream: str, messages: int, label: str) -> list[Received]:
-    received: list[Received] = []
+async def _replay(
+    subscribers: list[BenchmarkSubscriber], stream: str, messages: int, label: str
+) -> list[SubscriberResult]:
+    received: list[SubscriberResult] = []
 
-    async def one(subscriber: Subscriber) -> None:
+    async def one(subscriber: BenchmarkSubscriber) -> None:
         received.append(await subscriber.run(stream, messages))
 
     async with trio.open_nursery() as watching:
@@ -130,15 +134,15 @@ async def _replay(subscribers: list[Subscriber], stream: str, messages: int, lab
 
 def _measured(
     options: argparse.Namespace,
-    target: Target,
-    received: list[Received],
+    target: BenchmarkTarget,
+    received: list[SubscriberResult],
     seconds: float,
     used: Mapping[str, float | None],
-) -> rounds.Measured:
+) -> rounds.RunMeasurement:
     count = options.messages * options.subscribers
     data_bytes = sum(one.data_bytes for one in received)
     data_frames = sum(one.data_frames for one in received)
-    return rounds.Measured(
+    return rounds.RunMeasurement(
         {
             **cpu_figures(target.server.pids, used, count, sum(one.cpu_ns for one in received)),
             "messages_per_second": count / seconds,

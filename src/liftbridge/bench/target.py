@@ -14,13 +14,13 @@ from typing import TypeAlias
 
 from liftbridge.bench._load import (
     GrpcPublisher,
-    JetStreamCounter,
+    JetStreamMessageCounter,
     LatencyHistogram,
     NatsPublisher,
-    SubscribeCounter,
+    SubscribeMessageCounter,
 )
 from liftbridge.bench.errors import BenchError
-from liftbridge.bench.messages import Template
+from liftbridge.bench.messages import MessageTemplate
 from liftbridge.bench.server import ServerUnderTest
 from liftbridge.bench.sockets import connect_nats, receive_in_thread
 
@@ -28,7 +28,7 @@ Publisher: TypeAlias = NatsPublisher | GrpcPublisher
 
 
 @dataclass(frozen=True)
-class Load:
+class PublishWorkload:
     """The parameters of a publishing workload.
 
     Attributes:
@@ -62,26 +62,26 @@ class Load:
         """Whether each message is a gRPC call of its own."""
         return self.via == "grpc" and self.window == 1
 
-    def only(self, messages: int) -> Load:
+    def only(self, messages: int) -> PublishWorkload:
         """Return the same load with fewer messages, for a warm-up."""
         return replace(self, messages=max(1, min(messages, self.messages)))
 
-    def shares(self) -> list[PublisherShare]:
+    def shares(self) -> list[PublisherLoadShare]:
         """Divide the load among the publishers, and stagger their send times evenly."""
         count = min(self.publishers, self.messages)
-        shares: list[PublisherShare] = []
+        shares: list[PublisherLoadShare] = []
         first = 0
         for number in range(count):
             messages = self.messages // count + (number < self.messages % count)
             interval = 1e9 * count / self.rate if self.rate else 0.0
-            shares.append(PublisherShare(messages, first, interval, int(interval * number / count)))
+            shares.append(PublisherLoadShare(messages, first, interval, int(interval * number / count)))
             first += messages
         return shares
 
 
 @dataclass(frozen=True)
-class PublisherShare:
-    """One publisher's share of a `Load`, with serial numbers from `first_serial`."""
+class PublisherLoadShare:
+    """One publisher's share of a `PublishWorkload`, with serial numbers from `first_serial`."""
 
     messages: int
     first_serial: int
@@ -90,7 +90,7 @@ class PublisherShare:
 
 
 @dataclass(frozen=True)
-class Received:
+class SubscriberResult:
     """The measurements of one subscriber: start and end (monotonic ns), CPU time, and data received.
 
     `data_frames` is 0 for protocols without frames.
@@ -103,14 +103,17 @@ class Received:
     data_frames: int
 
 
-class Subscriber(abc.ABC):
+class BenchmarkSubscriber(abc.ABC):
     """A connection for one subscription, whose messages the C extension `_load` counts.
 
     If `stamped` is not 0, that many messages begin with a timestamp, and their latencies are measured.
     """
 
     def __init__(
-        self, connection: socket.socket, counter: SubscribeCounter | JetStreamCounter, stamped: int
+        self,
+        connection: socket.socket,
+        counter: SubscribeMessageCounter | JetStreamMessageCounter,
+        stamped: int,
     ) -> None:
         self._connection = connection
         self._counter = counter
@@ -131,19 +134,19 @@ class Subscriber(abc.ABC):
         """Latencies of stamped messages."""
         return self._counter.stamps.latency
 
-    async def run(self, stream: str, messages: int) -> Received:
+    async def run(self, stream: str, messages: int) -> SubscriberResult:
         """Receive all `messages` messages of a stream, from its beginning to its end.
 
         Raises BenchError if their number is wrong, or the subscription ends with an error.
         """
         return await receive_in_thread(self._connection, lambda: self._receive(stream, messages, new=False))
 
-    async def follow(self, stream: str, messages: int) -> Received:
+    async def follow(self, stream: str, messages: int) -> SubscriberResult:
         """Receive the next `messages` new messages. Raises BenchError if some are missing or arrive twice."""
         return await receive_in_thread(self._connection, lambda: self._receive(stream, messages, new=True))
 
     @abc.abstractmethod
-    def _receive(self, stream: str, messages: int, *, new: bool) -> Received:
+    def _receive(self, stream: str, messages: int, *, new: bool) -> SubscriberResult:
         """Receive the messages, in a dedicated thread. Returns early if the socket is shut down."""
 
     def _check_stamps(self, messages: int) -> None:
@@ -152,8 +155,9 @@ class Subscriber(abc.ABC):
             raise BenchError(f"{messages} messages were delivered, but {stamped} of them came from this run")
 
 
-class Target(abc.ABC):
-    """A running server under test. If it supports only one way to publish, `via` overrides `Load.via`."""
+class BenchmarkTarget(abc.ABC):
+    """A running server under test. If it supports only one way to publish, `via` overrides
+    `PublishWorkload.via`."""
 
     name: str
     via: str | None = None
@@ -169,11 +173,15 @@ class Target(abc.ABC):
         """Return how many messages of a stream are committed and stored."""
 
     @abc.abstractmethod
-    def publisher(self, stream: str, load: Load, share: PublisherShare) -> tuple[socket.socket, Publisher]:
+    def publisher(
+        self, stream: str, load: PublishWorkload, share: PublisherLoadShare
+    ) -> tuple[socket.socket, Publisher]:
         """Connect a publisher. This blocks for a moment. Raises BenchError and OSError."""
 
     @abc.abstractmethod
-    def subscriber(self, window: int, *, stamped: int = 0) -> AbstractAsyncContextManager[Subscriber]:
+    def subscriber(
+        self, window: int, *, stamped: int = 0
+    ) -> AbstractAsyncContextManager[BenchmarkSubscriber]:
         """Connect a subscriber. `window` is its flow-control window in bytes, if the protocol has one.
 
         Raises BenchError if the server cannot be reached.
@@ -182,9 +190,9 @@ class Target(abc.ABC):
 
 def nats_publisher(
     address: tuple[str, int],
-    template: Template,
-    load: Load,
-    share: PublisherShare,
+    template: MessageTemplate,
+    load: PublishWorkload,
+    share: PublisherLoadShare,
     *,
     size: int,
     inbox: str,

@@ -28,16 +28,16 @@ import trio
 
 from liftbridge.broker.api.service import ApiService
 from liftbridge.broker.authz.access import AccessControlService
-from liftbridge.broker.cluster.cluster import Cluster
-from liftbridge.broker.cluster.health import ClusterHealth
+from liftbridge.broker.cluster.cluster import ClusterMembershipManager
+from liftbridge.broker.cluster.health import ClusterHealthService
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.config import Config
+from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.connections.port import cannot_listen
 from liftbridge.broker.connections.service import ConnectionService, EmbeddedNatsService
 from liftbridge.broker.datadir.foreign_data import refuse_foreign_data
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.datadir.service import StorageService
-from liftbridge.broker.lifecycle import Lifecycle, ServerPhase
+from liftbridge.broker.lifecycle import ServerPhase, ServerPhaseTracker
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
@@ -48,7 +48,7 @@ from liftbridge.net.nats.asyncio_bridge import BRIDGE
 SERVICES = (
     ConnectionService,
     MetadataService,
-    ClusterHealth,
+    ClusterHealthService,
     StorageService,
     ReplicationService,
     PartitionService,
@@ -71,7 +71,7 @@ class ServerAddresses:
     nats: tuple[str, ...]
 
 
-class Server:
+class LiftbridgeServer:
     """A liftbridge server. Call `serve` to run it.
 
     Arguments:
@@ -89,18 +89,18 @@ class Server:
 
     def __init__(
         self,
-        config: Config,
+        config: ServerConfig,
         *,
         embedded_host: str | None = None,
         embedded_port: int | None = None,
         observe: Observe | None = None,
-        lifecycle: Lifecycle | None = None,
+        lifecycle: ServerPhaseTracker | None = None,
     ) -> None:
         self._config = config
         self._embedded_host = embedded_host
         self._embedded_port = embedded_port
         self._observe = observe
-        self._lifecycle = lifecycle or Lifecycle()
+        self._lifecycle = lifecycle or ServerPhaseTracker()
         self._stop = trio.Event()
         self._access = AccessControlService(config, partial(self._lifecycle.enter, ServerPhase.SERVING))
         self._starting: trio.CancelScope | None = trio.CancelScope()
@@ -158,7 +158,7 @@ class Server:
                 services.stopping = True
         logger.info("stopped")
 
-    async def _end_when_removed(self, cluster: Cluster) -> None:
+    async def _end_when_removed(self, cluster: ClusterMembershipManager) -> None:
         logger.error("stopping permanently: %s", await cluster.wait_removed())
         self.stop()
 
@@ -198,7 +198,7 @@ class _StartedCallback:
         self._callback(value)
 
 
-async def run_until_signal(server: Server, started: Callable[[ServerAddresses], None]) -> None:
+async def run_until_signal(server: LiftbridgeServer, started: Callable[[ServerAddresses], None]) -> None:
     """Run a server until SIGINT or SIGTERM. A second signal ends the process at once. SIGHUP reloads.
 
     `started` is called when the server accepts requests of clients. It is never called if a signal arrives
@@ -210,7 +210,7 @@ async def run_until_signal(server: Server, started: Callable[[ServerAddresses], 
             await server.serve(task_status=_StartedCallback(started))
 
 
-async def _watch_signals(signals: AsyncIterator[int], server: Server) -> None:
+async def _watch_signals(signals: AsyncIterator[int], server: LiftbridgeServer) -> None:
     stopping = False
     async for number in signals:
         if number == signal.SIGHUP:

@@ -27,7 +27,7 @@ _FOLLOWS = {
 }
 
 
-class Lifecycle:
+class ServerPhaseTracker:
     """The tracker of a server's lifecycle phase. It calls `changed` with each new phase."""
 
     def __init__(self, changed: Callable[[ServerPhase], None] | None = None) -> None:

@@ -1,7 +1,7 @@
 """The problems that keep a partition from storing messages or from being read.
 
 `/readyz`, `cluster status`, `stream info`, `top`, metrics and the errors of publishers and subscribers all
-show the partition's `Problem`, so they cannot contradict each other.
+show the partition's `PartitionHealthProblem`, so they cannot contradict each other.
 
 No problem requires a restart unless its advice says so. A state that a user has requested is not a problem: a
 paused or read-only partition has none. Damaged offsets count as a problem even if the rest of the log works.
@@ -10,7 +10,7 @@ So does a mirror that has stopped copying.
 `FAULTS` in `tests/broker/partition_faults.py` lists the known faults, what clients see during each, and what
 ends it. Add a row there for a new fault.
 
-Invariant: a partition without a `Problem` stores published messages and can be read.
+Invariant: a partition without a `PartitionHealthProblem` stores published messages and can be read.
 """
 
 from __future__ import annotations
@@ -23,12 +23,11 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import Stream
-from liftbridge.log import ForeignLogError, LogDamagedError, MissingKeyError
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.log import LogDamagedError, LogIdentityMismatchError, MissingKeyError
 
 
-class ProblemCause(enum.Enum):
+class PartitionProblemCause(enum.Enum):
     """The machine-readable cause of a partition's problem. The values are part of the public interface."""
 
     NATS_DOWN = "nats_down"  # no connection to NATS
@@ -52,7 +51,7 @@ class ProblemCause(enum.Enum):
 
 
 @dataclass(frozen=True)
-class Problem:
+class PartitionHealthProblem:
     """A reason why a partition cannot store messages or cannot be read.
 
     Attributes:
@@ -63,7 +62,7 @@ class Problem:
         since_ns: when it began, ns since the epoch.
     """
 
-    cause: ProblemCause
+    cause: PartitionProblemCause
     reason: str
     advice: str = ""
     stores: bool = False
@@ -74,7 +73,7 @@ class Problem:
         return f"{self.reason}; {self.advice}" if self.advice else self.reason
 
 
-class ProblemSource(enum.Enum):
+class PartitionProblemSource(enum.Enum):
     """The components that can report a problem of an open partition. Each reports one at a time."""
 
     SUBSCRIPTION = "subscription"  # NATS does not deliver the partition's messages
@@ -89,16 +88,16 @@ class ProblemSource(enum.Enum):
 
 
 _BY_ERRNO = {
-    errno.ENOSPC: ProblemCause.DISK_FULL,
-    errno.EDQUOT: ProblemCause.DISK_FULL,
-    errno.EMFILE: ProblemCause.TOO_MANY_FILES,
-    errno.ENFILE: ProblemCause.TOO_MANY_FILES,
+    errno.ENOSPC: PartitionProblemCause.DISK_FULL,
+    errno.EDQUOT: PartitionProblemCause.DISK_FULL,
+    errno.EMFILE: PartitionProblemCause.TOO_MANY_FILES,
+    errno.ENFILE: PartitionProblemCause.TOO_MANY_FILES,
 }
 
 # Other causes need no entry: their error text includes advice, or the server recovers by itself.
 _ADVICE = {
-    ProblemCause.DISK_FULL: "free some space",
-    ProblemCause.TOO_MANY_FILES: "raise the limit of open files (ulimit -n)",
+    PartitionProblemCause.DISK_FULL: "free some space",
+    PartitionProblemCause.TOO_MANY_FILES: "raise the limit of open files (ulimit -n)",
 }
 
 
@@ -109,13 +108,13 @@ def _with_causes(error: BaseException | None) -> Iterator[BaseException]:
         error = error.__cause__
 
 
-def cause_of(error: BaseException, otherwise: ProblemCause) -> ProblemCause:
+def cause_of(error: BaseException, otherwise: PartitionProblemCause) -> PartitionProblemCause:
     """Classify a log error by its chain of causes. Returns `otherwise` if none is recognized."""
     for each in _with_causes(error):
         if isinstance(each, MissingKeyError):
-            return ProblemCause.KEY_MISSING
-        if isinstance(each, LogDamagedError | ForeignLogError):
-            return ProblemCause.LOG_DAMAGED
+            return PartitionProblemCause.KEY_MISSING
+        if isinstance(each, LogDamagedError | LogIdentityMismatchError):
+            return PartitionProblemCause.LOG_DAMAGED
         if isinstance(each, OSError) and each.errno in _BY_ERRNO:
             return _BY_ERRNO[each.errno]
     return otherwise
@@ -134,19 +133,21 @@ def _lacks_inodes(error: BaseException) -> bool:
 
 
 def log_problem(
-    reason: str, error: BaseException, otherwise: ProblemCause, *, reads: bool = False
-) -> Problem:
+    reason: str, error: BaseException, otherwise: PartitionProblemCause, *, reads: bool = False
+) -> PartitionHealthProblem:
     """Return the problem for a log that raised `error`. `reads` is whether the log is still open."""
     cause = cause_of(error, otherwise)
     advice = _ADVICE.get(cause, "")
-    if cause is ProblemCause.DISK_FULL and _lacks_inodes(error):
+    if cause is PartitionProblemCause.DISK_FULL and _lacks_inodes(error):
         reason += ". The file system has free space but no free inodes, so no file can be created"
         advice = "delete streams or other files, or use a file system with more inodes"
     # If no file can be opened for writing, none can be opened for reading either.
-    return Problem(cause, reason, advice, reads=reads and cause is not ProblemCause.TOO_MANY_FILES)
+    return PartitionHealthProblem(
+        cause, reason, advice, reads=reads and cause is not PartitionProblemCause.TOO_MANY_FILES
+    )
 
 
-def leaderless_problem(stream: Stream, model: PartitionModel) -> Problem:
+def leaderless_problem(stream: StreamRecord, model: PartitionRecord) -> PartitionHealthProblem:
     """Return the problem of a leaderless partition, whose complete replicas are down or have lost data."""
     awaited = model.elr or model.last_known
     if awaited:
@@ -164,17 +165,17 @@ def leaderless_problem(stream: Stream, model: PartitionModel) -> Problem:
             "restore the data directory of one of them, or accept the loss with `liftbridge cluster elect "
             f"{stream.name} --unclean` and restore a backup"
         )
-    return Problem(ProblemCause.NO_LEADER, reason, advice, reads=False)
+    return PartitionHealthProblem(PartitionProblemCause.NO_LEADER, reason, advice, reads=False)
 
 
-def metadata_problem(stream: Stream, model: PartitionModel) -> Problem | None:
+def metadata_problem(stream: StreamRecord, model: PartitionRecord) -> PartitionHealthProblem | None:
     """Return the problem that the metadata shows: no leader, or too few replicas in sync."""
     if not model.leader:
         return leaderless_problem(stream, model)
     needed = model.required_isr(stream.guarantees)
     if len(model.isr) < needed:
-        return Problem(
-            ProblemCause.TOO_FEW_IN_SYNC,
+        return PartitionHealthProblem(
+            PartitionProblemCause.TOO_FEW_IN_SYNC,
             f"{len(model.isr)} of {len(model.replicas)} replicas are in sync, but {needed} are needed to "
             "commit messages",
             stores=True,

@@ -15,7 +15,7 @@ import trio
 T = TypeVar("T")
 
 
-class _SharedResult(Generic[T]):
+class _CoalescedCallResult(Generic[T]):
     """The result of one computation, shared by the callers that waited for it."""
 
     __slots__ = ("answer", "error", "made")
@@ -32,7 +32,7 @@ class CoalescedCall(Generic[T]):
     def __init__(self, make: Callable[[], Awaitable[T]]) -> None:
         self._make = make
         self._lock = trio.Lock()
-        self._next: _SharedResult[T] = _SharedResult()
+        self._next: _CoalescedCallResult[T] = _CoalescedCallResult()
 
     async def ask(self) -> T:
         """Return the result. If `make` raises an error, all callers get it."""
@@ -41,7 +41,7 @@ class CoalescedCall(Generic[T]):
             # If a caller is cancelled during the computation, the next waiting caller computes the result.
             if not mine.made:
                 if self._next is mine:
-                    self._next = _SharedResult()
+                    self._next = _CoalescedCallResult()
                 try:
                     mine.answer = await self._make()
                 except Exception as error:

@@ -17,7 +17,7 @@ from typing import TypeVar, cast
 
 import trio
 
-from liftbridge.broker.config import Config
+from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.util.prometheus import MetricFamilies
@@ -62,7 +62,7 @@ class ServerProblem:
         return f"{self.reason}; {self.advice}" if self.advice else self.reason
 
 
-class Service:
+class BaseServerService:
     """The base class of a server's services. A service is constructed from those that started before it.
 
     Attributes:
@@ -98,7 +98,7 @@ class Service:
         """Add the service's metrics to `found`."""
 
 
-AnyPart = TypeVar("AnyPart", bound=Service)
+AnyPart = TypeVar("AnyPart", bound=BaseServerService)
 
 
 class ServiceRegistry:
@@ -109,7 +109,7 @@ class ServiceRegistry:
         serving: whether the server accepts requests of clients.
     """
 
-    def __init__(self, config: Config, data: DataDirectory, *started: Service) -> None:
+    def __init__(self, config: ServerConfig, data: DataDirectory, *started: BaseServerService) -> None:
         self.config = config
         self.data = data
         self.read_cycle = ReadCycle()
@@ -119,14 +119,14 @@ class ServiceRegistry:
     def __getitem__(self, kind: type[AnyPart]) -> AnyPart:
         return cast(AnyPart, self._started[kind])
 
-    def __iter__(self) -> Iterator[Service]:
+    def __iter__(self) -> Iterator[BaseServerService]:
         return iter(self._started.values())
 
-    def __contains__(self, kind: type[Service]) -> bool:
+    def __contains__(self, kind: type[BaseServerService]) -> bool:
         return kind in self._started
 
     @asynccontextmanager
-    async def running(self, create: Callable[[ServiceRegistry], Service]) -> AsyncIterator[None]:
+    async def running(self, create: Callable[[ServiceRegistry], BaseServerService]) -> AsyncIterator[None]:
         """Create and start a service, and stop it at the end of the block."""
         service = create(self)
         try:
@@ -151,7 +151,7 @@ class ServiceRegistry:
         """Return the problems of the whole server. A server with problems may still serve clients."""
         return [problem for service in self for problem in service.problems()]
 
-    def _waiting(self) -> Service | None:
+    def _waiting(self) -> BaseServerService | None:
         """Return the first service that is waiting for something."""
         return next((service for service in self if service.wait), None)
 

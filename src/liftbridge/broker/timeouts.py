@@ -22,7 +22,7 @@ MAX_SESSION_SECONDS = 60
 
 
 @dataclass(frozen=True)
-class Timeouts:
+class FailureDetectionTimeouts:
     """The timeouts of one server, in seconds.
 
     Attributes:

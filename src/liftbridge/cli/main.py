@@ -182,10 +182,10 @@ def _write_cache(file: str, text: str) -> None:
 def _completion(shell: str) -> str:
     """Generate a shell's completion script from the parsers of all commands."""
     from liftbridge.cli.shell.completion import script
-    from liftbridge.cli.shell.completion_scripts import FlagSpec
+    from liftbridge.cli.shell.completion_scripts import FlagCompletionSpec
 
     parsers = {name: (_parser(name), text) for name, (_, text) in COMMANDS.items()}
-    flags = [FlagSpec(forms, text, "any" if takes else "") for forms, text, takes in spellings()]
+    flags = [FlagCompletionSpec(forms, text, "any" if takes else "") for forms, text, takes in spellings()]
     return script(shell, parsers, flags, SHORT_COMMANDS)
 
 

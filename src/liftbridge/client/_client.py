@@ -19,8 +19,8 @@ import anyio
 from liftbridge.client._cluster.cluster import Cluster
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._connections.connection import NO_METADATA
-from liftbridge.client._connections.credentials import Credentials, Token
-from liftbridge.client._connections.routing import CURSORS, Router, open_router
+from liftbridge.client._connections.credentials import AuthTokenProvider, Token
+from liftbridge.client._connections.routing import CURSORS, RpcRouter, open_router
 from liftbridge.client._groups.consumer import Consumer
 from liftbridge.client._publish.key_warnings import UnpartitionedKeyWarner
 from liftbridge.client._publish.partitioners import Partitioner
@@ -28,7 +28,7 @@ from liftbridge.client._publish.producers import ProducerPool
 from liftbridge.client._publish.publisher import Publisher
 from liftbridge.client._publish.single import choose_partition, publish_one, refusal_of
 from liftbridge.client._queues.delays import DeliverAt, delayed
-from liftbridge.client._queues.methods import QueueMethods
+from liftbridge.client._queues.methods import ClientWorkQueueMixin
 from liftbridge.client._streams.existing_stream import check_existing_stream
 from liftbridge.client._streams.stream_subjects import (
     log_warnings,
@@ -40,7 +40,7 @@ from liftbridge.client._subscribe.all_partitions import AllPartitionsSubscriptio
 from liftbridge.client._subscribe.latest import LatestMessageSearch
 from liftbridge.client._subscribe.partition_watch import DefaultPartitionSubscription, PartitionWatcher
 from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec, leader_info
-from liftbridge.client._tables.methods import TableMethods
+from liftbridge.client._tables.methods import ClientTableMixin
 from liftbridge.client._tracing.traced_publishing import TracedPublisher
 from liftbridge.client._tracing.tracing import reading_of, spans_of, with_send_span
 from liftbridge.client._util.background import ScopedTask
@@ -65,7 +65,7 @@ from liftbridge.client.values import (
     wrong_type,
 )
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.filters import Filter
+from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.protocol.stream_settings import SETTINGS
 
 if TYPE_CHECKING:
@@ -81,7 +81,7 @@ if TYPE_CHECKING:
 _STREAM_CREATED_HEADER = "liftbridge-stream-created"
 
 
-class Client(TableMethods, QueueMethods):
+class Client(ClientTableMixin, ClientWorkQueueMixin):
     """A client of a Liftbridge cluster, created by `connect`. Many tasks may use it concurrently.
 
     Methods take a `timeout` in seconds, which defaults to `Options.timeout`. Besides the errors that it
@@ -94,7 +94,7 @@ class Client(TableMethods, QueueMethods):
     - Another `RpcError` with the status that the server returned.
     """
 
-    def __init__(self, router: Router, options: Options) -> None:
+    def __init__(self, router: RpcRouter, options: Options) -> None:
         self._router = router
         self._options = options
         self._producers = ProducerPool()
@@ -561,7 +561,7 @@ class Client(TableMethods, QueueMethods):
         """
         if all_partitions and partition is not None:
             raise ValueError("give either a partition or all_partitions=True")
-        only = Filter.of(subjects, keys, headers)
+        only = SubscriptionFilter.of(subjects, keys, headers)
         wanted = SubscriptionSpec(
             stream,
             partition or 0,
@@ -617,7 +617,9 @@ class Client(TableMethods, QueueMethods):
             PartitionPausedError: A partition is paused, and `resume` is False.
             ValueError: The subject is invalid.
         """
-        only = Filter.of(None if subject is None else [subject], None if key is None else [key], headers)
+        only = SubscriptionFilter.of(
+            None if subject is None else [subject], None if key is None else [key], headers
+        )
         wanted = SubscriptionSpec(stream, resume=resume, filter=only)
         return await LatestMessageSearch(self._router, self._options, wanted).run(partition, timeout)
 
@@ -673,7 +675,7 @@ class Client(TableMethods, QueueMethods):
             fetch_cursor=self.fetch_cursor,
             set_cursor=self._set_position,
             on_gap=on_gap,
-            only=Filter.of(subjects, keys, headers),
+            only=SubscriptionFilter.of(subjects, keys, headers),
         )
         await consumer.join()
         try:
@@ -721,7 +723,8 @@ class Client(TableMethods, QueueMethods):
         instance: str = "",
         timeout: float | None = None,
     ) -> None:
-        """Store a cursor. A consumer group member passes its `Membership.instance` as `instance`."""
+        """Store a cursor. A consumer group member passes its `GroupMembershipClient.instance` as
+        `instance`."""
         request = api_pb2.SetCursorRequest(
             stream=stream, partition=partition, cursorId=cursor_id, offset=offset, instance=instance
         )
@@ -795,7 +798,7 @@ async def connect(
         OSError: The token file cannot be read.
     """
     options = options or Options()
-    credentials = None if token is None else Credentials(token)
+    credentials = None if token is None else AuthTokenProvider(token)
     async with open_router(addresses, tls, credentials, options) as router:
         if fail_fast:
             await router.find_first()

@@ -104,8 +104,8 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
         jobs = await self._exit_stack.enter_async_context(self._queue(self._connected()))
         self._exit_stack.callback(jobs.stop)  # at shutdown, running tasks are released instead of failed
         jobs._intake.timeout = self._timeout
-        if not isinstance(self.formatter, _WatchingFormatter):  # type: ignore[has-type]
-            self.formatter = _WatchingFormatter(self, self.formatter)  # type: ignore[has-type]
+        if not isinstance(self.formatter, _TaskTrackingFormatter):  # type: ignore[has-type]
+            self.formatter = _TaskTrackingFormatter(self, self.formatter)  # type: ignore[has-type]
         try:
             async for job in jobs:
                 execution = _TaskExecution(job, self._timeout, self._executions)
@@ -194,7 +194,7 @@ class _JobPayload(bytes):
         return payload
 
 
-class _WatchingFormatter(TaskiqFormatter):  # type: ignore[misc]
+class _TaskTrackingFormatter(TaskiqFormatter):  # type: ignore[misc]
     """A wrapper around the broker's formatter that detects the messages that taskiq will skip."""
 
     def __init__(self, broker: AsyncBroker, wrapped: TaskiqFormatter) -> None:

@@ -35,13 +35,13 @@ from liftbridge.console.descriptors import decoded, types_in
 from liftbridge.console.events import events_document
 from liftbridge.console.export import MAX_MESSAGES, ExportResponse
 from liftbridge.console.export_formats import FORMATS
-from liftbridge.console.groups import GroupCache
-from liftbridge.console.guard import AccessGuard, cookie_values
+from liftbridge.console.groups import ConsumerGroupCache
+from liftbridge.console.guard import AccessControlMiddleware, cookie_values
 from liftbridge.console.message_model import MessageFilter, message_document, parse_position
 from liftbridge.console.messages import MAX_PARTITIONS, MessageQuery, browse, read_message
 from liftbridge.console.overview import health_document, overview_document, servers_of
 from liftbridge.console.poller import ClusterPoller
-from liftbridge.console.queues import MAX_DEAD_JOBS, QueueCache, dead_jobs_document
+from liftbridge.console.queues import MAX_DEAD_JOBS, WorkQueueCache, dead_jobs_document
 from liftbridge.console.responses import (
     ApiError,
     error_response,
@@ -51,7 +51,7 @@ from liftbridge.console.responses import (
     text_param,
 )
 from liftbridge.console.streams import (
-    OldestMessageTimes,
+    OldestMessageTimeCache,
     form_documents,
     list_document,
     partition_documents,
@@ -59,7 +59,7 @@ from liftbridge.console.streams import (
     row_document,
     settings_documents,
 )
-from liftbridge.console.tail import LiveFeed, LiveViews, TailResponse
+from liftbridge.console.tail import LiveMessageFeed, LiveTailHttpResponse, LiveTailSessionRegistry
 from liftbridge.util.printable import printable
 from liftbridge.util.quantities import INT64_MAX
 
@@ -85,7 +85,7 @@ class ConsoleSettings:
     allow_changes: bool = False
     connection: tuple[str, ...] = ()
     host_names: Sequence[str] = ()
-    login: logins.Authenticator | None = None
+    login: logins.PasswordAuthenticator | None = None
     user_header: str = ""
     secure: bool = False
 
@@ -94,7 +94,7 @@ def make_app(
     poller: ClusterPoller,
     settings: ConsoleSettings,
     renew: Callable[[], Coroutine[Any, Any, None]] | None = None,
-) -> AccessGuard:
+) -> AccessControlMiddleware:
     """Create the ASGI application. Its lifespan runs the poller and the certificate reloader `renew`."""
 
     @asynccontextmanager
@@ -108,7 +108,7 @@ def make_app(
                 yield
             tasks.cancel_scope.cancel()
 
-    live, queues = LiveViews(), QueueCache(poller)
+    live, queues = LiveTailSessionRegistry(), WorkQueueCache(poller)
     pages = ApiHandlers(poller, settings, live, queues)
     inner = Starlette(
         routes=[*pages.routes(), Mount("/", StaticFiles(directory=STATIC, html=True))],
@@ -116,21 +116,25 @@ def make_app(
         exception_handlers={ApiError: error_response, lc.LiftbridgeError: error_response},
     )
     files = frozenset(f"/{each.relative_to(STATIC).as_posix()}" for each in STATIC.rglob("*")) | {"/"}
-    return AccessGuard(inner, settings.host_names, settings.login, settings.user_header, files)
+    return AccessControlMiddleware(inner, settings.host_names, settings.login, settings.user_header, files)
 
 
 class ApiHandlers:
     """The handlers of all `/api/` requests."""
 
     def __init__(
-        self, poller: ClusterPoller, settings: ConsoleSettings, live: LiveViews, queues: QueueCache
+        self,
+        poller: ClusterPoller,
+        settings: ConsoleSettings,
+        live: LiveTailSessionRegistry,
+        queues: WorkQueueCache,
     ) -> None:
         self._poller = poller
         self._live = live
         self._settings = settings
-        self._groups = GroupCache(poller)
+        self._groups = ConsumerGroupCache(poller)
         self._queues = queues
-        self._oldest = OldestMessageTimes(poller)
+        self._oldest = OldestMessageTimeCache(poller)
 
     def routes(self) -> list[BaseRoute]:
         return [
@@ -190,7 +194,7 @@ class ApiHandlers:
             login.logout(secret)
         return self._with_cookie(request, login, "")
 
-    def _with_cookie(self, request: Request, login: logins.Authenticator, secret: str) -> Response:
+    def _with_cookie(self, request: Request, login: logins.PasswordAuthenticator, secret: str) -> Response:
         response = json_response({})
         # A proxy may terminate TLS, so also check the scheme that the browser used.
         secure = self._settings.secure or request.headers.get("origin", "").startswith("https://")
@@ -304,19 +308,19 @@ class ApiHandlers:
     async def tail(self, request: Request) -> Response:
         """Stream new messages in a response that never ends."""
         feed = await self._feed_of(request)
-        return cast("Response", TailResponse(feed, request.scope["still_allowed"]))
+        return cast("Response", LiveTailHttpResponse(feed, request.scope["still_allowed"]))
 
     async def news(self, request: Request) -> Response:
         """Return the messages that arrived since the browser last polled this live view."""
         name = (request.scope["user"], text_param(request, "view"), request.url.query)
         return json_response(await self._live.news(name, lambda: self._feed_of(request)))
 
-    async def _feed_of(self, request: Request) -> LiveFeed:
+    async def _feed_of(self, request: Request) -> LiveMessageFeed:
         stream, partitions = await self._partitions_of(request)
         if len(partitions) > MAX_PARTITIONS:
             text = f"{len(partitions):,} partitions are too many to follow; the limit is {MAX_PARTITIONS}"
             raise ApiError(400, text, "Choose one partition.")
-        return LiveFeed(self._poller.client, stream, partitions, _filter_of(request))
+        return LiveMessageFeed(self._poller.client, stream, partitions, _filter_of(request))
 
     async def types(self, request: Request) -> Response:
         """Return the message types in a Protobuf descriptor set."""

@@ -8,7 +8,7 @@ from typing import Any, TypeVar
 from liftbridge.admin.values import duration, size, start_position
 from liftbridge.client import StartPosition
 from liftbridge.console.responses import ApiError, parse_int
-from liftbridge.protocol.stream_settings import SETTINGS, Setting
+from liftbridge.protocol.stream_settings import SETTINGS, StreamSettingSpec
 
 _T = TypeVar("_T")
 
@@ -91,7 +91,7 @@ def setting(name: str, text: str) -> object:
     return text == "yes" if about.kind == "switch" else text
 
 
-def choices_of(about: Setting) -> Mapping[str, str]:
+def choices_of(about: StreamSettingSpec) -> Mapping[str, str]:
     """Return a setting's allowed values with their descriptions; empty if it is not a choice."""
     return {"yes": "yes", "no": "no"} if about.kind == "switch" else about.words
 

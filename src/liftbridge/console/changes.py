@@ -27,7 +27,7 @@ _STATES = {
 
 
 @dataclass(frozen=True)
-class ClusterChange:
+class ClusterChangeEvent:
     """A change in the cluster that the console has observed."""
 
     kind: str
@@ -38,13 +38,13 @@ class ClusterChange:
     time: float = field(default_factory=time.time)
 
 
-class ChangeLog:
+class ClusterChangeLog:
     """The most recent observed changes, oldest first."""
 
     def __init__(self) -> None:
-        self.all: deque[ClusterChange] = deque(maxlen=MAX_CHANGES)
+        self.all: deque[ClusterChangeEvent] = deque(maxlen=MAX_CHANGES)
 
-    def add(self, change: ClusterChange) -> None:
+    def add(self, change: ClusterChangeEvent) -> None:
         self.all.append(change)
 
     def compare(self, before: ClusterSnapshot, now: ClusterSnapshot) -> None:
@@ -60,44 +60,46 @@ class ChangeLog:
         old = {each.key: each for each in before if each.level != "note" and not each.key.startswith("away:")}
         new = {each.key: each for each in now if each.level != "note" and not each.key.startswith("away:")}
         for key in new.keys() - old.keys():
-            self.add(ClusterChange("problem-began", new[key].title, new[key].level, new[key].server))
+            self.add(ClusterChangeEvent("problem-began", new[key].title, new[key].level, new[key].server))
         for key in old.keys() - new.keys():
-            self.add(ClusterChange("problem-ended", f"Resolved: {old[key].title}", "good", old[key].server))
+            self.add(
+                ClusterChangeEvent("problem-ended", f"Resolved: {old[key].title}", "good", old[key].server)
+            )
 
 
-def _of_servers(before: ClusterStatus, now: ClusterStatus) -> Iterator[ClusterChange]:
+def _of_servers(before: ClusterStatus, now: ClusterStatus) -> Iterator[ClusterChangeEvent]:
     old = {broker.id: broker for broker in before.brokers}
     new = {broker.id: broker for broker in now.brokers}
     for name in new.keys() - old.keys():
-        yield ClusterChange("server-joined", f"{name} has joined the cluster", "good", name)
+        yield ClusterChangeEvent("server-joined", f"{name} has joined the cluster", "good", name)
     for name in old.keys() - new.keys():
-        yield ClusterChange("server-removed", f"{name} was removed from the cluster", "note", name)
+        yield ClusterChangeEvent("server-removed", f"{name} was removed from the cluster", "note", name)
     for name in sorted(new.keys() & old.keys()):
         yield from _of_server(old[name], new[name])
     if now.controller and now.controller != before.controller:
-        yield ClusterChange(
+        yield ClusterChangeEvent(
             "controller-changed", f"{now.controller} is the controller", "note", now.controller
         )
 
 
-def _of_server(before: BrokerStatus, now: BrokerStatus) -> Iterator[ClusterChange]:
+def _of_server(before: BrokerStatus, now: BrokerStatus) -> Iterator[ClusterChangeEvent]:
     if now.state is not before.state and now.state in _STATES:
         kind, text, level = _STATES[now.state]
-        yield ClusterChange(kind, f"{now.id} {text}", level, now.id)
+        yield ClusterChangeEvent(kind, f"{now.id} {text}", level, now.id)
     elif now.epoch != before.epoch:
-        yield ClusterChange("server-restarted", f"{now.id} was restarted", "note", now.id)
+        yield ClusterChangeEvent("server-restarted", f"{now.id} was restarted", "note", now.id)
 
 
-def _of_addresses(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[ClusterChange]:
+def _of_addresses(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[ClusterChangeEvent]:
     """Yield server changes from the metadata alone, which is all that the original Go server provides."""
     old, new = before.metadata.brokers.keys(), now.metadata.brokers.keys()
     for name in new - old:
-        yield ClusterChange("server-joined", f"{name} is there", "good", name)
+        yield ClusterChangeEvent("server-joined", f"{name} is there", "good", name)
     for name in old - new:
-        yield ClusterChange("server-lost", f"{name} is away", "bad", name)
+        yield ClusterChangeEvent("server-lost", f"{name} is away", "bad", name)
 
 
-def _of_leaders(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[ClusterChange]:
+def _of_leaders(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[ClusterChangeEvent]:
     """Yield leader changes, one for each pair of old and new leader."""
     moved: Counter[tuple[str, str]] = Counter()
     example: dict[tuple[str, str], tuple[str, int]] = {}
@@ -121,4 +123,6 @@ def _of_leaders(before: ClusterSnapshot, now: ClusterSnapshot) -> Iterator[Clust
         else:
             text = f"{what} {'has' if count == 1 else 'have'} no leader any more"
         one = stream if count == 1 else ""
-        yield ClusterChange("leader-changed", text, "note" if leader else "bad", leader or old_leader, one)
+        yield ClusterChangeEvent(
+            "leader-changed", text, "note" if leader else "bad", leader or old_leader, one
+        )

@@ -10,7 +10,7 @@ from google.protobuf.message import DecodeError
 
 from liftbridge import client as lc
 from liftbridge.client import Message
-from liftbridge.console.changes import ClusterChange
+from liftbridge.console.changes import ClusterChangeEvent
 from liftbridge.console.findings import counted, sentence_start
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, RESERVED_NAMES
 from liftbridge.proto import api_pb2
@@ -30,7 +30,7 @@ _OPS = {number: name.lower().replace("_", "-") for name, number in api_pb2.Activ
 
 async def events_document(
     client: lc.Client,
-    changes: Iterable[ClusterChange],
+    changes: Iterable[ClusterChangeEvent],
     *,
     kind: str,
     search: str,
@@ -108,7 +108,7 @@ def _matches(event: dict[str, object], words: Collection[str]) -> bool:
     return all(word in text for word in words)
 
 
-def _change_document(change: ClusterChange) -> dict[str, object]:
+def _change_document(change: ClusterChangeEvent) -> dict[str, object]:
     return {
         "time": change.time * 1000,
         "kind": change.kind,

@@ -16,7 +16,7 @@ CACHE_TTL = 2.0
 """The minimum number of seconds for which a fetched list of groups or queues is cached."""
 
 
-class GroupCache:
+class ConsumerGroupCache:
     """A short-lived cache of the cluster's consumer groups, with the history of their lag."""
 
     def __init__(self, poller: ClusterPoller) -> None:

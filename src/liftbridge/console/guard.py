@@ -25,7 +25,7 @@ from starlette.responses import Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
 from liftbridge.console.command_line import quoted
-from liftbridge.console.login import Authenticator
+from liftbridge.console.login import PasswordAuthenticator
 from liftbridge.console.responses import ApiError, json_response
 
 CSRF_HEADER = "x-liftbridge-console"
@@ -48,7 +48,7 @@ SECURITY_HEADERS = (
 )
 
 
-class AccessGuard:
+class AccessControlMiddleware:
     """ASGI middleware that enforces access control and adds security headers.
 
     Args:
@@ -62,7 +62,7 @@ class AccessGuard:
         self,
         app: ASGIApp,
         names: Iterable[str] = (),
-        login: Authenticator | None = None,
+        login: PasswordAuthenticator | None = None,
         user_header: str = "",
         files: frozenset[str] = frozenset(),
     ) -> None:

@@ -36,7 +36,7 @@ class _LoginSession:
     ends: float
 
 
-class Authenticator:
+class PasswordAuthenticator:
     """A password checker and session store. The constructor raises TokenFileError if the file is unusable.
 
     `cookie` is the name of the session cookie, which is unique to this console and stable across restarts.

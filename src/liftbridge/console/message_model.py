@@ -10,7 +10,7 @@ from typing import TypedDict
 
 from liftbridge.client import Message
 from liftbridge.console.responses import ApiError
-from liftbridge.protocol.filters import Filter as ServerFilter
+from liftbridge.protocol.filters import SubscriptionFilter
 from liftbridge.util.words import ADDED_HEADERS
 
 PREVIEW_BYTES = 600
@@ -120,7 +120,7 @@ class MessageFilter:
 def _subject_error(subject: str) -> str:
     """Return why a subject is not a valid filter, or an empty string if it is valid."""
     try:
-        ServerFilter.of([subject])
+        SubscriptionFilter.of([subject])
     except ValueError as error:
         return str(error)
     return ""

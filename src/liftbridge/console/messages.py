@@ -89,7 +89,7 @@ class MessageQuery:
 
 
 @dataclass
-class _PartitionScan:
+class _PartitionScanState:
     """The progress and results of reading one partition."""
 
     found: list[tuple[MessagePosition, dict[str, object]]] = field(default_factory=list)
@@ -104,7 +104,7 @@ class _PartitionScan:
 async def browse(client: lc.Client, wanted: MessageQuery) -> dict[str, object]:
     """Read a page of messages. Raises ApiError for too many partitions or an unreadable single partition."""
     wanted.check_partitions()
-    parts = {number: _PartitionScan() for number in wanted.partitions}
+    parts = {number: _PartitionScanState() for number in wanted.partitions}
     limit = anyio.CapacityLimiter(MAX_CONCURRENT_READS)
     async with anyio.create_task_group() as tasks:
         deadline = anyio.current_time() + READ_TIMEOUT
@@ -117,7 +117,7 @@ async def _read(
     client: lc.Client,
     wanted: MessageQuery,
     number: int,
-    part: _PartitionScan,
+    part: _PartitionScanState,
     limit: anyio.CapacityLimiter,
     deadline: float,
 ) -> None:
@@ -141,7 +141,7 @@ async def _read(
                 part.complete = True
 
 
-def _take(wanted: MessageQuery, part: _PartitionScan, progress: Progress) -> bool:
+def _take(wanted: MessageQuery, part: _PartitionScanState, progress: Progress) -> bool:
     """Collect the matching messages, and return whether the partition has filled a page."""
     for message in progress.messages:
         part.scanned += 1
@@ -157,7 +157,7 @@ def _take(wanted: MessageQuery, part: _PartitionScan, progress: Progress) -> boo
     return False
 
 
-def _advance(wanted: MessageQuery, part: _PartitionScan, place: MessagePosition) -> MessagePosition:
+def _advance(wanted: MessageQuery, part: _PartitionScanState, place: MessagePosition) -> MessagePosition:
     """Record that a partition was read up to `place`, and return the position to sort the message by."""
     # Clamp the time so that a partition stays in offset order even if a server's clock went backwards.
     if part.last is not None:
@@ -167,7 +167,7 @@ def _advance(wanted: MessageQuery, part: _PartitionScan, place: MessagePosition)
     return place
 
 
-def _merged(wanted: MessageQuery, parts: dict[int, _PartitionScan]) -> dict[str, object]:
+def _merged(wanted: MessageQuery, parts: dict[int, _PartitionScanState]) -> dict[str, object]:
     problems = {number: part.problem for number, part in parts.items() if part.problem}
     if problems and len(problems) == len(parts) == 1:
         raise ApiError(409, *problems.values())

@@ -23,7 +23,7 @@ import anyio
 
 from liftbridge import client as lc
 from liftbridge.admin.connection import ConnectionTarget
-from liftbridge.console.changes import ChangeLog, ClusterChange
+from liftbridge.console.changes import ClusterChangeEvent, ClusterChangeLog
 from liftbridge.console.findings import HealthFinding, findings_of
 from liftbridge.console.history import KeyedTimeSeries, TimeSeries
 from liftbridge.console.responses import ApiError, to_api_error
@@ -65,7 +65,7 @@ class ClusterPoller:
         self.fault: PollFailure | None = None
         self.traffic = TimeSeries(("in", "out"))
         self.streams = KeyedTimeSeries(("in", "out"))
-        self.changes = ChangeLog()
+        self.changes = ClusterChangeLog()
         self._client: lc.Client | None = None
         self._since: dict[str, float] = {}
         self._begun = self._ended = 0  # counts of started and finished polls
@@ -185,7 +185,9 @@ class ClusterPoller:
         since = self._begun_at if self.fault is None else self.fault.since
         if self.fault is None:
             _logger.warning("the cluster does not answer: %s", known)
-            self.changes.add(ClusterChange("cluster-lost", f"The cluster does not answer: {known}", "bad"))
+            self.changes.add(
+                ClusterChangeEvent("cluster-lost", f"The cluster does not answer: {known}", "bad")
+            )
         self.fault = PollFailure(str(known), known.advice, since)
         self._announce()
 
@@ -193,7 +195,7 @@ class ClusterPoller:
         """Store a new snapshot, and record how it differs from the previous one."""
         if self.fault is not None:
             _logger.warning("the cluster answers again")
-            self.changes.add(ClusterChange("cluster-back", "The cluster answers again", "good"))
+            self.changes.add(ClusterChangeEvent("cluster-back", "The cluster answers again", "good"))
             self.fault = None
         before, self.snapshot = self.snapshot, snapshot
         found = findings_of(snapshot)

@@ -23,7 +23,7 @@ _OVERVIEW_TIMEOUT = 0.5  # seconds that the overview waits for fresh job counts
 MAX_DEAD_JOBS = 1000
 
 
-class QueueCache:
+class WorkQueueCache:
     """A short-lived cache of the cluster's work queues, with the history of their job counts."""
 
     def __init__(self, poller: ClusterPoller) -> None:

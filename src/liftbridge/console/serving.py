@@ -22,14 +22,14 @@ import trio
 import uvicorn
 
 from liftbridge.admin.connection import ConnectionTarget
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.client._connections.tls import PassphraseCallback
 from liftbridge.console.app import ConsoleSettings, make_app
-from liftbridge.console.login import Authenticator
+from liftbridge.console.login import PasswordAuthenticator
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.net.listening import ALL, open_listeners
 from liftbridge.protocol.token_file import TokenFileError
-from liftbridge.util.file_watch import FileWatch
+from liftbridge.util.file_watch import FileChangeWatcher
 from liftbridge.util.pem_files import load_pair
 
 DEFAULT_LISTEN = "127.0.0.1:8292"
@@ -117,7 +117,7 @@ class CertificateReloader:
         self._certificate = certificate
         self._key = key
         self._phrase = PassphraseCallback(key or certificate, None)
-        self._files = FileWatch([certificate] if key is None else [certificate, key])
+        self._files = FileChangeWatcher([certificate] if key is None else [certificate, key])
         self.context = self._loaded()
 
     def _loaded(self) -> ssl.SSLContext:
@@ -149,7 +149,7 @@ def _certificate_reloader(options: ConsoleOptions) -> CertificateReloader | None
         return CertificateReloader(options.certificate, options.key)
     except (OSError, ValueError) as error:  # ssl.SSLError is an OSError
         text = f"--https-cert {options.certificate}: it cannot be used: {error}; give PEM files"
-        raise CommandError(text, Exit.USAGE) from error
+        raise CommandError(text, ExitStatus.USAGE) from error
 
 
 def _exit_with_parent(server: uvicorn.Server) -> None:
@@ -188,7 +188,9 @@ def parse_listen_address(address: str) -> ListenAddress:
     host, _, port = address.rpartition(":")
     host = host.removeprefix("[").removesuffix("]")
     if not port.isascii() or not port.isdecimal() or int(port) > 65535:
-        raise CommandError(f"--listen {address!r}: write HOST:PORT, such as {DEFAULT_LISTEN}", Exit.USAGE)
+        raise CommandError(
+            f"--listen {address!r}: write HOST:PORT, such as {DEFAULT_LISTEN}", ExitStatus.USAGE
+        )
     if host in ALL:
         return ListenAddress("", int(port))
     if host == "localhost":
@@ -197,7 +199,7 @@ def parse_listen_address(address: str) -> ListenAddress:
         *_, found = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)[0]
     except OSError as error:
         raise CommandError(
-            f"--listen {address}: {error.strerror or error}; check the name", Exit.USAGE
+            f"--listen {address}: {error.strerror or error}; check the name", ExitStatus.USAGE
         ) from error
     return ListenAddress(str(found[0]), int(port))
 
@@ -210,21 +212,23 @@ def _listen_address(options: ConsoleOptions) -> ListenAddress:
         return ListenAddress(*given.getsockname()[:2])
 
 
-def login_of(options: ConsoleOptions, place: ListenAddress) -> Authenticator | None:
+def login_of(options: ConsoleOptions, place: ListenAddress) -> PasswordAuthenticator | None:
     """Return the password authenticator, if any. Raises CommandError if a required login is missing."""
     if options.auth_file is not None and options.user_header:
-        raise CommandError("--auth-file and --user-header are two ways to log in; choose one", Exit.USAGE)
+        raise CommandError(
+            "--auth-file and --user-header are two ways to log in; choose one", ExitStatus.USAGE
+        )
     if options.auth_file is not None:
         try:
-            return Authenticator(options.auth_file, place.port)
+            return PasswordAuthenticator(options.auth_file, place.port)
         except TokenFileError as error:
-            raise CommandError(f"--auth-file: {error}", Exit.USAGE) from error
+            raise CommandError(f"--auth-file: {error}", ExitStatus.USAGE) from error
     if not options.user_header and not place.private:
         raise CommandError(
             f"others can reach {place.host or 'all interfaces'}, so the console needs a login: `liftbridge "
             "token create NAME --password --file FILE` writes a file for --auth-file. Behind a reverse proxy "
             "that checks users, name its header with --user-header",
-            Exit.USAGE,
+            ExitStatus.USAGE,
         )
     return None
 

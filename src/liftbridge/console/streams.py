@@ -9,14 +9,14 @@ from typing import Any
 
 from liftbridge import client as lc
 from liftbridge.admin.streams.contents import partition_of, problem_document
-from liftbridge.admin.streams.partition_fields import FIELDS, PartitionField
+from liftbridge.admin.streams.partition_fields import FIELDS, PartitionTableColumn
 from liftbridge.admin.streams.readers import summary_of
 from liftbridge.client import PartitionInfo, StreamDescription, StreamSettings
 from liftbridge.console.arguments import choices_of, setting_flag
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import ApiError, milliseconds
 from liftbridge.console.snapshot import ClusterSnapshot, StreamSummary, problem_of
-from liftbridge.protocol.stream_settings import FORM, SETTINGS, Setting
+from liftbridge.protocol.stream_settings import FORM, SETTINGS, StreamSettingSpec
 from liftbridge.util.formatting import duration_text
 
 _ORDERS: dict[str, Callable[[StreamSummary], Any]] = {
@@ -30,7 +30,7 @@ _ORDERS: dict[str, Callable[[StreamSummary], Any]] = {
 }
 ORDERS = tuple(_ORDERS)
 MAX_PARTITIONS_PER_REQUEST = 500
-"""The maximum number of partitions in one `OldestMessageTimes` request. A larger stream is sent alone."""
+"""The maximum number of partitions in one `OldestMessageTimeCache` request. A larger stream is sent alone."""
 _COLUMNS = [field for field in FIELDS if field.page]
 _READERS_INTERVAL_FACTOR = (
     10  # the readers page polls at this multiple of the time that its last request took
@@ -88,7 +88,7 @@ def list_document(
     }
 
 
-class OldestMessageTimes:
+class OldestMessageTimeCache:
     """A cache of the time of each displayed stream's oldest message.
 
     A server must read a log to find such a time. Times are therefore requested only for visible streams, for
@@ -155,7 +155,7 @@ def partition_documents(
     return {"found": len(every), "first": first, "columns": columns, "rows": rows}
 
 
-def _columns(snapshot: ClusterSnapshot, name: str) -> list[PartitionField]:
+def _columns(snapshot: ClusterSnapshot, name: str) -> list[PartitionTableColumn]:
     is_mirror = snapshot.metadata.streams[name].mirror is not None
     return [field for field in _COLUMNS if is_mirror or field.name != "mirror_lag"]
 
@@ -211,7 +211,7 @@ def settings_documents(settings: StreamSettings | None) -> list[dict[str, object
     ]
 
 
-def _setting_document(setting: Setting, value: Any) -> dict[str, object]:
+def _setting_document(setting: StreamSettingSpec, value: Any) -> dict[str, object]:
     """Describe a setting, with its value both in command-line syntax and as display text."""
     if isinstance(value, timedelta):
         text = duration_text(value)

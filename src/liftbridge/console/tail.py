@@ -1,8 +1,8 @@
 """Delivers the new messages of a stream to the browser as they arrive.
 
-The page polls, and `LiveViews` buffers the messages between polls. A never-ending HTTP response would occupy
-one of the six connections per host that all browser tabs share, and some proxies would buffer it. Programs
-can still request such a response (`TailResponse`), which has a JSON line for each batch.
+The page polls, and `LiveTailSessionRegistry` buffers the messages between polls. A never-ending HTTP response
+would occupy one of the six connections per host that all browser tabs share, and some proxies would buffer
+it. Programs can still request such a response (`LiveTailHttpResponse`), which has a JSON line for each batch.
 
 Invariants:
 - A fast stream cannot exhaust the memory of the browser or of this process. A batch has a limited number of
@@ -39,7 +39,7 @@ MAX_VIEWS = 200
 
 
 @dataclass
-class LiveFeed:
+class LiveMessageFeed:
     """Subscriptions to some partitions, with a bounded buffer of the messages that are not yet fetched."""
 
     client: lc.Client
@@ -102,19 +102,19 @@ class LiveFeed:
 
 
 @dataclass
-class _LiveView:
+class _LiveTailSession:
     """A feed that a page polls, with the time of its last poll."""
 
-    feed: LiveFeed
+    feed: LiveMessageFeed
     scope: anyio.CancelScope
     last_polled: float
 
 
-class LiveViews:
+class LiveTailSessionRegistry:
     """The live message views of all open pages, keyed by an id that each page chooses."""
 
     def __init__(self) -> None:
-        self._views: dict[Hashable, _LiveView] = {}
+        self._views: dict[Hashable, _LiveTailSession] = {}
         self._tasks: anyio.abc.TaskGroup | None = None
 
     @asynccontextmanager
@@ -126,7 +126,9 @@ class LiveViews:
             yield
             tasks.cancel_scope.cancel()
 
-    async def news(self, name: Hashable, begin: Callable[[], Awaitable[LiveFeed]]) -> dict[str, object]:
+    async def news(
+        self, name: Hashable, begin: Callable[[], Awaitable[LiveMessageFeed]]
+    ) -> dict[str, object]:
         """Return the messages that the view `name` has received since its previous poll.
 
         If the view does not exist or has expired, `begin` creates its feed and the result has `begun` set.
@@ -143,15 +145,15 @@ class LiveViews:
         view.last_polled = anyio.current_time()
         return view.feed.take() | {"begun": False}
 
-    async def _first_news(self, name: Hashable, feed: LiveFeed) -> dict[str, object]:
+    async def _first_news(self, name: Hashable, feed: LiveMessageFeed) -> dict[str, object]:
         assert self._tasks is not None, "the application runs"
-        view = self._views[name] = _LiveView(feed, anyio.CancelScope(), anyio.current_time())
+        view = self._views[name] = _LiveTailSession(feed, anyio.CancelScope(), anyio.current_time())
         self._tasks.start_soon(self._run, name, view)
         with anyio.move_on_after(KEEPALIVE_INTERVAL):
             await feed.wait_opened()
         return feed.take() | {"begun": True}
 
-    async def _run(self, name: Hashable, view: _LiveView) -> None:
+    async def _run(self, name: Hashable, view: _LiveTailSession) -> None:
         with view.scope:
             await view.feed.run()
             # All subscriptions have ended. Keep the view so that the page can fetch the reasons.
@@ -168,10 +170,10 @@ class LiveViews:
                     view.scope.cancel()
 
 
-class TailResponse:
+class LiveTailHttpResponse:
     """An endless ASGI response that streams a feed for as long as `still_allowed()` is true."""
 
-    def __init__(self, feed: LiveFeed, still_allowed: Callable[[], bool]) -> None:
+    def __init__(self, feed: LiveMessageFeed, still_allowed: Callable[[], bool]) -> None:
         self._feed = feed
         self._still_allowed = still_allowed
 

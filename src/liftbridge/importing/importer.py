@@ -21,19 +21,19 @@ from pathlib import Path
 
 from xxhash import xxh3_128_hexdigest
 
-from liftbridge._log import MAX_BATCH_BYTES, BatchBuilder, OriginalLogParser
-from liftbridge.broker.config import Config
+from liftbridge._log import MAX_BATCH_BYTES, BatchBuilder, GoServerLogParser
+from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.datadir.foreign_data import IMPORT_FILE
 from liftbridge.broker.datadir.identity import LOCK_FILE, METADATA_DIRECTORY, STATE_FILE, DataDirectory
-from liftbridge.broker.datadir.replica_files import ReplicaFiles
-from liftbridge.core.metadata.model import Stream
+from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.importing.errors import ImportingError
-from liftbridge.importing.messages import FRAME_BYTES, PartitionCopy, count_messages
-from liftbridge.importing.metadata import ImportingServer, is_usable, new_state, write_metadata
-from liftbridge.importing.source import OriginalDataDirectory, SourceSegment
-from liftbridge.importing.streams import OriginalStreams
-from liftbridge.importing.unfinished import ImportProgress, PartitionProgress
+from liftbridge.importing.messages import FRAME_BYTES, PartitionImporter, count_messages
+from liftbridge.importing.metadata import ImportServerIds, is_usable, new_state, write_metadata
+from liftbridge.importing.source import GoServerDataDirectory, GoServerSegmentFile
+from liftbridge.importing.streams import GoServerStreamCatalog
+from liftbridge.importing.unfinished import ImportProgress, PartitionImportProgress
 from liftbridge.importing.values import ValueDecryptor, seems_encrypted
 from liftbridge.log import Log, LogOptions
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
@@ -69,9 +69,9 @@ class ImportTotals:
 class _PartitionCopyJob:
     """The source files and log options for copying one partition."""
 
-    stream: Stream
+    stream: StreamRecord
     partition: int
-    segments: tuple[SourceSegment, ...]
+    segments: tuple[GoServerSegmentFile, ...]
     options: LogOptions
 
     @property
@@ -83,19 +83,19 @@ class _PartitionCopyJob:
         return sum(segment.path.stat().st_size for segment in self.segments)
 
 
-class Importer:
+class DataDirectoryImporter:
     """An import into `config.data_dir`. Call `run`.
 
     With `skip_missing`, partitions without a replica in the directories are imported as empty ones.
     """
 
-    def __init__(self, config: Config, report: ImportReporter, *, skip_missing: bool = False) -> None:
+    def __init__(self, config: ServerConfig, report: ImportReporter, *, skip_missing: bool = False) -> None:
         self._config = config
         self._target = config.data_dir
         self._report = report
         self._skip_missing = skip_missing
         self._values = ValueDecryptor(config.keyring)
-        self._files = ReplicaFiles(config.data_dir / "streams", "")
+        self._files = ReplicaDirectoryManager(config.data_dir / "streams", "")
 
     def run(self, directories: Sequence[Path]) -> ImportTotals:
         """Import the directories of the servers of one cluster; the new server gets the id of the first.
@@ -106,17 +106,17 @@ class Importer:
         with ExitStack() as opened:
             sources = []
             for path in directories:
-                sources.append(OriginalDataDirectory.open(path))
+                sources.append(GoServerDataDirectory.open(path))
                 opened.callback(sources[-1].close)
             newest = max(sources, key=lambda source: source.metadata.last).metadata
-            streams = OriginalStreams.of(newest)
+            streams = GoServerStreamCatalog.of(newest)
             copies = self._choose(streams, sources)
             before = sources[0].server_id
             server_id = before if is_usable(before) else self._config.clustering.server_id
             data = DataDirectory.open(self._target, server_id)
             opened.callback(data.close)
             unfinished = ImportProgress.open(self._target, _origin(newest.last, copies))
-            own = ImportingServer(data.server_id, before)
+            own = ImportServerIds(data.server_id, before)
             state = new_state(streams, newest.last[1], own, unfinished.cluster_id, self._config)
             self._files.prepare()
             jobs = [
@@ -152,8 +152,8 @@ class Importer:
     # ---- choosing replicas ----
 
     def _choose(
-        self, streams: OriginalStreams, sources: Sequence[OriginalDataDirectory]
-    ) -> dict[tuple[str, int], tuple[SourceSegment, ...]]:
+        self, streams: GoServerStreamCatalog, sources: Sequence[GoServerDataDirectory]
+    ) -> dict[tuple[str, int], tuple[GoServerSegmentFile, ...]]:
         """Return the files of the best replica of each partition. Raises ImportingError if there is none."""
         known = {name.partition("/")[0] for name in streams.by_name}
         for source in sources:
@@ -177,9 +177,9 @@ class Importer:
         return copies
 
     def _best(
-        self, stream: str, partition: original.OriginalPartition, sources: Sequence[OriginalDataDirectory]
-    ) -> Sequence[SourceSegment]:
-        def rank(source: OriginalDataDirectory) -> int:
+        self, stream: str, partition: original.OriginalPartition, sources: Sequence[GoServerDataDirectory]
+    ) -> Sequence[GoServerSegmentFile]:
+        def rank(source: GoServerDataDirectory) -> int:
             return 2 * (source.server_id == partition.leader) + (source.server_id in partition.isr)
 
         for source in sorted(sources, key=rank, reverse=True):
@@ -198,7 +198,7 @@ class Importer:
         imported = ImportTotals(partitions=len(jobs))
         total, done = sum(job.size for job in jobs), 0
         for job in jobs:
-            copied = unfinished.partitions.get(job.name) or PartitionProgress()
+            copied = unfinished.partitions.get(job.name) or PartitionImportProgress()
             if not copied.ended:
                 for state in self._copy(job, copied, imported):
                     copied = state
@@ -212,8 +212,8 @@ class Importer:
         return imported
 
     def _copy(
-        self, job: _PartitionCopyJob, before: PartitionProgress, imported: ImportTotals
-    ) -> Iterator[PartitionProgress]:
+        self, job: _PartitionCopyJob, before: PartitionImportProgress, imported: ImportTotals
+    ) -> Iterator[PartitionImportProgress]:
         """Copy and verify a partition, and yield its progress at intervals."""
         stream, number = job.stream, job.partition
         directory = self._files.directory(stream.stream_id, number)
@@ -227,10 +227,10 @@ class Importer:
         )
         epoch = stream.partitions[number].leader_epoch
         decrypt = self._values if job.options.encryption else None
-        copy = PartitionCopy(job.segments, log, epoch, decrypt, self._report.note)
+        copy = PartitionImporter(job.segments, log, epoch, decrypt, self._report.note)
         try:
             for segments in copy.run(before.segments, before.messages):
-                yield PartitionProgress(segments, copy.count, before.damaged + copy.damaged)
+                yield PartitionImportProgress(segments, copy.count, before.damaged + copy.damaged)
         finally:
             log.close()
         imported.altered += copy.altered
@@ -240,11 +240,15 @@ class Importer:
                 f"partition {number} of stream {stream.name} has {copy.count} messages in the original and "
                 f"{stored} in {directory}; this is a defect of liftbridge: please report it"
             )
-        yield PartitionProgress(len(job.segments), copy.count, before.damaged + copy.damaged, ended=True)
+        yield PartitionImportProgress(
+            len(job.segments), copy.count, before.damaged + copy.damaged, ended=True
+        )
 
     # ---- encryption ----
 
-    def _job(self, stream: Stream, partition: int, segments: tuple[SourceSegment, ...]) -> _PartitionCopyJob:
+    def _job(
+        self, stream: StreamRecord, partition: int, segments: tuple[GoServerSegmentFile, ...]
+    ) -> _PartitionCopyJob:
         """Plan the copy of a partition. Raises ImportingError if it is encrypted and no key is set."""
         options = partition_settings(self._config, stream).log
         if options.encryption and self._config.keyring is None:
@@ -255,7 +259,7 @@ class Importer:
         encryption = options.encryption or self._is_encrypted(stream, segments)
         return _PartitionCopyJob(stream, partition, segments, replace(options, encryption=encryption))
 
-    def _is_encrypted(self, stream: Stream, segments: Sequence[SourceSegment]) -> bool:
+    def _is_encrypted(self, stream: StreamRecord, segments: Sequence[GoServerSegmentFile]) -> bool:
         """Return whether a stream's values are encrypted although the stream has no such setting.
 
         The original server also had a global setting, `streams.encryption`.
@@ -277,7 +281,7 @@ def _shown(names: Sequence[str]) -> str:
     return ", ".join(names[:10]) + (", ..." if len(names) > 10 else "")
 
 
-def _first_value(segments: Sequence[SourceSegment]) -> bytes:
+def _first_value(segments: Sequence[GoServerSegmentFile]) -> bytes:
     """Return the value of the first message, or b"" if there is none."""
     values = [b""]
 
@@ -292,12 +296,12 @@ def _first_value(segments: Sequence[SourceSegment]) -> bytes:
             if frame and length <= MAX_BATCH_BYTES:
                 # A value that is damaged is reported when it is copied.
                 data = frame + file.read(length)
-                OriginalLogParser(capture).take(BatchBuilder(), data, 0, 0, MAX_BATCH_BYTES)
+                GoServerLogParser(capture).take(BatchBuilder(), data, 0, 0, MAX_BATCH_BYTES)
                 break
     return values[-1]
 
 
-def _origin(last: tuple[int, int], copies: dict[tuple[str, int], tuple[SourceSegment, ...]]) -> str:
+def _origin(last: tuple[int, int], copies: dict[tuple[str, int], tuple[GoServerSegmentFile, ...]]) -> str:
     """Return a fingerprint of the source files, so that an import cannot resume with different ones."""
     parts = [repr(last)]
     for segments in copies.values():

@@ -18,11 +18,11 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
-from liftbridge._log import BatchBuilder, OriginalLogParser
+from liftbridge._log import BatchBuilder, GoServerLogParser
 from liftbridge.importing.errors import ImportingError
-from liftbridge.importing.source import SourceSegment
+from liftbridge.importing.source import GoServerSegmentFile
 from liftbridge.log import Log
-from liftbridge.log.segments import PassThroughCodecs, PrecedingBatch, open_segment, scan_through
+from liftbridge.log.segments import PassThroughCodecFactory, PreviousBatchInfo, open_segment, scan_through
 
 WINDOW_BYTES = 4 << 20
 BATCH_BYTES = 256 << 10
@@ -33,7 +33,7 @@ _FILE_OFFSETS = (1 << 31) - 1  # the maximum offset range of an original file, a
 _MOST_LEFT_OUT = (1 << 32) - 1
 
 
-class PartitionCopy:
+class PartitionImporter:
     """The copy operation for one partition. Call `run` once.
 
     Arguments:
@@ -45,7 +45,7 @@ class PartitionCopy:
 
     def __init__(
         self,
-        segments: Sequence[SourceSegment],
+        segments: Sequence[GoServerSegmentFile],
         log: Log,
         epoch: int,
         decrypt: Callable[[bytes], bytes] | None,
@@ -55,7 +55,7 @@ class PartitionCopy:
         self._log = log
         self._epoch = epoch
         self._report = report
-        self._messages = OriginalLogParser(decrypt)
+        self._messages = GoServerLogParser(decrypt)
         self._builder = BatchBuilder()
         self.damaged = 0
 
@@ -94,7 +94,7 @@ class PartitionCopy:
         self._leave_out(following, self._segments[-1])
         log.writer.sync()
 
-    def _leave_out(self, following: int, segment: SourceSegment) -> None:
+    def _leave_out(self, following: int, segment: GoServerSegmentFile) -> None:
         """Append a gap up to the offset `following`, if the log ends before it."""
         missing = following - self._log.next_offset
         if missing > _MOST_LEFT_OUT:
@@ -105,7 +105,7 @@ class PartitionCopy:
         if missing > 0:
             self._log.writer.append_gap(following)
 
-    def _copy_segment(self, segment: SourceSegment) -> int:
+    def _copy_segment(self, segment: GoServerSegmentFile) -> int:
         """Copy the messages of a file. Returns its size."""
         limit = segment.base_offset + _FILE_OFFSETS
         self._messages.limit = limit if segment.limit is None else min(limit, segment.limit)
@@ -129,7 +129,7 @@ class PartitionCopy:
                         position = self._after_damage(segment, position, size, problem)
             return size
 
-    def _copy_window(self, segment: SourceSegment, position: int, data: bytes) -> tuple[int, str]:
+    def _copy_window(self, segment: GoServerSegmentFile, position: int, data: bytes) -> tuple[int, str]:
         """Copy the complete messages at the start of `data`. Return their size and any problem, or ""."""
         log, builder, at = self._log, self._builder, 0
         while True:
@@ -149,7 +149,7 @@ class PartitionCopy:
             if problem or self._messages.count == count:
                 return at, problem
 
-    def _after_damage(self, segment: SourceSegment, position: int, size: int, problem: str) -> int:
+    def _after_damage(self, segment: GoServerSegmentFile, position: int, size: int, problem: str) -> int:
         """Report a damaged range, and return the position at which the next message may begin."""
         following = segment.position_after(position)
         if following is None or following > size:
@@ -169,7 +169,7 @@ def count_messages(directory: Path) -> int:
     """
     count = 0
     for path in sorted(directory.glob("*.log")):
-        segment, _ = open_segment(path, os.O_RDONLY, PassThroughCodecs(), PrecedingBatch())
+        segment, _ = open_segment(path, os.O_RDONLY, PassThroughCodecFactory(), PreviousBatchInfo())
         problem = scan_through(segment, os.fstat(segment.fileno()).st_size)
         if problem or segment.holes:
             raise ImportingError(

@@ -19,7 +19,7 @@ import uuid
 from collections.abc import Iterable, Iterator
 from typing import Any, NamedTuple
 
-from liftbridge.broker.config import Config
+from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.datadir.boot_marker import remember_boot
 from liftbridge.broker.datadir.identity import (
     METADATA_DIRECTORY,
@@ -29,23 +29,30 @@ from liftbridge.broker.datadir.identity import (
 )
 from liftbridge.broker.internal_streams.activity import POSITION_FILE
 from liftbridge.broker.internal_streams.creation import ACTIVITY_SETTINGS, CURSORS_SETTINGS
-from liftbridge.broker.metadata.journal import Journal
-from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind
+from liftbridge.broker.metadata.journal import MetadataJournal
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import Guarantees, StreamSettings
+from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.operations import (
-    CreateStream,
-    FinishUpgrade,
+    CreateStreamOperation,
+    FinishUpgradeOperation,
     Operation,
-    PauseStream,
-    SetStreamReadonly,
+    PauseStreamOperation,
+    SetStreamReadonlyOperation,
 )
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
-from liftbridge.core.raft import Entry, EntryKind, Members, Snapshot, SnapshotMeta, encode_members
+from liftbridge.core.raft import (
+    EntryKind,
+    RaftLogEntry,
+    RaftMembership,
+    RaftStateSnapshot,
+    SnapshotMeta,
+    encode_members,
+)
 from liftbridge.importing.errors import ImportingError
-from liftbridge.importing.streams import OriginalStreams
+from liftbridge.importing.streams import GoServerStreamCatalog
 from liftbridge.proto import original_pb2 as original
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.util.durable_files import replace_file
@@ -56,7 +63,7 @@ _FLAGS = frozenset(
 _INTERNAL = {ACTIVITY_STREAM: ACTIVITY_SETTINGS, CURSORS_STREAM: CURSORS_SETTINGS}
 
 
-class ImportingServer(NamedTuple):
+class ImportServerIds(NamedTuple):
     """The ids of the server that receives the data: its new id, and its id in the original cluster."""
 
     id: str
@@ -64,7 +71,11 @@ class ImportingServer(NamedTuple):
 
 
 def new_state(
-    streams: OriginalStreams, last_index: int, own: ImportingServer, cluster_id: uuid.UUID, config: Config
+    streams: GoServerStreamCatalog,
+    last_index: int,
+    own: ImportServerIds,
+    cluster_id: uuid.UUID,
+    config: ServerConfig,
 ) -> ClusterState:
     """Build the metadata state of the new cluster, in which `own` leads all partitions.
 
@@ -81,22 +92,22 @@ def new_state(
 
 
 def _operations(
-    streams: OriginalStreams, own: ImportingServer, cluster_id: uuid.UUID, config: Config
+    streams: GoServerStreamCatalog, own: ImportServerIds, cluster_id: uuid.UUID, config: ServerConfig
 ) -> Iterator[Operation]:
     replicas = {
         each for stream in streams.by_name.values() for part in stream.partitions for each in part.replicas
     }
     for node_id, other in enumerate(sorted(_others(replicas, own)), 1):
         incarnation = uuid.uuid5(cluster_id, f"server {other}")
-        yield RegisterBroker(
+        yield RegisterBrokerOperation(
             other, incarnation, feature_level=FEATURE_LEVEL, ended=ShutdownKind.LOST, node_id=node_id
         )
-    yield FinishUpgrade(FEATURE_LEVEL)
+    yield FinishUpgradeOperation(FEATURE_LEVEL)
     now = time.time_ns()
     for stream in streams.by_name.values():
         settings = _INTERNAL.get(stream.name) or _settings(stream.settings)
         stream_id = uuid.uuid5(cluster_id, f"stream {stream.name}")
-        yield CreateStream(
+        yield CreateStreamOperation(
             name=stream.name,
             subject=stream.subject,
             group=stream.partitions[0].group,
@@ -104,26 +115,26 @@ def _operations(
             creation_ns=stream.creation_ns,
             settings=settings,
             partitions=tuple(_placement(partition, own) for partition in stream.partitions),
-            guarantees=Guarantees(
+            guarantees=DurabilitySettings(
                 min_isr=settings.min_isr or config.clustering.min_insync_replicas,
                 synced=config.streams.sync_policy == "always",
             ),
         )
         paused = tuple(partition.id for partition in stream.partitions if partition.paused)
         if paused:
-            yield PauseStream(stream.name, stream_id, paused, stream.name in streams.resume_all, now)
+            yield PauseStreamOperation(stream.name, stream_id, paused, stream.name in streams.resume_all, now)
         readonly = tuple(partition.id for partition in stream.partitions if partition.readonly)
         if readonly:
-            yield SetStreamReadonly(stream.name, stream_id, readonly, True, now)
+            yield SetStreamReadonlyOperation(stream.name, stream_id, readonly, True, now)
 
 
-def _placement(partition: original.OriginalPartition, own: ImportingServer) -> Placement:
+def _placement(partition: original.OriginalPartition, own: ImportServerIds) -> ReplicaPlacement:
     """Return a placement with the original number of replicas, and with the new server first."""
     others = _others(partition.replicas, own)
-    return Placement((own.id, *others[: max(len(partition.replicas), 1) - 1]), own.id)
+    return ReplicaPlacement((own.id, *others[: max(len(partition.replicas), 1) - 1]), own.id)
 
 
-def _others(replicas: Iterable[str], own: ImportingServer) -> list[str]:
+def _others(replicas: Iterable[str], own: ImportServerIds) -> list[str]:
     """Return the other servers that can rejoin under their old ids."""
     return [each for each in replicas if each not in (own.id, own.before) and is_usable(each)]
 
@@ -152,12 +163,14 @@ def write_metadata(data: DataDirectory, state: ClusterState, cluster_id: uuid.UU
     Raises JournalError, DataDirectoryError or OSError.
     """
     directory = data.path / METADATA_DIRECTORY
-    members = Members(voters=frozenset({node_id}))
-    first = Entry(1, 1, EntryKind.MEMBERS, encode_members(members))
-    journal = Journal.create(directory, cluster_id, node_id, entries=[first])
+    members = RaftMembership(voters=frozenset({node_id}))
+    first = RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(members))
+    journal = MetadataJournal.create(directory, cluster_id, node_id, entries=[first])
     try:
         if state.applied_index:
-            journal.install(Snapshot(SnapshotMeta(state.applied_index, 1, members), state.snapshot()))
+            journal.install(
+                RaftStateSnapshot(SnapshotMeta(state.applied_index, 1, members), state.snapshot())
+            )
     finally:
         journal.close()
     # The imported operations exist only in the snapshot. Mark them as already published to the activity

@@ -35,7 +35,7 @@ _ECMA = 0xC96C5795D7870F42  # the reversed polynomial of the CRC-64 of ECMA-182
 _Value: TypeAlias = int | bytes | None
 
 
-class OriginalMetadata(NamedTuple):
+class GoServerRaftState(NamedTuple):
     """The Raft snapshot and log that one original server stored.
 
     Attributes:
@@ -57,7 +57,7 @@ class _RaftEntry:
     data: bytes
 
 
-def read_metadata(directory: Path) -> OriginalMetadata:
+def read_metadata(directory: Path) -> GoServerRaftState:
     """Read the `raft` directory of a stopped original server.
 
     Raises ImportingError when files are missing or damaged, and OSError.
@@ -79,7 +79,7 @@ def read_metadata(directory: Path) -> OriginalMetadata:
             operations.append(entry.data)
     if not last[1]:
         raise ImportingError(f"{directory} has no metadata: the server never belonged to a cluster")
-    return OriginalMetadata(last, state, operations)
+    return GoServerRaftState(last, state, operations)
 
 
 # ---- the log ----

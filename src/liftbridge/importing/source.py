@@ -6,7 +6,7 @@
       <first offset, 20 digits>.log        messages (native/log/original.pxi)
       <first offset, 20 digits>.index      for each message: i32 offset, i64 timestamp, i32 position, i32 size
 
-The original locks `raft/raft.db` as long as it runs. An open `OriginalDataDirectory` holds a shared lock on
+The original locks `raft/raft.db` as long as it runs. An open `GoServerDataDirectory` holds a shared lock on
 it, so the server cannot start meanwhile.
 """
 
@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.datadir.identity import STATE_FILE
 from liftbridge.importing.errors import ImportingError
-from liftbridge.importing.raft_files import LOG_FILE, RAFT_DIRECTORY, OriginalMetadata, read_metadata
+from liftbridge.importing.raft_files import LOG_FILE, RAFT_DIRECTORY, GoServerRaftState, read_metadata
 from liftbridge.proto import internal_pb2
 
 _SEGMENT = re.compile(r"([0-9]{20})\.log")
@@ -31,7 +31,7 @@ _INDEX_ENTRY = struct.Struct(">iqii")
 
 
 @dataclass(frozen=True)
-class SourceSegment:
+class GoServerSegmentFile:
     """A log file of the original server, with offsets in [`base_offset`, `limit`).
 
     `limit` is None for the last file of a partition.
@@ -52,20 +52,20 @@ class SourceSegment:
         return min((each for each in positions if each > position), default=None)
 
 
-class OriginalDataDirectory:
+class GoServerDataDirectory:
     """An open data directory of the original server, with its metadata. Close it after the import.
 
     `server_id` is empty if the file with the id is missing or damaged.
     """
 
-    def __init__(self, path: Path, server_id: str, metadata: OriginalMetadata, lock: int) -> None:
+    def __init__(self, path: Path, server_id: str, metadata: GoServerRaftState, lock: int) -> None:
         self.path = path
         self.server_id = server_id
         self.metadata = metadata
         self._lock = lock
 
     @classmethod
-    def open(cls, path: Path) -> OriginalDataDirectory:
+    def open(cls, path: Path) -> GoServerDataDirectory:
         """Open a directory. Raises ImportingError, also while its server runs, and OSError."""
         raft = path / RAFT_DIRECTORY
         try:
@@ -96,7 +96,7 @@ class OriginalDataDirectory:
         directory = self.path / "streams"
         return {each.name for each in directory.iterdir()} if directory.is_dir() else set()
 
-    def segments(self, stream: str, partition: int) -> list[SourceSegment]:
+    def segments(self, stream: str, partition: int) -> list[GoServerSegmentFile]:
         """Return the log files of a partition in order; none if the server had no replica."""
         name = PurePosixPath(stream)
         if name.is_absolute() or ".." in name.parts:
@@ -111,7 +111,7 @@ class OriginalDataDirectory:
         )
         limits = [base for base, _ in found[1:]]
         return [
-            SourceSegment(path, base, limit)
+            GoServerSegmentFile(path, base, limit)
             for (base, path), limit in zip(found, [*limits, None], strict=True)
         ]
 

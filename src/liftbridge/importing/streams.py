@@ -12,12 +12,12 @@ from dataclasses import dataclass, field
 from google.protobuf.message import DecodeError
 
 from liftbridge.importing.errors import ImportingError
-from liftbridge.importing.raft_files import OriginalMetadata
+from liftbridge.importing.raft_files import GoServerRaftState
 from liftbridge.proto import original_pb2 as original
 
 
 @dataclass
-class OriginalStreams:
+class GoServerStreamCatalog:
     """The streams of the original cluster.
 
     Attributes:
@@ -29,7 +29,7 @@ class OriginalStreams:
     resume_all: set[str] = field(default_factory=set)
 
     @classmethod
-    def of(cls, metadata: OriginalMetadata) -> OriginalStreams:
+    def of(cls, metadata: GoServerRaftState) -> GoServerStreamCatalog:
         """Return the streams that the metadata of a server describes. Raises ImportingError."""
         streams = cls()
         try:
@@ -117,13 +117,13 @@ _IRRELEVANT = frozenset(
         original.ORIGINAL_CHANGE_COORDINATOR,
     }
 )
-_CHANGES: Mapping[int, Callable[[OriginalStreams, original.OriginalEntry], None]] = {
+_CHANGES: Mapping[int, Callable[[GoServerStreamCatalog, original.OriginalEntry], None]] = {
     original.ORIGINAL_CREATE_STREAM: lambda streams, entry: streams._add(entry.create_stream.stream),
-    original.ORIGINAL_SHRINK_ISR: OriginalStreams._change_isr,
-    original.ORIGINAL_EXPAND_ISR: OriginalStreams._change_isr,
-    original.ORIGINAL_CHANGE_LEADER: OriginalStreams._change_leader,
-    original.ORIGINAL_DELETE_STREAM: OriginalStreams._delete,
-    original.ORIGINAL_PAUSE_STREAM: OriginalStreams._pause,
-    original.ORIGINAL_RESUME_STREAM: OriginalStreams._resume,
-    original.ORIGINAL_SET_READONLY: OriginalStreams._set_readonly,
+    original.ORIGINAL_SHRINK_ISR: GoServerStreamCatalog._change_isr,
+    original.ORIGINAL_EXPAND_ISR: GoServerStreamCatalog._change_isr,
+    original.ORIGINAL_CHANGE_LEADER: GoServerStreamCatalog._change_leader,
+    original.ORIGINAL_DELETE_STREAM: GoServerStreamCatalog._delete,
+    original.ORIGINAL_PAUSE_STREAM: GoServerStreamCatalog._pause,
+    original.ORIGINAL_RESUME_STREAM: GoServerStreamCatalog._resume,
+    original.ORIGINAL_SET_READONLY: GoServerStreamCatalog._set_readonly,
 }

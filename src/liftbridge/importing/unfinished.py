@@ -24,7 +24,7 @@ _SAVE_SECONDS = 1.0
 
 
 @dataclass
-class PartitionProgress:
+class PartitionImportProgress:
     """The progress of one partition: the counts of finished files, messages and damaged ranges."""
 
     segments: int = 0
@@ -45,7 +45,7 @@ class ImportProgress:
     origin: str
     cluster_id: uuid.UUID = field(default_factory=uuid.uuid4)
     node_id: int = field(default_factory=lambda: secrets.randbelow(2**64 - 1) + 1)
-    partitions: dict[str, PartitionProgress] = field(default_factory=dict)
+    partitions: dict[str, PartitionImportProgress] = field(default_factory=dict)
     _saved: float = 0.0
 
     @classmethod
@@ -73,10 +73,12 @@ class ImportProgress:
                 f"{directory} has a part of an import from other directories, or they have changed since; "
                 "delete it and run the command again"
             )
-        partitions = {name: PartitionProgress(**copied) for name, copied in stored["partitions"].items()}
+        partitions = {
+            name: PartitionImportProgress(**copied) for name, copied in stored["partitions"].items()
+        }
         return cls(path, origin, uuid.UUID(stored["cluster_id"]), stored["node_id"], partitions)
 
-    def note(self, partition: str, copied: PartitionProgress) -> None:
+    def note(self, partition: str, copied: PartitionImportProgress) -> None:
         """Record a partition's progress, and save the file unless it was saved within the last second."""
         self.partitions[partition] = copied
         if time.monotonic() >= self._saved + _SAVE_SECONDS:

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap_with_padding
 
 from liftbridge.importing.errors import ImportingError
-from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, Keyring
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, MasterKeyring
 
 _WRAPPED_KEY_BYTES = 40  # bytes of a wrapped data key
 _NONCE_BYTES = 12
@@ -27,7 +27,7 @@ class ValueDecryptor:
     `keyring` holds the master keys. If it is None, every encrypted value raises an error.
     """
 
-    def __init__(self, keyring: Keyring | None) -> None:
+    def __init__(self, keyring: MasterKeyring | None) -> None:
         self._masters = () if keyring is None else keyring.masters
         self._ciphers: dict[bytes, AESGCM] = {}
 

@@ -2,47 +2,47 @@
 
 from liftbridge._log import BatchBuilder, CorruptBatchError, ReceivedBatches, differing_digests, xxh64
 from liftbridge.log.compaction import CompactionResult
-from liftbridge.log.encryption_keys import DamagedKeyError, Keyring, MissingKeyError
+from liftbridge.log.encryption_keys import DamagedKeyError, MasterKeyring, MissingKeyError
 from liftbridge.log.errors import (
     CleaningStoppedError,
-    ForeignLogError,
     LogClosedError,
     LogDamagedError,
     LogError,
     LogFailedError,
+    LogIdentityMismatchError,
 )
 from liftbridge.log.files import delete_log
-from liftbridge.log.flusher import Flusher
+from liftbridge.log.flusher import GroupCommitFlusher
 from liftbridge.log.log import Log
 from liftbridge.log.options import LogOptions
-from liftbridge.log.range_reader import RangePiece, read_range
-from liftbridge.log.range_repair import CopiedRange, RangeMismatchError
-from liftbridge.log.recovery import Damage
-from liftbridge.log.throttle import Throttle
+from liftbridge.log.range_reader import RepairDataChunk, read_range
+from liftbridge.log.range_repair import RangeMismatchError, ReplicaBatchRange
+from liftbridge.log.recovery import DamagedLogRange
+from liftbridge.log.throttle import DiskBandwidthThrottle
 
 __all__ = [
     "Log",
     "LogOptions",
-    "Damage",
-    "CopiedRange",
+    "DamagedLogRange",
+    "ReplicaBatchRange",
     "differing_digests",
     "xxh64",
-    "RangePiece",
+    "RepairDataChunk",
     "read_range",
     "RangeMismatchError",
-    "Throttle",
+    "DiskBandwidthThrottle",
     "CompactionResult",
     "BatchBuilder",
     "ReceivedBatches",
-    "Flusher",
+    "GroupCommitFlusher",
     "delete_log",
     "LogError",
     "CorruptBatchError",
     "LogDamagedError",
-    "ForeignLogError",
+    "LogIdentityMismatchError",
     "LogFailedError",
     "LogClosedError",
-    "Keyring",
+    "MasterKeyring",
     "MissingKeyError",
     "DamagedKeyError",
     "CleaningStoppedError",

@@ -22,8 +22,8 @@ from pathlib import Path
 from liftbridge.log.files import replace_log_file
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.range_repair import undamaged_parts
-from liftbridge.log.recovery import Damage, recover
-from liftbridge.log.segments import CodecSource, SealedSegment, key_slots, pieces
+from liftbridge.log.recovery import DamagedLogRange, recover
+from liftbridge.log.segments import CodecFactory, SealedSegment, key_slots, pieces
 from liftbridge.util.durable_files import sync_directory
 
 DAMAGED_SUFFIX = ".damaged"
@@ -35,11 +35,11 @@ class RepairedSegment:
 
     path: Path
     kept: Path
-    damage: tuple[Damage, ...]
+    damage: tuple[DamagedLogRange, ...]
 
 
 def repair(
-    directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecSource
+    directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecFactory
 ) -> list[RepairedSegment]:
     """Drop the damaged parts of a log that no server has open. Blocks.
 

@@ -2,9 +2,9 @@
 
 A record keeps the timestamp that it got when it was stored. When a slow clock is corrected, older records
 appear older than they are, and retention would remove them too early. Each clock jump is therefore recorded
-as a `ClockError`: between two readings, the clock was slow by a certain amount relative to the current clock.
-All code that depends on the age of records uses this module to correct timestamps. Only the elapsed time
-matters, not which of the two clocks was right.
+as a `ClockSkewPeriod`: between two readings, the clock was slow by a certain amount relative to the current
+clock. All code that depends on the age of records uses this module to correct timestamps. Only the elapsed
+time matters, not which of the two clocks was right.
 
 An error is certain if the server observed the jump or the machine kept running. Otherwise it is only
 possible: while the machine was off, its clock may have been corrected, or the time may really have passed.
@@ -20,13 +20,13 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from liftbridge._log import CLOCK_TOLERANCE_NS, MAX_CLOCK_ERRORS, ClockErrors, set_clock_errors
+from liftbridge._log import CLOCK_TOLERANCE_NS, MAX_CLOCK_ERRORS, ClockErrorTable, set_clock_errors
 
 _NEVER = (1 << 63) - 1
 
 
 @dataclass(frozen=True)
-class ClockError:
+class ClockSkewPeriod:
     """A period between the clock readings `first` and `last` in which the clock was `behind` ns slow.
 
     `behind` is negative if the clock was fast.
@@ -39,23 +39,23 @@ class ClockError:
 
 
 @dataclass(frozen=True)
-class ClockHistory:
+class ClockSkewHistory:
     """All known clock errors, oldest first. The clock has not jumped since it read `since`."""
 
     since: int = 0
-    errors: tuple[ClockError, ...] = ()
+    errors: tuple[ClockSkewPeriod, ...] = ()
 
-    def after_jump(self, last: int, by: int, *, certain: bool = True) -> ClockHistory:
+    def after_jump(self, last: int, by: int, *, certain: bool = True) -> ClockSkewHistory:
         """Return the history after the clock jumped `by` ns from `last`, its last reading before the jump."""
         moved = [
-            ClockError(each.first, each.last, each.behind + by, each.certain and certain)
+            ClockSkewPeriod(each.first, each.last, each.behind + by, each.certain and certain)
             for each in self.errors
         ]
-        errors = [*moved, ClockError(self.since, last, by, certain)]
+        errors = [*moved, ClockSkewPeriod(self.since, last, by, certain)]
         errors = [each for each in errors if abs(each.behind) > CLOCK_TOLERANCE_NS]
         while len(errors) > MAX_CLOCK_ERRORS:
             errors[:2] = [_merge_errors(*errors[:2])]
-        return ClockHistory(last + by, tuple(errors))
+        return ClockSkewHistory(last + by, tuple(errors))
 
     def smallest_since(self, time_ns: int) -> int:
         """Return the smallest timestamp that a record stored at or after the corrected `time_ns` can have."""
@@ -66,9 +66,9 @@ class ClockHistory:
         return smallest
 
 
-def _merge_errors(one: ClockError, other: ClockError) -> ClockError:
+def _merge_errors(one: ClockSkewPeriod, other: ClockSkewPeriod) -> ClockSkewPeriod:
     """Merge two errors so that no record appears older than it would under either one."""
-    return ClockError(
+    return ClockSkewPeriod(
         min(one.first, other.first),
         max(one.last, other.last),
         max(one.behind, other.behind),
@@ -76,26 +76,26 @@ def _merge_errors(one: ClockError, other: ClockError) -> ClockError:
     )
 
 
-class MachineClock:
+class TimestampCorrector:
     """The clock history that all logs of the process use to correct timestamps."""
 
     def __init__(self) -> None:
-        self.history = ClockHistory()
-        self._errors = ClockErrors()
+        self.history = ClockSkewHistory()
+        self._errors = ClockErrorTable()
 
-    def learn(self, history: ClockHistory) -> None:
+    def learn(self, history: ClockSkewHistory) -> None:
         self.history = history
-        self._errors = ClockErrors(_triples(history.errors))
-        set_clock_errors(ClockErrors(_triples(each for each in history.errors if each.certain)))
+        self._errors = ClockErrorTable(_triples(history.errors))
+        set_clock_errors(ClockErrorTable(_triples(each for each in history.errors if each.certain)))
 
     def corrected(self, time_ns: int) -> int:
         """Return the latest real time that a stored timestamp can stand for."""
         return self._errors.stored(time_ns, _NEVER)
 
 
-def _triples(errors: Iterable[ClockError]) -> list[tuple[int, int, int]]:
+def _triples(errors: Iterable[ClockSkewPeriod]) -> list[tuple[int, int, int]]:
     return [(each.first, each.last, each.behind) for each in errors]
 
 
 # All logs share one instance, because they share the machine's clock.
-machine_clock = MachineClock()
+machine_clock = TimestampCorrector()

@@ -41,19 +41,25 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from liftbridge._log import CompactionKeys, CompactionOutput, CompactionPass, CorruptBatchError, Segment
+from liftbridge._log import (
+    CompactedSegmentWriter,
+    CompactionKeyMap,
+    CompactionPass,
+    CorruptBatchError,
+    LogSegment,
+)
 from liftbridge.log.clock import machine_clock
-from liftbridge.log.compaction_state import CleanPoint, CompactionState, read_state, write_state
+from liftbridge.log.compaction_state import CompactionCheckpoint, CompactionState, read_state, write_state
 from liftbridge.log.errors import LogClosedError
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.options import LogOptions
 from liftbridge.log.segment_swap import cleaned_path
-from liftbridge.log.segments import PrecedingBatch, SealedSegment
+from liftbridge.log.segments import PreviousBatchInfo, SealedSegment
 from liftbridge.log.state import LogState
-from liftbridge.log.throttle import Throttle
+from liftbridge.log.throttle import DiskBandwidthThrottle
 from liftbridge.util.durable_files import write_all
 
-_NO_TIME = -1  # earlier than the time of any `CleanPoint`
+_NO_TIME = -1  # earlier than the time of any `CompactionCheckpoint`
 _MAX_RANGE = (1 << 32) - 1  # the maximum offset range of a segment, whose index stores 32-bit deltas
 # Sync interval while a new file is written. One long sync at the end would delay the syncs of all logs.
 _SYNC_BYTES = 16 << 20
@@ -82,11 +88,11 @@ class CompactionResult:
 
 
 @dataclass(frozen=True)
-class _MeasuredSegment:
+class _SegmentCompactionEstimate:
     """A segment, the batch before it, and the size it would have after compaction."""
 
     sealed: SealedSegment
-    before: PrecedingBatch
+    before: PreviousBatchInfo
     bytes: int
     removed: int = 0
     tombstones: int = 0
@@ -94,7 +100,7 @@ class _MeasuredSegment:
 
 
 @dataclass
-class Compaction:
+class CompactionRun:
     """One compaction run over a log. No other code may replace or remove segments during the run.
 
     Arguments:
@@ -108,10 +114,10 @@ class Compaction:
     log: LogState
     options: LogOptions
     sealed: Sequence[SealedSegment]
-    throttle: Throttle
+    throttle: DiskBandwidthThrottle
     check_usable: Callable[[], None]
     offset_at_or_after: Callable[[int], int]
-    replace: Callable[[Sequence[SealedSegment], SealedSegment, Segment], None]
+    replace: Callable[[Sequence[SealedSegment], SealedSegment, LogSegment], None]
     bytes_read: int = 0
     bytes_written: int = 0
     full: bool = False  # whether the key map ran out of room
@@ -148,7 +154,7 @@ class Compaction:
             merged += len(group) - 1
         unread = [each.sealed for each in measured if not each.readable and each.sealed.next_offset > clean]
         reached = max(clean, min([limit, *(sealed.base_offset for sealed in unread)]))
-        point = CleanPoint(reached, now_ns, sum(each.tombstones for each in measured))
+        point = CompactionCheckpoint(reached, now_ns, sum(each.tombstones for each in measured))
         write_state(self.log.directory, state.after(point, since_ns))
         return self._result(reached, removed, merged, unfinished=self.full and reached > clean)
 
@@ -157,11 +163,11 @@ class Compaction:
 
         Raises CorruptBatchError, and the errors of `run`.
         """
-        keys = CompactionKeys(self.options.compact_memory_bytes, 0, os.urandom(16))
+        keys = CompactionKeyMap(self.options.compact_memory_bytes, 0, os.urandom(16))
         keys.erase(offsets)
         at = self.sealed.index(sealed)
-        before = PrecedingBatch.of(self.sealed[at - 1].summary) if at else PrecedingBatch()
-        self._rewrite([_MeasuredSegment(sealed, before, sealed.size, len(offsets))], keys, now_ns)
+        before = PreviousBatchInfo.of(self.sealed[at - 1].summary) if at else PreviousBatchInfo()
+        self._rewrite([_SegmentCompactionEstimate(sealed, before, sealed.size, len(offsets))], keys, now_ns)
 
     def _result(self, clean: int, removed: int, merged: int, *, unfinished: bool = False) -> CompactionResult:
         count = len(self.sealed)
@@ -221,13 +227,13 @@ class Compaction:
 
     # ---- what to remove ----
 
-    def _build_key_map(self, clean: int, limit: int) -> tuple[CompactionKeys, int]:
+    def _build_key_map(self, clean: int, limit: int) -> tuple[CompactionKeyMap, int]:
         """Return the key map of the dirty part, and the offset up to which the map is complete."""
         dirty = [
             each for each in self.sealed if each.next_offset > clean and each.base_offset < limit > clean
         ]
         records = sum(each.summary.count for each in dirty)
-        keys = CompactionKeys(self.options.compact_memory_bytes, records, os.urandom(16))
+        keys = CompactionKeyMap(self.options.compact_memory_bytes, records, os.urandom(16))
         for sealed in dirty:
             segment = self._open(sealed)
             if segment is None:
@@ -247,11 +253,11 @@ class Compaction:
         return keys, limit
 
     def _measure(
-        self, keys: CompactionKeys, clean: int, limit: int, tombstones_below: int, now_ns: int
-    ) -> list[_MeasuredSegment]:
+        self, keys: CompactionKeyMap, clean: int, limit: int, tombstones_below: int, now_ns: int
+    ) -> list[_SegmentCompactionEstimate]:
         """Set the removal rules on `keys`, and measure what would remain of each segment below `limit`."""
         measured = []
-        before = PrecedingBatch()
+        before = PreviousBatchInfo()
         undamaged = limit
         for sealed in self.sealed:
             if sealed.base_offset >= limit:
@@ -267,10 +273,10 @@ class Compaction:
             if not found.readable:
                 undamaged = min(undamaged, sealed.base_offset)
             measured.append(found)
-            before = PrecedingBatch.of(sealed.summary)
+            before = PreviousBatchInfo.of(sealed.summary)
         return measured
 
-    def _open(self, sealed: SealedSegment) -> Segment | None:
+    def _open(self, sealed: SealedSegment) -> LogSegment | None:
         """Open a segment and record whether it is damaged. Returns None if its file is missing."""
         try:
             segment = sealed.open()
@@ -282,27 +288,29 @@ class Compaction:
         return segment
 
     def _measure_one(
-        self, keys: CompactionKeys, sealed: SealedSegment, before: PrecedingBatch
-    ) -> _MeasuredSegment:
+        self, keys: CompactionKeyMap, sealed: SealedSegment, before: PreviousBatchInfo
+    ) -> _SegmentCompactionEstimate:
         segment = self._open(sealed)
         if segment is None or segment.holes:
-            return _MeasuredSegment(sealed, before, sealed.size, readable=False)
+            return _SegmentCompactionEstimate(sealed, before, sealed.size, readable=False)
         walk = CompactionPass(segment, before.last_epoch)
         try:
             while not walk.done:
                 self._spend(walk.measure(keys))
         except CorruptBatchError:
             self.damaged.add(sealed.base_offset)
-            return _MeasuredSegment(sealed, before, sealed.size, readable=False)
-        return _MeasuredSegment(sealed, before, walk.kept_bytes, walk.removed, walk.kept_tombstones)
+            return _SegmentCompactionEstimate(sealed, before, sealed.size, readable=False)
+        return _SegmentCompactionEstimate(sealed, before, walk.kept_bytes, walk.removed, walk.kept_tombstones)
 
-    def _groups(self, measured: Sequence[_MeasuredSegment]) -> list[list[_MeasuredSegment]]:
+    def _groups(
+        self, measured: Sequence[_SegmentCompactionEstimate]
+    ) -> list[list[_SegmentCompactionEstimate]]:
         """Return the groups of adjacent segments to rewrite: those that can be merged or lose records.
 
         A segment that loses nothing and is at least half full is not merged. Otherwise it would be rewritten
         whenever new segments are sealed.
         """
-        groups: list[list[_MeasuredSegment]] = [[]]
+        groups: list[list[_SegmentCompactionEstimate]] = [[]]
         for each in measured:
             settled = not each.readable or (not each.removed and 2 * each.bytes >= self.options.segment_bytes)
             if groups[-1] and (settled or not self._fits(groups[-1], each)):
@@ -311,14 +319,16 @@ class Compaction:
                 groups[-1].append(each)
         return [group for group in groups if len(group) > 1 or (group and group[0].removed)]
 
-    def _fits(self, group: Sequence[_MeasuredSegment], more: _MeasuredSegment) -> bool:
+    def _fits(self, group: Sequence[_SegmentCompactionEstimate], more: _SegmentCompactionEstimate) -> bool:
         size = sum(each.bytes for each in group) + more.bytes
         width = more.sealed.next_offset - group[0].sealed.base_offset
         return size <= self.options.segment_bytes and width <= _MAX_RANGE
 
     # ---- writing ----
 
-    def _rewrite(self, group: Sequence[_MeasuredSegment], keys: CompactionKeys, now_ns: int) -> None:
+    def _rewrite(
+        self, group: Sequence[_SegmentCompactionEstimate], keys: CompactionKeyMap, now_ns: int
+    ) -> None:
         """Write the surviving records of adjacent segments into one file, which replaces those segments."""
         path = segment_path(self.log.directory, group[0].sealed.base_offset)
         cleaned = cleaned_path(path)
@@ -336,19 +346,26 @@ class Compaction:
         self.log.try_write_index(segment)
 
     def _write(
-        self, path: Path, cleaned: Path, group: Sequence[_MeasuredSegment], keys: CompactionKeys, now_ns: int
-    ) -> Segment:
+        self,
+        path: Path,
+        cleaned: Path,
+        group: Sequence[_SegmentCompactionEstimate],
+        keys: CompactionKeyMap,
+        now_ns: int,
+    ) -> LogSegment:
         """Write and sync the file `cleaned`. Returns its segment, which has the final path already."""
         base_offset, end_offset = group[0].sealed.base_offset, group[-1].sealed.next_offset
         codec, key_slots = self.log.codecs.fresh()
         fd = os.open(cleaned, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
-        segment = Segment(fd, path, base_offset, end_offset=end_offset, codec=codec, **vars(group[0].before))
+        segment = LogSegment(
+            fd, path, base_offset, end_offset=end_offset, codec=codec, **vars(group[0].before)
+        )
         # Keep the creation time of the first old segment: retention relies on all earlier records having been
         # stored before that time.
         segment.created = min(group[0].sealed.created, now_ns)
         header = self.log.header(base_offset, segment.created, end_offset)
         write_all(fd, header.encode(key_slots), 0)
-        output = CompactionOutput(fd, cleaned, codec, group[0].before.last_timestamp)
+        output = CompactedSegmentWriter(fd, cleaned, codec, group[0].before.last_timestamp)
         synced = output.end
         for each in group:
             walk = CompactionPass(each.sealed.open(), each.before.last_epoch)

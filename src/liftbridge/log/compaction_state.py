@@ -36,7 +36,7 @@ _CHECKSUM = struct.Struct("<I")
 
 
 @dataclass(frozen=True)
-class CleanPoint:
+class CompactionCheckpoint:
     """A compaction checkpoint: at `time_ns`, the log was compacted below `offset`.
 
     `tombstones` is the number of tombstones that entered the clean part in that run.
@@ -52,7 +52,7 @@ class CompactionState:
     """The clean offset of a log, and the checkpoints still needed to age tombstones, oldest first."""
 
     offset: int = 0
-    points: tuple[CleanPoint, ...] = ()
+    points: tuple[CompactionCheckpoint, ...] = ()
 
     def tombstones_below(self, since_ns: int) -> int:
         """Return the offset below which the log was already compacted at `since_ns`."""
@@ -63,7 +63,7 @@ class CompactionState:
         below = self.tombstones_below(since_ns)
         return any(point.tombstones and point.offset <= below for point in self.points)
 
-    def after(self, point: CleanPoint, since_ns: int) -> CompactionState:
+    def after(self, point: CompactionCheckpoint, since_ns: int) -> CompactionState:
         """Return the state after a run that removed the tombstones of the part compacted by `since_ns`."""
         below = self.tombstones_below(since_ns)
         points = [each for each in self.points if each.offset > below]
@@ -94,7 +94,7 @@ def read_state(directory: Path) -> CompactionState:
     if magic != _MAGIC or len(body) != _HEADER.size + count * _POINT.size:
         return CompactionState()
     return CompactionState(
-        offset, tuple(CleanPoint(*each) for each in _POINT.iter_unpack(body[_HEADER.size :]))
+        offset, tuple(CompactionCheckpoint(*each) for each in _POINT.iter_unpack(body[_HEADER.size :]))
     )
 
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 from liftbridge._log import ATTRIBUTE_EXPIRY, CorruptBatchError
 from liftbridge.log.errors import LogError
 from liftbridge.log.log import Log
-from liftbridge.log.segments import PassThroughCodecs, SealedSegment
+from liftbridge.log.segments import PassThroughCodecFactory, SealedSegment
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 
 MAX_BYTES = 4 << 20
@@ -34,7 +34,7 @@ class _MessageCounter:
     def run(self, offset: int) -> int:
         count = 0
         segments = self._log.segments
-        for each in (*segments.sealed, SealedSegment.of(segments.active, PassThroughCodecs())):
+        for each in (*segments.sealed, SealedSegment.of(segments.active, PassThroughCodecFactory())):
             first, end = max(offset, each.base_offset), min(self._limit, each.next_offset)
             if first < end:
                 count += self._count_segment(each, first, end)

@@ -38,7 +38,7 @@ from liftbridge._log import SEGMENT_HEADER_BYTES, crc32c
 from liftbridge.log.errors import LogError
 from liftbridge.log.files import sync_data
 from liftbridge.util.durable_files import write_all
-from liftbridge.util.user_text import TextError, decode, suspicion
+from liftbridge.util.user_text import TextDecodingError, decode, suspicion
 
 MASTER_KEY_VARIABLE = "LIFTBRIDGE_ENCRYPTION_KEY"
 OLD_KEYS_SETTING = "streams.encryption.old.keys.file"
@@ -101,7 +101,7 @@ class WrappedKey:
     slot: int = 0
 
 
-class Keyring:
+class MasterKeyring:
     """The master keys of a server. The active one wraps new data keys, older ones only unwrap existing ones.
 
     Raises MasterKeyError if two different keys have the same id.
@@ -117,7 +117,7 @@ class Keyring:
                 )
 
     @classmethod
-    def load(cls, environ: Mapping[str, str], old_keys: Path | None = None) -> Keyring:
+    def load(cls, environ: Mapping[str, str], old_keys: Path | None = None) -> MasterKeyring:
         """Load the active key from LIFTBRIDGE_ENCRYPTION_KEY, and older keys from the file `old_keys`.
 
         The file has one key per line. Empty lines are ignored. Raises MasterKeyError.
@@ -171,8 +171,8 @@ def new_data_key() -> bytes:
     return os.urandom(DATA_KEY_BYTES)
 
 
-def unwrap(key: WrappedKey, keyring: Keyring | None, path: Path) -> bytes:
-    """Like `Keyring.unwrap`, but also accept a server that has no master keys."""
+def unwrap(key: WrappedKey, keyring: MasterKeyring | None, path: Path) -> bytes:
+    """Like `MasterKeyring.unwrap`, but also accept a server that has no master keys."""
     if keyring is None:
         raise _missing_key_error(key, path)
     return keyring.unwrap(key, path)
@@ -198,7 +198,7 @@ def _read_old_keys(path: Path) -> list[MasterKey]:
         )
     try:
         content = decode(content, secret=True).encode()
-    except TextError:
+    except TextDecodingError:
         content = content.replace(b"\r\n", b"\n")  # a key may have any bytes
     lines = enumerate(content.split(b"\n"), start=1)
     return [MasterKey.of(line, f"{path}, line {number}") for number, line in lines if line.strip()]
@@ -257,13 +257,13 @@ def key_of(block: bytes, path: Path) -> WrappedKey | None:
         ) from None
 
 
-def needs_rewrap(block: bytes, key: WrappedKey, keyring: Keyring) -> bool:
+def needs_rewrap(block: bytes, key: WrappedKey, keyring: MasterKeyring) -> bool:
     """Return whether a segment's key is wrapped with an old master key, or a rotation is unfinished."""
     position = SLOT_POSITIONS[1 - key.slot]
     return key.key_id != keyring.active.id or bool(block[position : position + SLOT_BYTES].strip(b"\0"))
 
 
-def rewrap(fd: int, path: Path, keyring: Keyring) -> None:
+def rewrap(fd: int, path: Path, keyring: MasterKeyring) -> None:
     """Wrap the data key of a segment file with the active master key, and delete the old wrapping. Blocks.
 
     Also completes an interrupted call. `fd` is open for writing, and the change is synced. Raises

@@ -23,7 +23,7 @@ from itertools import groupby
 from pathlib import Path
 
 from liftbridge._log import CorruptBatchError
-from liftbridge.log.compaction import Compaction
+from liftbridge.log.compaction import CompactionRun
 from liftbridge.log.reader import LogReader
 from liftbridge.log.start_note import read_number, write_number
 from liftbridge.log.state import LogState, SegmentSnapshot
@@ -48,7 +48,7 @@ class ErasureResult:
 
 
 def erase_records(
-    log: LogState, reader: LogReader, offsets: Sequence[int], compaction: Callable[[int], Compaction]
+    log: LogState, reader: LogReader, offsets: Sequence[int], compaction: Callable[[int], CompactionRun]
 ) -> ErasureResult:
     """Erase the records at `offsets`. No other code may replace or remove segments meanwhile. Blocks.
 

@@ -27,7 +27,7 @@ class LogDamagedError(LogError):
         self.reason = reason
 
 
-class ForeignLogError(LogError):
+class LogIdentityMismatchError(LogError):
     """A segment file belongs to a different stream or partition than the log being opened."""
 
 

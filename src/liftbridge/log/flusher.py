@@ -38,7 +38,7 @@ import trio
 
 from liftbridge._log import SyncThread
 from liftbridge.log.errors import LogError
-from liftbridge.net.poller import Poller, current_poller
+from liftbridge.net.poller import SocketPoller, current_poller
 from liftbridge.net.sockets import ReadCycle
 
 if TYPE_CHECKING:
@@ -60,7 +60,7 @@ SLOW_SYNC_SECONDS = 5.0
 SLOW_DISK_HOLD_SECONDS = 30.0
 
 
-class Flusher:
+class GroupCommitFlusher:
     """The group commit service, which runs the syncs of all logs in the process.
 
     `counts` is a histogram of sync latencies, with the buckets of `LATENCY_BOUNDS` and one for longer syncs.
@@ -77,7 +77,7 @@ class Flusher:
         self._flush_done: trio.Event | None = None  # set when the current flush ends, if a task is waiting
         self._unexpected_error: BaseException | None = None
         self._begin_due = self._begin_what_is_due  # bound once, so that a read cycle can deduplicate it
-        self._poller: Poller | None = None
+        self._poller: SocketPoller | None = None
         self._thread: SyncThread | None = None
         self._in_thread: _Requests = {}  # the requests that `_thread` is syncing
         self._flush_began = 0.0

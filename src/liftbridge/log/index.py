@@ -35,7 +35,7 @@ from pathlib import Path
 
 from xxhash import xxh3_128_digest
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, Segment, crc32c
+from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment, crc32c
 from liftbridge.log.files import index_path, replace_log_file
 from liftbridge.log.segment_store import SegmentStore, local_files
 
@@ -50,7 +50,7 @@ _MAX_EPOCHS = 1 << 16  # an index file that claims more is invalid
 
 @dataclass(frozen=True)
 class SegmentSummary:
-    """The properties of a segment that are kept in memory while it is closed, named as in `Segment`."""
+    """The properties of a segment that are kept in memory while it is closed, named as in `LogSegment`."""
 
     next_offset: int
     end: int
@@ -64,11 +64,11 @@ class SegmentSummary:
     epochs: tuple[tuple[int, int], ...]
 
     @classmethod
-    def of(cls, segment: Segment) -> SegmentSummary:
+    def of(cls, segment: LogSegment) -> SegmentSummary:
         return cls(**{name: getattr(segment, name) for name in cls.__dataclass_fields__})
 
 
-def encode_index(segment: Segment, stream_id: uuid.UUID, partition: int) -> bytes:
+def encode_index(segment: LogSegment, stream_id: uuid.UUID, partition: int) -> bytes:
     entries = segment.index_bytes()
     epochs = segment.epochs
     identity = (_MAGIC, stream_id.bytes, segment.base_offset)
@@ -81,7 +81,7 @@ def encode_index(segment: Segment, stream_id: uuid.UUID, partition: int) -> byte
     return content + xxh3_128_digest(content)
 
 
-def try_write_index(segment: Segment, stream_id: uuid.UUID, partition: int) -> None:
+def try_write_index(segment: LogSegment, stream_id: uuid.UUID, partition: int) -> None:
     """Write the index file of a synced segment. Errors are ignored, because an index only saves time."""
     with suppress(OSError):
         replace_log_file(index_path(segment.path), encode_index(segment, stream_id, partition))
@@ -116,7 +116,7 @@ def _decode_summary(
     return SegmentSummary(following, end, last_position, count, first, last, epoch, crc, attributes, epochs)
 
 
-def ends_with(summary: SegmentSummary, segment: Segment) -> bool:
+def ends_with(summary: SegmentSummary, segment: LogSegment) -> bool:
     """Return whether a segment file ends with the last batch of a summary.
 
     The size alone is not enough, because an older copy of the file may have the same size. Raises OSError.
@@ -133,7 +133,7 @@ def ends_with(summary: SegmentSummary, segment: Segment) -> bool:
     return known and bool(summary.last_position + length == summary.end)
 
 
-def load_index(segment: Segment, summary: SegmentSummary, store: SegmentStore = local_files) -> bool:
+def load_index(segment: LogSegment, summary: SegmentSummary, store: SegmentStore = local_files) -> bool:
     """Load the index file of a segment that was not scanned. Returns False if there is no valid one.
 
     `summary` is what `read_summary` returned for this file, or the summary of the sealed segment.

@@ -2,8 +2,8 @@
 
 `liftbridge log verify` and `liftbridge log dump` use it. It is a second reader of the format, and shares no
 code with the server's reader (`layout.py` explains why). It reads the files in the order of their offsets,
-one batch at a time, and yields what it finds, with a `Finding` for each deviation. The server's write order
-determines what counts as damage (docs/internals/storage.md):
+one batch at a time, and yields what it finds, with a `InspectionFinding` for each deviation. The server's
+write order determines what counts as damage (docs/internals/storage.md):
 
 - Only the end of the last file may lack unsynced data. A bad batch there, without a good one after it, is an
   incomplete write, which the next start truncates. A bad batch anywhere else, or one that was synced
@@ -28,11 +28,32 @@ from contextlib import suppress
 from pathlib import Path
 
 from liftbridge.log import layout
-from liftbridge.log.inspection_results import Batch, Finding, Index, InspectionTotals, Item, Segment
-from liftbridge.log.layout import HEADER_BLOCK, FormatError, UnknownVersionError
-from liftbridge.log.segment_scan import ADVICE_NOTHING, ADVICE_RESTORE, BatchChain, BufferedFile, SegmentScan
+from liftbridge.log.inspection_results import (
+    InspectedBatch,
+    InspectedIndex,
+    InspectedSegment,
+    InspectionFinding,
+    InspectionTotals,
+    Item,
+)
+from liftbridge.log.layout import HEADER_BLOCK, LogFormatError, UnknownVersionError
+from liftbridge.log.segment_scan import (
+    ADVICE_NOTHING,
+    ADVICE_RESTORE,
+    BatchContinuityChecker,
+    BufferedFile,
+    SegmentScan,
+)
 
-__all__ = ["LogInspector", "Item", "Segment", "Batch", "Index", "Finding", "is_segment_name"]
+__all__ = [
+    "LogInspector",
+    "Item",
+    "InspectedSegment",
+    "InspectedBatch",
+    "InspectedIndex",
+    "InspectionFinding",
+    "is_segment_name",
+]
 
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log")
 _INDEX_NAME = re.compile(r"[0-9]{20}\.index")
@@ -88,7 +109,7 @@ class LogInspector:
         self.partition: int | None = None
         self._first_offset = first_offset
         self._read = read
-        self._chain = BatchChain()
+        self._chain = BatchContinuityChecker()
         self._take_identity_from_path()
 
     def _take_identity_from_path(self) -> None:
@@ -106,8 +127,8 @@ class LogInspector:
         names = sorted(entry.name for entry in self.directory.iterdir())
         names = yield from self._finish_swaps(names)
         paths = [self.directory / name for name in names if _SEGMENT_NAME.fullmatch(name.removesuffix(_SWAP))]
-        in_place: list[Segment] = []
-        misplaced: list[Segment] = []
+        in_place: list[InspectedSegment] = []
+        misplaced: list[InspectedSegment] = []
         for path in paths:
             try:
                 segment = self._read_header(path)
@@ -127,11 +148,11 @@ class LogInspector:
             yield self._misplaced(segment)
         yield from self._other_files(names, {_base_of(path) for path in paths})
 
-    def _compare_with_note(self, in_place: list[Segment]) -> Iterator[Finding]:
+    def _compare_with_note(self, in_place: list[InspectedSegment]) -> Iterator[InspectionFinding]:
         """Drop segments below the stored start offset from `in_place`, and report a missing first one."""
         noted = []
         for name in _START_NOTES:
-            with suppress(FormatError, OSError), BufferedFile(self.directory / name, _ignore) as file:
+            with suppress(LogFormatError, OSError), BufferedFile(self.directory / name, _ignore) as file:
                 noted.append(layout.parse_start(file.at(0, HEADER_BLOCK)))
         if not noted:
             return
@@ -140,16 +161,16 @@ class LogInspector:
             path = in_place.pop(0).path
             if not self.live:
                 text = "the server was stopped while retention removed this file"
-                yield Finding("leftover", False, path, text, ADVICE_NOTHING)
+                yield InspectionFinding("leftover", False, path, text, ADVICE_NOTHING)
         first = in_place[0].base_offset if in_place else None
         if first is None or first > start:
             path = self.directory / f"{start:020d}.log"
             text = f"the log begins at offset {start}, and the file that begins there is missing"
             advice = "restore the missing file from a copy or another replica"
-            yield Finding("missing", True, path, text, advice, None, None, start, first)
+            yield InspectionFinding("missing", True, path, text, advice, None, None, start, first)
             self.start_offset = start
 
-    def _finish_swaps(self, names: list[str]) -> Generator[Finding, None, list[str]]:
+    def _finish_swaps(self, names: list[str]) -> Generator[InspectionFinding, None, list[str]]:
         """Return the names of the files that would remain if every interrupted compaction was completed."""
         for name in [name for name in names if name.endswith(_SWAP)]:
             path = self.directory / name
@@ -161,7 +182,7 @@ class LogInspector:
                     "name; the server does not open the log while the file is there"
                 )
                 advice = "restore it from a copy; if the files of its offsets are still there, move it away"
-                yield Finding("swap", True, path, text, advice, 0, HEADER_BLOCK)
+                yield InspectionFinding("swap", True, path, text, advice, 0, HEADER_BLOCK)
                 continue
             first, end = found
             names = [
@@ -171,7 +192,7 @@ class LogInspector:
             ]
             if not self.live:
                 text = f"a compaction was interrupted; this file stands for the offsets {first} to {end - 1}"
-                yield Finding("swap-pending", False, path, text, ADVICE_NOTHING)
+                yield InspectionFinding("swap-pending", False, path, text, ADVICE_NOTHING)
         return names
 
     def _range_of(self, swap: Path) -> tuple[int, int] | None:
@@ -181,7 +202,7 @@ class LogInspector:
         try:
             with BufferedFile(swap, _ignore) as file:
                 header = layout.parse_header_block(file.at(0, HEADER_BLOCK))
-        except (FormatError, OSError):
+        except (LogFormatError, OSError):
             return None
         if header.end_offset is None or header.base_offset != _base_of(swap):
             return None
@@ -192,7 +213,7 @@ class LogInspector:
             return None
         return header.base_offset, header.end_offset
 
-    def _read_header(self, path: Path) -> Segment:
+    def _read_header(self, path: Path) -> InspectedSegment:
         """Read a segment's header block. The first valid header determines the log's stream and partition."""
         with BufferedFile(path, _ignore) as file:
             header = problem = None
@@ -200,14 +221,14 @@ class LogInspector:
                 header = layout.parse_header_block(file.at(0, HEADER_BLOCK))
                 layout.check_key_slots(file.at(0, HEADER_BLOCK))
             except UnknownVersionError as error:
-                return Segment(path, _base_of(path), file.size, None, str(error), True)
-            except FormatError as error:
+                return InspectedSegment(path, _base_of(path), file.size, None, str(error), True)
+            except LogFormatError as error:
                 problem = str(error)
             if header is not None and self.stream_id is None:
                 self.stream_id, self.partition = header.stream_id, header.partition
-            return Segment(path, _base_of(path), file.size, header, problem)
+            return InspectedSegment(path, _base_of(path), file.size, header, problem)
 
-    def _is_in_place(self, segment: Segment) -> bool:
+    def _is_in_place(self, segment: InspectedSegment) -> bool:
         header = segment.header
         return header is None or (header.stream_id, header.partition, header.base_offset) == (
             self.stream_id,
@@ -215,7 +236,7 @@ class LogInspector:
             segment.base_offset,
         )
 
-    def _misplaced(self, segment: Segment) -> Finding:
+    def _misplaced(self, segment: InspectedSegment) -> InspectionFinding:
         header, base, start = segment.header, segment.base_offset, self.start_offset
         assert header is not None
         first = following = None  # the missing offsets, if its name puts the file at either end of the log
@@ -224,23 +245,27 @@ class LogInspector:
         if (header.stream_id, header.partition) == (self.stream_id, self.partition):
             text = f"its header says that it begins at offset {header.base_offset}; this is not its name"
             advice = "rename it to match its header if that name is free, or else move it away"
-            return Finding("misplaced", True, segment.path, text, advice, 0, HEADER_BLOCK, first, following)
+            return InspectionFinding(
+                "misplaced", True, segment.path, text, advice, 0, HEADER_BLOCK, first, following
+            )
         text = (
             f"it belongs to stream {header.stream_id} partition {header.partition}, and the directory to "
             f"stream {self.stream_id} partition {self.partition}"
         )
         advice = "move it out of the directory, or restore the right directory"
-        return Finding("foreign", True, segment.path, text, advice, 0, HEADER_BLOCK, first, following)
+        return InspectionFinding(
+            "foreign", True, segment.path, text, advice, 0, HEADER_BLOCK, first, following
+        )
 
-    def _unreadable(self, path: Path, error: OSError) -> Iterator[Finding]:
+    def _unreadable(self, path: Path, error: OSError) -> Iterator[InspectionFinding]:
         if self.live and isinstance(error, FileNotFoundError):
             return  # the running server has deleted it
         advice = "check the permissions of the file and the disk, then verify again"
-        yield Finding("unreadable", True, path, f"it cannot be read: {error.strerror}", advice)
+        yield InspectionFinding("unreadable", True, path, f"it cannot be read: {error.strerror}", advice)
 
     # ---- an incomplete last file ----
 
-    def _is_incomplete_file(self, last: Segment) -> bool:
+    def _is_incomplete_file(self, last: InspectedSegment) -> bool:
         """Return whether a crash has left the last file without a header and without messages."""
         if last.header is not None or last.unknown_version:
             return False
@@ -253,17 +278,19 @@ class LogInspector:
         except OSError:
             return False
 
-    def _report_incomplete_file(self, last: Segment) -> Iterator[Item]:
+    def _report_incomplete_file(self, last: InspectedSegment) -> Iterator[Item]:
         yield last
         self.totals.tail_bytes += last.size
         if not self.live:
             text = f"the server was stopped while creating this file, which has no message ({last.problem})"
             base = last.base_offset
-            yield Finding("half-made", False, last.path, text, ADVICE_NOTHING, 0, last.size, base, None)
+            yield InspectionFinding(
+                "half-made", False, last.path, text, ADVICE_NOTHING, 0, last.size, base, None
+            )
 
     # ---- one segment ----
 
-    def _segment(self, segment: Segment, after: Segment | None) -> Iterator[Item]:
+    def _segment(self, segment: InspectedSegment, after: InspectedSegment | None) -> Iterator[Item]:
         chain = self._chain
         self.totals.segments += 1
         yield segment
@@ -289,44 +316,50 @@ class LogInspector:
             yield from self._unreadable(segment.path, error)
             chain.jump(None)
 
-    def _gap(self, segment: Segment, expected: int) -> Finding:
+    def _gap(self, segment: InspectedSegment, expected: int) -> InspectionFinding:
         base = segment.base_offset
         if base > expected:
             text = f"the previous file ends at offset {expected}; the offsets in between are missing"
             advice = "restore the missing file from a copy or another replica"
-            return Finding("missing", True, segment.path, text, advice, None, None, expected, base)
+            return InspectionFinding("missing", True, segment.path, text, advice, None, None, expected, base)
         text = f"the previous file extends to offset {expected}, past the start of this one"
         advice = "find out which of the two does not belong here, and move it out of the directory"
-        return Finding("overlap", True, segment.path, text, advice, None, None, base, base)
+        return InspectionFinding("overlap", True, segment.path, text, advice, None, None, base, base)
 
-    def _bad_header(self, segment: Segment, following: int | None) -> Finding:
+    def _bad_header(self, segment: InspectedSegment, following: int | None) -> InspectionFinding:
         base, problem = segment.base_offset, segment.problem or ""
         if segment.unknown_version:
             kind, advice = "unknown-version", "read it with the version of this program that wrote it"
-            return Finding(kind, True, segment.path, problem, advice, 0, HEADER_BLOCK, base, following)
+            return InspectionFinding(
+                kind, True, segment.path, problem, advice, 0, HEADER_BLOCK, base, following
+            )
         problem += "; its messages can still be read, unless they are encrypted"
-        return Finding("header", True, segment.path, problem, ADVICE_RESTORE, 0, HEADER_BLOCK, base, base)
+        return InspectionFinding(
+            "header", True, segment.path, problem, ADVICE_RESTORE, 0, HEADER_BLOCK, base, base
+        )
 
     # ---- everything else ----
 
-    def _read_index(self, segment: Segment) -> Index:
+    def _read_index(self, segment: InspectedSegment) -> InspectedIndex:
         path = segment.path.with_suffix(".index")
         try:
             with BufferedFile(path, _ignore) as file:
                 content = layout.parse_index(file.at(0, layout.INDEX_MAX))
         except FileNotFoundError:
-            return Index(path, "missing", None)
-        except (FormatError, OSError):
-            return Index(path, "damaged", None)
+            return InspectedIndex(path, "missing", None)
+        except (LogFormatError, OSError):
+            return InspectedIndex(path, "damaged", None)
         identity = (content.stream_id, content.partition, content.base_offset)
         if identity != (self.stream_id, self.partition, segment.base_offset):
-            return Index(path, "foreign", None)
-        return Index(path, "damaged" if content.problem else "valid", content)
+            return InspectedIndex(path, "foreign", None)
+        return InspectedIndex(path, "damaged" if content.problem else "valid", content)
 
-    def _other_files(self, names: list[str], segments: set[int]) -> Iterator[Finding]:
+    def _other_files(self, names: list[str], segments: set[int]) -> Iterator[InspectionFinding]:
         if not segments:
             text = "there is no segment file; a start of the server would begin an empty log"
-            yield Finding("empty", False, self.directory, text, "nothing, if nothing was ever recorded here")
+            yield InspectionFinding(
+                "empty", False, self.directory, text, "nothing, if nothing was ever recorded here"
+            )
         for name in names:
             path = self.directory / name
             if _INDEX_NAME.fullmatch(name):
@@ -334,27 +367,31 @@ class LogInspector:
                     yield self._orphan(path)
             elif _SUMMARY_NAME.fullmatch(name):
                 if _base_of(path) not in segments and not self.live:
-                    yield Finding(
+                    yield InspectionFinding(
                         "leftover", False, path, "the summaries of a segment that is gone", ADVICE_NOTHING
                     )
             elif name.endswith(_TEMPORARY_SUFFIXES):
                 if not self.live:
                     text = "a temporary file that a stopped server has left behind"
-                    yield Finding("leftover", False, path, text, ADVICE_NOTHING)
+                    yield InspectionFinding("leftover", False, path, text, ADVICE_NOTHING)
             elif name.endswith(_DAMAGED_SUFFIX):
                 text = "a damaged file that a repair has replaced and kept"
-                yield Finding("kept", False, path, text, "delete it when it is no longer needed for analysis")
+                yield InspectionFinding(
+                    "kept", False, path, text, "delete it when it is no longer needed for analysis"
+                )
             elif not _SEGMENT_NAME.fullmatch(name.removesuffix(_SWAP)) and name not in _NOTES:
                 text = "it is not a log file, and the server ignores it"
-                yield Finding("unknown", False, path, text, "move it away if nobody needs it here")
+                yield InspectionFinding("unknown", False, path, text, "move it away if nobody needs it here")
 
-    def _orphan(self, path: Path) -> Finding:
+    def _orphan(self, path: Path) -> InspectionFinding:
         """Check an index file whose segment is missing. That is harmless at the start of the log."""
         base = _base_of(path)
-        content = self._read_index(Segment(path.with_suffix(".log"), base, 0, None, None)).content
+        content = self._read_index(InspectedSegment(path.with_suffix(".log"), base, 0, None, None)).content
         if content is None or not content.count or base < (self.next_offset or 0):
-            return Finding("leftover", False, path, "the index of a segment that is gone", ADVICE_NOTHING)
+            return InspectionFinding(
+                "leftover", False, path, "the index of a segment that is gone", ADVICE_NOTHING
+            )
         following = content.next_offset
         text = f"it describes a segment with the offsets {base} to {following - 1}, and that file is missing"
         advice = "restore the .log file from a copy or another replica before the server starts again"
-        return Finding("missing", True, path, text, advice, None, None, base, following)
+        return InspectionFinding("missing", True, path, text, advice, None, None, base, following)

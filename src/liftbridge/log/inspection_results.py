@@ -1,6 +1,7 @@
 """The results of an inspection: segments, batches, indexes, findings, and their totals.
 
-They are plain values. Only `Batch.records` does work: it decodes and parses the body of a batch on request.
+They are plain values. Only `InspectedBatch.records` does work: it decodes and parses the body of a batch on
+request.
 """
 
 from __future__ import annotations
@@ -10,11 +11,11 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from liftbridge.log import layout
-from liftbridge.log.layout import BatchHeader, HeaderBlock, IndexFile, Record
+from liftbridge.log.layout import BatchHeader, IndexFile, ParsedLogRecord, SegmentHeaderBlock
 
 
 @dataclass(frozen=True)
-class Finding:
+class InspectionFinding:
     """A deviation from a valid log.
 
     Attributes:
@@ -39,19 +40,19 @@ class Finding:
 
 
 @dataclass(frozen=True)
-class Segment:
+class InspectedSegment:
     """A segment file. If its header block is invalid, `header` is None, and `problem` says why."""
 
     path: Path
     base_offset: int
     size: int
-    header: HeaderBlock | None
+    header: SegmentHeaderBlock | None
     problem: str | None
     unknown_version: bool = False
 
 
 @dataclass(frozen=True)
-class Batch:
+class InspectedBatch:
     """A batch that the inspector has found, possibly damaged.
 
     Attributes:
@@ -70,8 +71,9 @@ class Batch:
     problem: str | None
     body: bytes | None
 
-    def records(self) -> Iterator[Record] | None:
-        """Return the records, or None if the body is encrypted. Iterating over them may raise FormatError."""
+    def records(self) -> Iterator[ParsedLogRecord] | None:
+        """Return the records, or None if the body is encrypted. Iterating over them may raise
+        LogFormatError."""
         if self.header.control or self.body is None:
             return iter(())
         opened = layout.open_body(self.header, self.body)
@@ -79,7 +81,7 @@ class Batch:
 
 
 @dataclass(frozen=True)
-class Index:
+class InspectedIndex:
     """The index file of a segment.
 
     `state` is "valid" if it describes the current file, "stale" if it describes an earlier end, "missing",
@@ -92,7 +94,7 @@ class Index:
     content: IndexFile | None
 
 
-Item = Segment | Batch | Index | Finding
+Item = InspectedSegment | InspectedBatch | InspectedIndex | InspectionFinding
 
 
 def note_epoch(epochs: list[tuple[int, int]], header: BatchHeader) -> None:

@@ -5,7 +5,7 @@ The server reads and writes this format with the C core (`native/shared/batch.h`
 of the two shows as a difference. The fields are documented there, and this module has the constants.
 
 Invariants: the input may be arbitrary bytes. No length is used before it was compared with the available
-data, and invalid bytes raise nothing but FormatError.
+data, and invalid bytes raise nothing but LogFormatError.
 """
 
 from __future__ import annotations
@@ -70,11 +70,11 @@ _CHECKSUM = struct.Struct("<I")
 _I64_MAX = (1 << 63) - 1
 
 
-class FormatError(Exception):
+class LogFormatError(Exception):
     """The bytes do not follow the log format."""
 
 
-class UnknownVersionError(FormatError):
+class UnknownVersionError(LogFormatError):
     """The bytes are undamaged, but of a version that this program does not know."""
 
 
@@ -82,7 +82,7 @@ class UnknownVersionError(FormatError):
 
 
 @dataclass(frozen=True)
-class HeaderBlock:
+class SegmentHeaderBlock:
     """The header block of a segment file. `end_offset` is None unless the segment is sparse."""
 
     version: int
@@ -98,37 +98,39 @@ class HeaderBlock:
         return self.end_offset is not None
 
 
-def parse_header_block(block: bytes) -> HeaderBlock:
-    """Parse the header block of a segment. Raises FormatError or UnknownVersionError."""
+def parse_header_block(block: bytes) -> SegmentHeaderBlock:
+    """Parse the header block of a segment. Raises LogFormatError or UnknownVersionError."""
     if len(block) < HEADER_BLOCK:
-        raise FormatError("the file ends inside its header block")
+        raise LogFormatError("the file ends inside its header block")
     magic, version, used = _HEADER_START.unpack_from(block)
     if magic != _SEGMENT_MAGIC:
-        raise FormatError("the segment's header block has a wrong magic number")
+        raise LogFormatError("the segment's header block has a wrong magic number")
     if not _HEADER_START.size <= used <= _KEY_SLOTS - _CHECKSUM.size:
-        raise FormatError("the segment's header block has an impossible length")
+        raise LogFormatError("the segment's header block has an impossible length")
     if _CHECKSUM.unpack_from(block, used) != (crc32c(block[:used]),):
-        raise FormatError("the checksum of the segment's header block does not match")
+        raise LogFormatError("the checksum of the segment's header block does not match")
     if (version, used) != (_SEGMENT_VERSION, _HEADER_FIELDS.size):
         raise UnknownVersionError(f"the segment's header block has format version {version}")
     *_, stream, base, created, partition, flags, end = _HEADER_FIELDS.unpack_from(block)
     if flags & ~_SPARSE:
         raise UnknownVersionError("the segment's header block has flags of a later version")
     if block[used + _CHECKSUM.size : _KEY_SLOTS].strip(b"\0"):
-        raise FormatError("the segment's header block has non-zero bytes in its padding")
+        raise LogFormatError("the segment's header block has non-zero bytes in its padding")
     if end < base if flags else end != -1:
-        raise FormatError("the segment's header block has an impossible end offset")
-    return HeaderBlock(version, uuid.UUID(bytes=stream), partition, base, created, end if flags else None)
+        raise LogFormatError("the segment's header block has an impossible end offset")
+    return SegmentHeaderBlock(
+        version, uuid.UUID(bytes=stream), partition, base, created, end if flags else None
+    )
 
 
 def check_key_slots(block: bytes) -> None:
-    """Check that the key slots have a wrapped key or are empty. Raises FormatError."""
+    """Check that the key slots have a wrapped key or are empty. Raises LogFormatError."""
     for position in _KEY_SLOT_POSITIONS:
         slot = block[position : position + _KEY_SLOT_BYTES]
         if slot.strip(b"\0") and _CHECKSUM.unpack_from(block, position + len(slot)) == (crc32c(slot),):
             return
     if block[_KEY_SLOTS:HEADER_BLOCK].strip(b"\0"):
-        raise FormatError(
+        raise LogFormatError(
             "the key slots of the segment's header block are not empty, but contain no intact key"
         )
 
@@ -177,59 +179,59 @@ class BatchHeader:
 
 
 def parse_batch_header(data: bytes) -> BatchHeader:
-    """Return the fields of a header. Checks only magic number and length. Raises FormatError."""
+    """Return the fields of a header. Checks only magic number and length. Raises LogFormatError."""
     if len(data) < BATCH_HEADER:
-        raise FormatError("the file ends inside a batch header")
+        raise LogFormatError("the file ends inside a batch header")
     magic, *fields = _BATCH.unpack_from(data)
     if magic != BATCH_MAGIC:
-        raise FormatError("the batch's magic number is wrong")
+        raise LogFormatError("the batch's magic number is wrong")
     header = BatchHeader(*fields)
     if not BATCH_HEADER <= header.length <= BATCH_MAX:
-        raise FormatError("the batch's length is impossible")
+        raise LogFormatError("the batch's length is impossible")
     return header
 
 
 def check_checksum(data: bytes) -> None:
-    """Check the CRC of a whole batch. Raises FormatError."""
+    """Check the CRC of a whole batch. Raises LogFormatError."""
     if _CHECKSUM.unpack_from(data, _CRC_FROM - _CHECKSUM.size) != (crc32c(memoryview(data)[_CRC_FROM:]),):
-        raise FormatError("its checksum does not match")
+        raise LogFormatError("its checksum does not match")
 
 
 def check_batch_header(header: BatchHeader) -> None:
-    """Check that the fields of a header are consistent. Raises FormatError."""
+    """Check that the fields of a header are consistent. Raises LogFormatError."""
     body = header.length - BATCH_HEADER
     codec, sealed = header.attributes & CODEC_MASK, _SEALED_EXTRA if header.encrypted else 0
     if header.version != BATCH_VERSION:
-        raise FormatError("the batch's header version is unknown")
+        raise LogFormatError("the batch's header version is unknown")
     if header.attributes & ~_ATTRIBUTES or codec not in CODECS:
-        raise FormatError("the batch has attributes this version does not know")
+        raise LogFormatError("the batch has attributes this version does not know")
     if not 0 <= header.base_offset <= _I64_MAX - 1 - header.last_delta:
-        raise FormatError("the batch's offsets are impossible")
+        raise LogFormatError("the batch's offsets are impossible")
     if header.control:
         content = (header.count, header.raw_length, body)
         if header.attributes != CONTROL or any(content):
-            raise FormatError("a control batch has content")
+            raise LogFormatError("a control batch has content")
         return
     compressed = body - sealed < header.raw_length <= BATCH_MAX
     if not (compressed if codec else body - sealed == header.raw_length):
-        raise FormatError("the batch's body length does not match its header")
+        raise LogFormatError("the batch's body length does not match its header")
     if not 1 <= header.count <= header.raw_length // _RECORD_MIN or header.last_delta < header.count - 1:
-        raise FormatError("the batch's record count is impossible")
+        raise LogFormatError("the batch's record count is impossible")
     if header.max_timestamp < header.base_timestamp:
-        raise FormatError("the batch's timestamps are impossible")
+        raise LogFormatError("the batch's timestamps are impossible")
 
 
 def open_body(header: BatchHeader, body: bytes) -> bytes | None:
     """Return the decompressed body of a validated batch, or None if it is encrypted.
 
-    Raises FormatError if the body cannot be decompressed.
+    Raises LogFormatError if the body cannot be decompressed.
     """
     if header.encrypted:
         return None
     codec = CODECS[header.attributes & CODEC_MASK]
     records = body if codec == "none" else _decompressed(codec, body, header.raw_length)
     if len(records) != header.raw_length:
-        raise FormatError("the batch's body length does not match its header")
+        raise LogFormatError("the batch's body length does not match its header")
     return records
 
 
@@ -241,21 +243,21 @@ def _decompressed(codec: str, body: bytes, length: int) -> bytes:
     try:
         if codec == "zstd":
             if zstandard.frame_content_size(body) != length:
-                raise FormatError("the batch's Zstandard frame does not have the declared length")
+                raise LogFormatError("the batch's Zstandard frame does not have the declared length")
             return zstandard.ZstdDecompressor().decompress(body, allow_extra_data=False)
         if length > _LZ4_MAX_RATIO * len(body):
-            raise FormatError("the batch's LZ4 block is too short for the declared length")
+            raise LogFormatError("the batch's LZ4 block is too short for the declared length")
         records = bytearray(length)
         return bytes(records[: cramjam.lz4.decompress_block_into(body, records)])
     except (zstandard.ZstdError, cramjam.DecompressionError):
-        raise FormatError(f"the batch's body is not valid {codec} data") from None
+        raise LogFormatError(f"the batch's body is not valid {codec} data") from None
 
 
 # ---- records ----
 
 
 @dataclass(frozen=True)
-class Record:
+class ParsedLogRecord:
     """One record. Without a value, it is a tombstone. `expiry` and `timestamp` are in ns since the epoch."""
 
     offset: int
@@ -271,38 +273,38 @@ class Record:
     number: int  # the producer's sequence number
 
 
-def parse_records(header: BatchHeader, body: bytes) -> Iterator[Record]:
-    """Yield the records of a checked batch. Raises FormatError at the first invalid one."""
+def parse_records(header: BatchHeader, body: bytes) -> Iterator[ParsedLogRecord]:
+    """Yield the records of a checked batch. Raises LogFormatError at the first invalid one."""
     at, last_delta = 0, -1
     for number in range(header.count):
         size, delta = _record_bounds(body, at)
         if not last_delta < delta <= header.last_delta:
-            raise FormatError(f"the offset of record {number} in the batch is impossible")
+            raise LogFormatError(f"the offset of record {number} in the batch is impossible")
         try:
             record = _parse_record(memoryview(body)[at : at + size], header.base_offset + delta)
-        except FormatError as error:
-            raise FormatError(f"record {number} in the batch is malformed: {error}") from None
+        except LogFormatError as error:
+            raise LogFormatError(f"record {number} in the batch is malformed: {error}") from None
         if record.timestamp > header.max_timestamp:
-            raise FormatError(f"the timestamp of record {number} in the batch is impossible")
+            raise LogFormatError(f"the timestamp of record {number} in the batch is impossible")
         yield record
         at, last_delta = at + size, delta
     if at != len(body):
-        raise FormatError("bytes are left over after the last record of the batch")
+        raise LogFormatError("bytes are left over after the last record of the batch")
 
 
 def _record_bounds(body: bytes, at: int) -> tuple[int, int]:
     if len(body) - at < _RECORD_MIN:
-        raise FormatError("the batch ends before its last record")
+        raise LogFormatError("the batch ends before its last record")
     size, delta, *_ = _RECORD.unpack_from(body, at)
     if not _RECORD_MIN <= size <= len(body) - at:
-        raise FormatError("a record in the batch has an impossible length")
+        raise LogFormatError("a record in the batch has an impossible length")
     return size, delta
 
 
-def _parse_record(data: memoryview, offset: int) -> Record:
+def _parse_record(data: memoryview, offset: int) -> ParsedLogRecord:
     _, _, flags, subject_size, reply_size, reserved = _RECORD.unpack_from(data)
     if flags & ~(HAS_KEY | HAS_VALUE | HAS_EXPIRES | HAS_NUMBER) or reserved:
-        raise FormatError("the record has flags this version does not know")
+        raise LogFormatError("the record has flags this version does not know")
     fields = _ProtobufFieldReader(data, _RECORD.size)
     key_hash, key_size = fields.unpack(_RECORD_KEY) if flags & HAS_KEY else (0, 0)
     (expiry,) = fields.unpack(_RECORD_EXPIRY) if flags & HAS_EXPIRES else (None,)
@@ -317,17 +319,19 @@ def _parse_record(data: memoryview, offset: int) -> Record:
         headers.append(_parse_entry(entry))
     fields.end()
     if (len(subject or b""), len(reply or b"")) != (subject_size, reply_size):
-        raise FormatError("the record's subjects do not have the declared lengths")
+        raise LogFormatError("the record's subjects do not have the declared lengths")
     if (key is not None) != bool(flags & HAS_KEY) or len(key or b"") != key_size:
-        raise FormatError("the record's key does not have the declared length")
+        raise LogFormatError("the record's key does not have the declared length")
     if key is not None and xxh64_intdigest(key) != key_hash:
-        raise FormatError("the hash of the record's key does not match")
+        raise LogFormatError("the hash of the record's key does not match")
     if value is not None and not flags & HAS_VALUE:
-        raise FormatError("the record has a value, but its flags say that it has none")
+        raise LogFormatError("the record has a value, but its flags say that it has none")
     stored = (value or b"") if flags & HAS_VALUE else None
     number = place & (1 << _PLACE_BITS) - 1
     texts = (subject or b"", reply or b"")
-    return Record(offset, timestamp, flags, key, stored, *texts, tuple(headers), expiry, producer, number)
+    return ParsedLogRecord(
+        offset, timestamp, flags, key, stored, *texts, tuple(headers), expiry, producer, number
+    )
 
 
 def _parse_entry(entry: bytes) -> tuple[str, bytes]:
@@ -338,7 +342,7 @@ def _parse_entry(entry: bytes) -> tuple[str, bytes]:
     try:
         return name.decode(), value
     except UnicodeDecodeError:
-        raise FormatError("the name of a header is not UTF-8") from None
+        raise LogFormatError("the name of a header is not UTF-8") from None
 
 
 class _ProtobufFieldReader:
@@ -350,7 +354,7 @@ class _ProtobufFieldReader:
 
     def unpack(self, layout: struct.Struct) -> tuple[int, ...]:
         if len(self.data) - self.at < layout.size:
-            raise FormatError("the record ends too early")
+            raise LogFormatError("the record ends too early")
         self.at += layout.size
         values: tuple[int, ...] = layout.unpack_from(self.data, self.at - layout.size)
         return values
@@ -365,7 +369,7 @@ class _ProtobufFieldReader:
             value |= (byte & 0x7F) << shift
             if byte < 0x80:
                 return value & 0xFFFF_FFFF_FFFF_FFFF
-        raise FormatError("a varint in the record is not terminated")
+        raise LogFormatError("a varint in the record is not terminated")
 
     def _is_next(self, tag: int) -> bool:
         if self.at < len(self.data) and self.data[self.at] == tag:
@@ -375,7 +379,7 @@ class _ProtobufFieldReader:
 
     def number(self, tag: int) -> int:
         if not self._is_next(tag):
-            raise FormatError("the record does not begin with a timestamp")
+            raise LogFormatError("the record does not begin with a timestamp")
         value = self._varint()
         return value - (1 << 64) if value > _I64_MAX else value
 
@@ -384,13 +388,13 @@ class _ProtobufFieldReader:
             return None
         length = self._varint()
         if length > len(self.data) - self.at:
-            raise FormatError("a protobuf field extends past the end of the record")
+            raise LogFormatError("a protobuf field extends past the end of the record")
         self.at += length
         return bytes(self.data[self.at - length : self.at])
 
     def end(self) -> None:
         if self.at != len(self.data):
-            raise FormatError("the record has an unexpected field")
+            raise LogFormatError("the record has an unexpected field")
 
 
 # ---- index files ----
@@ -436,9 +440,9 @@ class IndexFile:
 
 
 def parse_index(content: bytes) -> IndexFile:
-    """Parse an index file. Raises FormatError if its summary is damaged."""
+    """Parse an index file. Raises LogFormatError if its summary is damaged."""
     if len(content) < _INDEX.size:
-        raise FormatError("the index file ends inside its summary")
+        raise LogFormatError("the index file ends inside its summary")
     (magic, stream, base, following, end, last, partition, number, attributes, *rest) = _INDEX.unpack_from(
         content
     )
@@ -446,11 +450,11 @@ def parse_index(content: bytes) -> IndexFile:
     summary = _INDEX.size + number * _INDEX_EPOCH.size
     start = summary + _CHECKSUM.size
     if len(content) < start:
-        raise FormatError("the index file ends inside its summary")
+        raise LogFormatError("the index file ends inside its summary")
     if _CHECKSUM.unpack_from(content, summary) != (crc32c(content[:summary]),):
-        raise FormatError("the checksum of the index file's summary does not match")
+        raise LogFormatError("the checksum of the index file's summary does not match")
     if magic != _INDEX_MAGIC:
-        raise FormatError("the index file has a format that this version does not know")
+        raise LogFormatError("the index file has a format that this version does not know")
     data = content[start : max(start, len(content) - _INDEX_DIGEST)]
     problem = None
     if len(data) != size or size % _INDEX_ENTRY.size:
@@ -482,10 +486,10 @@ def parse_index(content: bytes) -> IndexFile:
 
 def parse_start(content: bytes) -> int:
     if len(content) != _START.size + _CHECKSUM.size:
-        raise FormatError("the start offset file has an impossible length")
+        raise LogFormatError("the start offset file has an impossible length")
     magic, offset = _START.unpack_from(content)
     if magic != _START_MAGIC or offset < 0:
-        raise FormatError("the start offset file has a wrong magic number or a negative offset")
+        raise LogFormatError("the start offset file has a wrong magic number or a negative offset")
     if content[_START.size :] != _CHECKSUM.pack(crc32c(content[: _START.size])):
-        raise FormatError("the checksum of the start offset file does not match")
+        raise LogFormatError("the checksum of the start offset file does not match")
     return int(offset)

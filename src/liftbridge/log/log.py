@@ -17,13 +17,13 @@ from pathlib import Path
 
 from liftbridge._log import ATTRIBUTE_EXPIRY, SEGMENT_HEADER_BYTES, DeduplicationState
 from liftbridge.core.epochs import epochs_of
-from liftbridge.log.encryption_keys import Keyring
+from liftbridge.log.encryption_keys import MasterKeyring
 from liftbridge.log.known import learn_known
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.options import LogOptions
 from liftbridge.log.reader import LogReader
-from liftbridge.log.recovery import Damage, RecoveredLog, begin_encryption, recover
-from liftbridge.log.segment_codecs import SegmentCodecs
+from liftbridge.log.recovery import DamagedLogRange, RecoveredLog, begin_encryption, recover
+from liftbridge.log.segment_codecs import SegmentCodecFactory
 from liftbridge.log.segments import open_segments
 from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.writer import LogWriter
@@ -62,7 +62,7 @@ class Log:
         stream_id: uuid.UUID,
         partition: int,
         options: LogOptions,
-        keyring: Keyring | None = None,
+        keyring: MasterKeyring | None = None,
         power_lost: bool = False,
     ) -> Log:
         """Open the log in a directory, and create it if it is missing. Blocks.
@@ -71,10 +71,10 @@ class Log:
             keyring: the master keys for encrypted segments.
             power_lost: the machine may have lost power since the log was last open, losing unsynced data.
 
-        Everything found is on disk when this returns. Raises LogDamagedError, ForeignLogError,
+        Everything found is on disk when this returns. Raises LogDamagedError, LogIdentityMismatchError,
         MissingKeyError, LogError, OSError.
         """
-        codecs = SegmentCodecs(stream_id, partition, options, keyring)
+        codecs = SegmentCodecFactory(stream_id, partition, options, keyring)
         found = recover(directory, stream_id, partition, codecs, power_lost=power_lost)
         if options.encryption:
             begin_encryption(found, stream_id, partition, codecs)
@@ -133,7 +133,7 @@ class Log:
         return self._state.failed
 
     @property
-    def damage(self) -> tuple[Damage, ...]:
+    def damage(self) -> tuple[DamagedLogRange, ...]:
         """The damage that recovery found and that has not been repaired since."""
         return self.maintenance.damage
 

@@ -34,15 +34,15 @@ from liftbridge._log import (
     CLOCK_TOLERANCE_NS,
     SEGMENT_HEADER_BYTES,
     CorruptBatchError,
-    Segment,
+    LogSegment,
 )
 from liftbridge.log.clock import machine_clock
-from liftbridge.log.compaction import Compaction, CompactionResult
+from liftbridge.log.compaction import CompactionResult, CompactionRun
 from liftbridge.log.erasure import ErasureResult, erase_records, sealed_early
 from liftbridge.log.errors import CleaningStoppedError
-from liftbridge.log.range_repair import CopiedRange, RangeRepair, first_bounds
+from liftbridge.log.range_repair import ReplicaBatchRange, SegmentRepairOperation, first_bounds
 from liftbridge.log.reader import LogReader
-from liftbridge.log.recovery import Damage
+from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.segment_swap import swap_steps
 from liftbridge.log.segments import SealedSegment, open_segments
 from liftbridge.log.size_limits import (
@@ -56,8 +56,8 @@ from liftbridge.log.size_limits import (
 )
 from liftbridge.log.start_note import note_start, read_start
 from liftbridge.log.state import LogState, SegmentSnapshot
-from liftbridge.log.throttle import Throttle
-from liftbridge.log.truncation import Truncation, begin_anew
+from liftbridge.log.throttle import DiskBandwidthThrottle
+from liftbridge.log.truncation import LogTruncationOperation, begin_anew
 from liftbridge.log.writer import LogWriter
 from liftbridge.util.durable_files import sync_directory
 
@@ -78,7 +78,7 @@ class LogMaintenance:
     )
 
     def __init__(
-        self, state: LogState, writer: LogWriter, reader: LogReader, damage: Sequence[Damage]
+        self, state: LogState, writer: LogWriter, reader: LogReader, damage: Sequence[DamagedLogRange]
     ) -> None:
         self._state = state
         self._writer = writer
@@ -130,7 +130,7 @@ class LogMaintenance:
             segments.sealed[0] if segments.sealed else segments.active, offset
         )
 
-    def _is_cut_by(self, segment: Segment | SealedSegment, offset: int) -> bool:
+    def _is_cut_by(self, segment: LogSegment | SealedSegment, offset: int) -> bool:
         """Return whether a segment must be removed or shortened for the log to begin at `offset`."""
         if segment.base_offset >= min(segment.next_offset, offset):
             return False
@@ -229,7 +229,7 @@ class LogMaintenance:
             count = max(count, self._count_old(segments, now_ns - options.retention_max_age_ns))
         excess = count_excess(options, segments)
         if excess > count and is_oversized(options, last := sealed[excess - 1]):
-            later: list[Segment | SealedSegment] = [*sealed[excess:], segments.active]
+            later: list[LogSegment | SealedSegment] = [*sealed[excess:], segments.active]
             try:
                 return first_to_keep(options, open_segments.get(last), later)
             except (CorruptBatchError, FileNotFoundError):
@@ -286,7 +286,7 @@ class LogMaintenance:
             ):
                 return active.next_offset
             try:
-                sealed, fresh = Truncation(state, writer.unsynced).run(offset)
+                sealed, fresh = LogTruncationOperation(state, writer.unsynced).run(offset)
             except OSError as error:
                 # Some files may be gone and others not. Only recovery can decide what that means.
                 state.failed = error
@@ -317,7 +317,7 @@ class LogMaintenance:
     # ---- compaction ----
 
     def compact(
-        self, now_ns: int, limit_offset: int, throttle: Throttle, *, go_on: bool = False
+        self, now_ns: int, limit_offset: int, throttle: DiskBandwidthThrottle, *, go_on: bool = False
     ) -> CompactionResult:
         """Compact the sealed segments by key if they are dirty enough, and return the result.
 
@@ -330,7 +330,7 @@ class LogMaintenance:
         with self._lock:
             return self._compaction(throttle, self._check_compactable).run(now_ns, limit_offset, go_on=go_on)
 
-    def _compaction(self, throttle: Throttle, check_usable: Callable[[], None]) -> Compaction:
+    def _compaction(self, throttle: DiskBandwidthThrottle, check_usable: Callable[[], None]) -> CompactionRun:
         """Sync the sealed segments, and return a compaction run over them."""
         state, writer = self._state, self._writer
         writer.sync_sealed()
@@ -338,7 +338,7 @@ class LogMaintenance:
             state.check_usable()
             durable = len(state.segments.sealed) - len(writer.unsynced)
             sealed = state.segments.sealed[:durable]
-        return Compaction(
+        return CompactionRun(
             log=state,
             options=state.options,
             sealed=sealed,
@@ -357,7 +357,7 @@ class LogMaintenance:
                 "resume"
             )
 
-    def _install(self, old: Sequence[SealedSegment], new: Sequence[tuple[SealedSegment, Segment]]) -> None:
+    def _install(self, old: Sequence[SealedSegment], new: Sequence[tuple[SealedSegment, LogSegment]]) -> None:
         """Replace adjacent segments, on disk and for readers. The last new one is still a `.cleaned` file."""
         state = self._state
         latest, written = new[-1]
@@ -394,7 +394,7 @@ class LogMaintenance:
             with self._state.lock:
                 self._urgent -= 1
 
-    def _seal(self, offset: int) -> Segment:
+    def _seal(self, offset: int) -> LogSegment:
         """Seal the active segment if it contains `offset`. Return the segment that is active afterwards."""
         with self._state.lock:
             self._state.check_usable()
@@ -405,7 +405,7 @@ class LogMaintenance:
 
     # ---- erasure ----
 
-    def erase(self, offsets: Sequence[int], throttle: Throttle) -> ErasureResult:
+    def erase(self, offsets: Sequence[int], throttle: DiskBandwidthThrottle) -> ErasureResult:
         """Remove the records at these offsets from the files, durably. The offsets stay empty.
 
         Offsets without a record cost a short read. Raises the errors of `compact`. After an error, some of
@@ -413,7 +413,7 @@ class LogMaintenance:
         """
         state = self._state
 
-        def compaction(offset: int) -> Compaction:
+        def compaction(offset: int) -> CompactionRun:
             self._seal(offset)
             return self._compaction(throttle, state.check_usable)
 
@@ -426,7 +426,7 @@ class LogMaintenance:
 
     # ---- repair ----
 
-    def fill(self, offset: int, copied: Sequence[CopiedRange]) -> list[Damage]:
+    def fill(self, offset: int, copied: Sequence[ReplicaBatchRange]) -> list[DamagedLogRange]:
         """Repair the segment that contains `offset` with batches from another replica.
 
         `copied` holds committed ranges in offset order; only those that are damaged here are used. Returns
@@ -439,7 +439,7 @@ class LogMaintenance:
             finally:
                 self._state.replacements += 1
 
-    def _fill(self, offset: int, copied: Sequence[CopiedRange]) -> list[Damage]:
+    def _fill(self, offset: int, copied: Sequence[ReplicaBatchRange]) -> list[DamagedLogRange]:
         state, writer = self._state, self._writer
         active = self._seal(offset)
         writer.sync_sealed()
@@ -449,7 +449,7 @@ class LogMaintenance:
         if sealed is None:
             return []
         at = segments.sealed.index(sealed)
-        left = RangeRepair(
+        left = SegmentRepairOperation(
             log=state,
             sealed=sealed,
             before=segments.before(sealed),
@@ -459,7 +459,7 @@ class LogMaintenance:
         self.damage = (*(each for each in self.damage if each.path != sealed.path), *left)
         return left
 
-    def _install_repaired(self, old: SealedSegment, new: Sequence[Segment]) -> SealedSegment:
+    def _install_repaired(self, old: SealedSegment, new: Sequence[LogSegment]) -> SealedSegment:
         state = self._state
         sealed = [SealedSegment.of(each, state.codecs) for each in new]
         self._install([old], list(zip(sealed, new, strict=True)))

@@ -34,7 +34,7 @@ DEFAULT_OPEN_FILES = 8192
 MAX_EVICTION_ATTEMPTS = 8
 
 
-class FileOwner(Protocol):
+class EvictableLogProtocol(Protocol):
     """The part of `LogWriter` that is needed to close the file of an idle log."""
 
     @property
@@ -47,13 +47,13 @@ class FileOwner(Protocol):
     def sync(self) -> int: ...
 
 
-class OpenFiles:
+class OpenLogFileLimiter:
     """A thread-safe LRU set of the logs whose active file is open, limited to about `capacity` logs."""
 
     def __init__(self, capacity: int = DEFAULT_OPEN_FILES) -> None:
         self.capacity = capacity
         self._on_collected = self._drop  # one bound method for all weak references
-        self._queue: OrderedDict[weakref.ref[FileOwner], None] = OrderedDict()
+        self._queue: OrderedDict[weakref.ref[EvictableLogProtocol], None] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._queue)
@@ -66,7 +66,7 @@ class OpenFiles:
                 return
             self._evict_first(may_sync=True)
 
-    def add(self, log: FileOwner) -> None:
+    def add(self, log: EvictableLogProtocol) -> None:
         """Register a log that has opened its file, and evict others if too many are open. Does not block."""
         # A log that is garbage collected without being closed leaves the queue, too.
         self._queue[weakref.ref(log, self._on_collected)] = None
@@ -75,7 +75,7 @@ class OpenFiles:
                 return
             self._evict_first(may_sync=False)
 
-    def discard(self, log: FileOwner) -> None:
+    def discard(self, log: EvictableLogProtocol) -> None:
         self._drop(weakref.ref(log))
 
     def sync_waiting(self) -> None:
@@ -100,7 +100,7 @@ class OpenFiles:
             return
         self._queue[reference] = None
 
-    def _close_file(self, log: FileOwner, may_sync: bool) -> bool:
+    def _close_file(self, log: EvictableLogProtocol, may_sync: bool) -> bool:
         if log.release_descriptor():
             return True
         # Do not wait for a running sync: the caller may be the event loop, which has to complete that sync.
@@ -110,9 +110,9 @@ class OpenFiles:
             log.sync()
         return log.release_descriptor()
 
-    def _drop(self, reference: weakref.ref[FileOwner]) -> None:
+    def _drop(self, reference: weakref.ref[EvictableLogProtocol]) -> None:
         self._queue.pop(reference, None)
 
 
 # All logs share one instance, because the limit on open files is per process.
-open_files = OpenFiles()
+open_files = OpenLogFileLimiter()

@@ -17,7 +17,7 @@ _MAX_EPOCH = (1 << 64) - 1
 
 
 @dataclass(frozen=True)
-class RangePiece:
+class RepairDataChunk:
     """The content of a log for the offsets in [`first`, `next_offset`).
 
     `batches` is input for `ReceivedBatches`. It is empty if all records were removed, or if the range is
@@ -30,7 +30,7 @@ class RangePiece:
     damaged: bool = False
 
 
-def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[RangePiece]:
+def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[RepairDataChunk]:
     """Return the pieces for the offsets in [`first`, `following`), or for a prefix of that range. Blocks.
 
     `following` must not be past the end of the log. Batches without records at `first` and at `following` are
@@ -38,7 +38,7 @@ def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[Ran
     Raises OSError or LogError.
     """
     assert following <= log.next_offset, (following, log)
-    pieces: list[RangePiece] = []
+    pieces: list[RepairDataChunk] = []
     place, epoch, size = first, 0, 0
     while size < max_bytes and (place < following or not pieces):
         try:
@@ -48,7 +48,7 @@ def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[Ran
             if end == place and epoch < _MAX_EPOCH:
                 epoch = _MAX_EPOCH  # skip the damaged batches without records at this offset
                 continue
-            piece = RangePiece(place, end if end > place else following, damaged=True)
+            piece = RepairDataChunk(place, end if end > place else following, damaged=True)
         else:
             piece, epoch = _within(payload, place, following, epoch)
         pieces.append(piece)
@@ -66,7 +66,7 @@ def _end_of_damage(log: Log, offset: int, following: int) -> int:
     return offset  # it was repaired meanwhile
 
 
-def _within(payload: bytes, first: int, following: int, last: int) -> tuple[RangePiece, int]:
+def _within(payload: bytes, first: int, following: int, last: int) -> tuple[RepairDataChunk, int]:
     """Return the piece of `payload` that lies in a range, and the epoch of its last batch (or `last`)."""
     batches = ReceivedBatches(payload, first)
     start = end = 0
@@ -74,16 +74,16 @@ def _within(payload: bytes, first: int, following: int, last: int) -> tuple[Rang
     for number, (_, next_offset, epoch, size) in enumerate(batches):
         base = batches.base_offset(number)
         if base > following or (base == following and next_offset > base):
-            return RangePiece(first, following, payload[start:end]), last
+            return RepairDataChunk(first, following, payload[start:end]), last
         if base < first or next_offset > following:
             if batches.records(number):
                 # A batch cannot be split. Another replica may have its records in other batches.
-                return RangePiece(
+                return RepairDataChunk(
                     first, place if place > first else following, payload[start:end], place == first
                 ), last
             if next_offset > following:
-                return RangePiece(first, following, payload[start:end]), last
+                return RepairDataChunk(first, following, payload[start:end]), last
             start = end + size  # a gap that begins before the range
         end += size
         place, last = next_offset, epoch
-    return RangePiece(first, place if batches.number else following, payload[start:end]), last
+    return RepairDataChunk(first, place if batches.number else following, payload[start:end]), last

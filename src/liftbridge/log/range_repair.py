@@ -30,17 +30,17 @@ from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, ReceivedBatches, Segment, gap_batches
+from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment, ReceivedBatches, gap_batches
 from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.errors import LogError
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
-from liftbridge.log.recovery import Damage
+from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.segment_swap import cleaned_path
 from liftbridge.log.segments import (
     LOST,
     MAX_TIMESTAMP,
-    CodecSource,
-    PrecedingBatch,
+    CodecFactory,
+    PreviousBatchInfo,
     SealedSegment,
     has_valid_header,
     key_slots,
@@ -65,7 +65,7 @@ class RangeMismatchError(LogError):
 
 
 @dataclass(frozen=True)
-class CopiedRange:
+class ReplicaBatchRange:
     """All batches that another replica has for the offsets in [`first`, `next_offset`).
 
     `batches` is None if that replica has removed all records of the range.
@@ -77,14 +77,14 @@ class CopiedRange:
 
 
 @dataclass(frozen=True)
-class HoleBounds:
+class LostRangeUpperBounds:
     """The epoch and timestamp of the first batch after a hole, which bound the batches inside the hole."""
 
     epoch: int = _MAX_EPOCH
     timestamp: int = MAX_TIMESTAMP
 
 
-def examine(sealed: SealedSegment, last_crc: int = -1) -> tuple[Segment | None, list[Damage]]:
+def examine(sealed: SealedSegment, last_crc: int = -1) -> tuple[LogSegment | None, list[DamagedLogRange]]:
     """Scan a whole segment. Return the open segment (None if it is unreadable) and its damage.
 
     If `last_crc` is given, the first batch must store it as the CRC of its predecessor. Raises OSError,
@@ -93,28 +93,30 @@ def examine(sealed: SealedSegment, last_crc: int = -1) -> tuple[Segment | None, 
     try:
         segment = sealed.open(believe_index=False, last_crc=last_crc)
     except FileNotFoundError:
-        damage = Damage(sealed.path, 0, sealed.base_offset, sealed.next_offset, "the file is missing")
+        damage = DamagedLogRange(
+            sealed.path, 0, sealed.base_offset, sealed.next_offset, "the file is missing"
+        )
         return None, [damage]
     if segment.attributes & ENCRYPTED and not (segment.codec is not None and segment.codec.encrypted):
         reason = "the key with which it is encrypted is damaged"
-        return None, [Damage(sealed.path, 0, sealed.base_offset, sealed.next_offset, reason)]
+        return None, [DamagedLogRange(sealed.path, 0, sealed.base_offset, sealed.next_offset, reason)]
     return segment, damage_of(segment)
 
 
-def damage_of(segment: Segment) -> list[Damage]:
+def damage_of(segment: LogSegment) -> list[DamagedLogRange]:
     base = segment.base_offset
     header = (
         []
         if has_valid_header(segment)
-        else [Damage(segment.path, 0, base, base, "the header block is damaged")]
+        else [DamagedLogRange(segment.path, 0, base, base, "the header block is damaged")]
     )
     return header + [
-        Damage(segment.path, position, first, following, reason)
+        DamagedLogRange(segment.path, position, first, following, reason)
         for first, following, position, _, reason in segment.holes
     ]
 
 
-def first_bounds(sealed: Iterable[SealedSegment], active: Segment) -> HoleBounds:
+def first_bounds(sealed: Iterable[SealedSegment], active: LogSegment) -> LostRangeUpperBounds:
     """Return the epoch and timestamp of the first intact batch in these segments, as upper bounds."""
     for each in sealed:
         with suppress(FileNotFoundError):
@@ -130,16 +132,16 @@ def first_bounds(sealed: Iterable[SealedSegment], active: Segment) -> HoleBounds
     with suppress(CorruptBatchError):
         if active.end > SEGMENT_HEADER_BYTES:
             return _bounds_at(active, SEGMENT_HEADER_BYTES)
-    return HoleBounds()
+    return LostRangeUpperBounds()
 
 
-def _bounds_at(segment: Segment, position: int) -> HoleBounds:
+def _bounds_at(segment: LogSegment, position: int) -> LostRangeUpperBounds:
     _, _, epoch, timestamp, _ = segment.batch_at(position)
-    return HoleBounds(epoch, timestamp)
+    return LostRangeUpperBounds(epoch, timestamp)
 
 
 @dataclass
-class RangeRepair:
+class SegmentRepairOperation:
     """The repair of one sealed segment. No other code may replace or remove the segment meanwhile.
 
     Arguments:
@@ -151,11 +153,11 @@ class RangeRepair:
 
     log: LogState
     sealed: SealedSegment
-    before: PrecedingBatch
-    behind: HoleBounds
-    install: Callable[[SealedSegment, Sequence[Segment]], SealedSegment]
+    before: PreviousBatchInfo
+    behind: LostRangeUpperBounds
+    install: Callable[[SealedSegment, Sequence[LogSegment]], SealedSegment]
 
-    def run(self, copied: Sequence[CopiedRange]) -> list[Damage]:
+    def run(self, copied: Sequence[ReplicaBatchRange]) -> list[DamagedLogRange]:
         """Insert `copied`, which is in the order of the offsets. Blocks. Returns what is still damaged.
 
         Raises RangeMismatchError, and OSError if there is no space. The segment is then unchanged or partly
@@ -174,7 +176,7 @@ class RangeRepair:
             front = self._write(old, self.before, self.sealed.base_offset, start, inside)
         if missing:  # offsets missing at the end of the segment get their own file
             empty = old is None or old.end == SEGMENT_HEADER_BYTES
-            before = self.before if old is None or empty else PrecedingBatch.of(front or old)
+            before = self.before if old is None or empty else PreviousBatchInfo.of(front or old)
             try:
                 added = self._write(None, before, start, missing[-1].next_offset, missing)
             except BaseException:
@@ -183,7 +185,9 @@ class RangeRepair:
                 raise
         return damage if front is added is None else self._install(front, added, start)
 
-    def _install(self, front: Segment | None, added: Segment | None, start: int) -> list[Damage]:
+    def _install(
+        self, front: LogSegment | None, added: LogSegment | None, start: int
+    ) -> list[DamagedLogRange]:
         """Install the new files: `front` has the offsets below `start`, and `added` those from there on.
 
         Returns what is still damaged in the segments that were read.
@@ -207,8 +211,13 @@ class RangeRepair:
     # ---- writing ----
 
     def _write(
-        self, old: Segment | None, before: PrecedingBatch, first: int, end: int, copied: Sequence[CopiedRange]
-    ) -> Segment:
+        self,
+        old: LogSegment | None,
+        before: PreviousBatchInfo,
+        first: int,
+        end: int,
+        copied: Sequence[ReplicaBatchRange],
+    ) -> LogSegment:
         """Write a `.cleaned` file for the offsets in [`first`, `end`), which follow the batch `before`.
 
         Returns its segment, which is synced and was read back.
@@ -224,8 +233,13 @@ class RangeRepair:
             raise
 
     def _write_file(
-        self, old: Segment | None, before: PrecedingBatch, path: Path, end: int, copied: Sequence[CopiedRange]
-    ) -> Segment:
+        self,
+        old: LogSegment | None,
+        before: PreviousBatchInfo,
+        path: Path,
+        end: int,
+        copied: Sequence[ReplicaBatchRange],
+    ) -> LogSegment:
         codec: BodyCodec | None
         if old is None:
             codec, slots = self.log.codecs.fresh()
@@ -234,7 +248,7 @@ class RangeRepair:
         first, now = int(path.stem), time.time_ns()
         header = self.log.header(first, min(self.sealed.created, now), end)
         fd = os.open(cleaned_path(path), os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
-        segment = Segment(fd, path, first, end_offset=end, codec=codec, **vars(before))
+        segment = LogSegment(fd, path, first, end_offset=end, codec=codec, **vars(before))
         segment.created = header.created
         write_all(fd, header.encode(slots), 0)
         writer = _SparseSegmentWriter(segment, self.log.codecs)
@@ -250,12 +264,12 @@ class RangeRepair:
         return segment
 
 
-def _lies_in(copied: CopiedRange, hole: Damage) -> bool:
+def _lies_in(copied: ReplicaBatchRange, hole: DamagedLogRange) -> bool:
     return hole.first_offset <= copied.first <= copied.next_offset <= hole.next_offset
 
 
 def _is_outdated(
-    old: Segment, start: int, inside: Sequence[CopiedRange], missing: Sequence[CopiedRange]
+    old: LogSegment, start: int, inside: Sequence[ReplicaBatchRange], missing: Sequence[ReplicaBatchRange]
 ) -> bool:
     """Return whether a segment, whose batches end at the offset `start`, has to be rewritten.
 
@@ -269,7 +283,7 @@ def _is_outdated(
     return bool(missing) and (old.size > old.end or old.end_offset > start)
 
 
-def undamaged_parts(old: Segment) -> Iterator[tuple[int, int, tuple[int, int, int, int, str] | None]]:
+def undamaged_parts(old: LogSegment) -> Iterator[tuple[int, int, tuple[int, int, int, int, str] | None]]:
     """Yield each intact byte range of a file with the hole that follows it, omitting a hole at the end."""
     start = SEGMENT_HEADER_BYTES
     for hole in old.holes:
@@ -284,7 +298,7 @@ def undamaged_parts(old: Segment) -> Iterator[tuple[int, int, tuple[int, int, in
 class _SparseSegmentWriter:
     """A writer of a sparse segment that validates each batch as recovery would."""
 
-    def __init__(self, segment: Segment, codecs: CodecSource) -> None:
+    def __init__(self, segment: LogSegment, codecs: CodecFactory) -> None:
         self._segment = segment
         self._codecs = codecs
         self._fd = segment.fileno()
@@ -303,13 +317,15 @@ class _SparseSegmentWriter:
     def _check(self) -> None:
         scan_through(self._segment, self._end, last=False)
 
-    def copy(self, old: Segment, start: int, stop: int) -> None:
+    def copy(self, old: LogSegment, start: int, stop: int) -> None:
         if start < stop:
             for piece in pieces(old, start, stop):
                 self._put(piece)
             self._check()
 
-    def fill(self, first: int, following: int, copied: Iterable[CopiedRange], behind: HoleBounds) -> None:
+    def fill(
+        self, first: int, following: int, copied: Iterable[ReplicaBatchRange], behind: LostRangeUpperBounds
+    ) -> None:
         """Write the received batches of a hole, and mark the other offsets as lost."""
         place = first
         for each in copied:
@@ -342,7 +358,9 @@ class _SparseSegmentWriter:
         self._lost.append((first, following))
         self._lost_last = True
 
-    def _receive(self, copied: CopiedRange, batches: ReceivedBatches, behind: HoleBounds) -> None:
+    def _receive(
+        self, copied: ReplicaBatchRange, batches: ReceivedBatches, behind: LostRangeUpperBounds
+    ) -> None:
         segment = self._segment
         for number, (_, following, epoch, _) in enumerate(batches):
             base = batches.base_offset(number)

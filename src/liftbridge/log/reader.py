@@ -32,8 +32,8 @@ from liftbridge._log import (
     ATTRIBUTE_EXPIRY,
     CLOCK_TOLERANCE_NS,
     CorruptBatchError,
+    LogSegment,
     RecordFilter,
-    Segment,
     message_digests,
 )
 from liftbridge.log.clock import machine_clock
@@ -41,17 +41,17 @@ from liftbridge.log.errors import LogClosedError, LogError
 from liftbridge.log.files import READ_CHUNK_BYTES, index_path
 from liftbridge.log.layout import BATCH_HEADER
 from liftbridge.log.range_repair import damage_of, examine
-from liftbridge.log.recovery import Damage
+from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.segments import (
     MAX_TIMESTAMP,
-    PrecedingBatch,
+    PreviousBatchInfo,
     SealedSegment,
     open_segments,
     open_source,
     scan_to,
 )
 from liftbridge.log.state import LogState, SegmentSnapshot
-from liftbridge.log.summaries import ChunkSummaries, MatchForecast
+from liftbridge.log.summaries import ChunkSummaryStore, FilterCandidateRanges
 from liftbridge.log.writer import LogWriter
 
 DEFAULT_READ_BYTES = 262144
@@ -70,9 +70,9 @@ class LogReader:
         self._state = state
         self._writer = writer
         self.opening = threading.Lock()
-        self._summaries = ChunkSummaries(state, self.opening)
+        self._summaries = ChunkSummaryStore(state, self.opening)
 
-    def _open_segment_at(self, segments: SegmentSnapshot, offset: int, nowait: bool) -> Segment | None:
+    def _open_segment_at(self, segments: SegmentSnapshot, offset: int, nowait: bool) -> LogSegment | None:
         """Return the open segment with this offset, or None if `segments` is outdated."""
         state = self._state
         if state.closed:
@@ -94,13 +94,13 @@ class LogReader:
                     return None
                 raise _missing_file_error(sealed) from None
 
-    def _prepare(self, segments: SegmentSnapshot, sealed: SealedSegment, opened: Segment) -> Segment:
+    def _prepare(self, segments: SegmentSnapshot, sealed: SealedSegment, opened: LogSegment) -> LogSegment:
         """Set `stored_until` on an opened segment, which needs it to decide which records have expired."""
         if sealed.summary.attributes & ATTRIBUTE_EXPIRY:
             opened.stored_until = segments.stored_until(sealed)
         return opened
 
-    def _open_active(self, active: Segment, nowait: bool) -> Segment | None:
+    def _open_active(self, active: LogSegment, nowait: bool) -> LogSegment | None:
         self._writer.used = True
         if active.fileno() >= 0:
             return active
@@ -113,9 +113,9 @@ class LogReader:
         self,
         segments: SegmentSnapshot,
         offset: int,
-        segment: Segment,
+        segment: LogSegment,
         nowait: bool,
-        read: Callable[[Segment], Any],
+        read: Callable[[LogSegment], Any],
     ) -> Any:
         """Return `read(segment)`. If that hits damage, scan the segment to find its holes, and retry."""
         try:
@@ -216,8 +216,10 @@ class LogReader:
                 return frames, following
             offset = following
 
-    def forecast(self, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool) -> MatchForecast:
-        """Return `ChunkSummaries.forecast` for the segment in which a read of these offsets begins.
+    def forecast(
+        self, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
+    ) -> FilterCandidateRanges:
+        """Return `ChunkSummaryStore.forecast` for the segment in which a read of these offsets begins.
 
         It is empty if the log does not have that offset. Raises the errors of `read_frames`.
         """
@@ -226,7 +228,7 @@ class LogReader:
             segment = self._open_segment_at(segments, offset, nowait)
             if segment is not None:
                 return self._summaries.forecast(segment, wanted, only, reverse=reverse, nowait=nowait)
-        return MatchForecast()
+        return FilterCandidateRanges()
 
     def read_batches(
         self, offset: int, epoch: int, max_bytes: int = DEFAULT_READ_BYTES, nowait: bool = False
@@ -357,7 +359,7 @@ class LogReader:
             position += size
         return None
 
-    def damage_at(self, offset: int) -> list[Damage]:
+    def damage_at(self, offset: int) -> list[DamagedLogRange]:
         """Read the segment with this offset, and return its damage. Blocks. Raises OSError, LogError."""
         while True:
             segments = self._state.segments
@@ -372,7 +374,7 @@ class LogReader:
             if found is not None and (sealed is None or sealed in self._state.segments.sealed):
                 return found
 
-    def check(self, sealed: SealedSegment, now: float, spend: Callable[[int], None]) -> list[Damage]:
+    def check(self, sealed: SealedSegment, now: float, spend: Callable[[int], None]) -> list[DamagedLogRange]:
         """Read a whole sealed segment, and return its damage. Blocks, and holds no lock.
 
         The modification time of the index file is the time of the last check, so it survives restarts.
@@ -420,7 +422,9 @@ class LogReader:
         return sealed.older_than > last
 
 
-def _scan_incrementally(sealed: SealedSegment, before: PrecedingBatch, spend: Callable[[int], None]) -> bool:
+def _scan_incrementally(
+    sealed: SealedSegment, before: PreviousBatchInfo, spend: Callable[[int], None]
+) -> bool:
     """Scan a segment. Returns whether it is undamaged."""
     try:
         segment, header = open_source(sealed.store.open(sealed.path), sealed.path, sealed.codecs, before)
@@ -442,7 +446,7 @@ def _scan_incrementally(sealed: SealedSegment, before: PrecedingBatch, spend: Ca
     return segment.next_offset == sealed.next_offset
 
 
-def _find_time(timestamp_ns: int, strict: bool, segment: Segment) -> int:
+def _find_time(timestamp_ns: int, strict: bool, segment: LogSegment) -> int:
     """Search a segment by time. With `strict`, raise CorruptBatchError if the result may lie in a hole."""
     found = segment.offset_at_or_after(timestamp_ns)
     for first, following, position, _, reason in segment.holes if strict else ():
@@ -456,9 +460,9 @@ def _missing_file_error(sealed: SealedSegment) -> CorruptBatchError:
     return CorruptBatchError(sealed.path, 0, reason, sealed.base_offset, sealed.next_offset)
 
 
-def _scan_active(active: Segment) -> Segment:
+def _scan_active(active: LogSegment) -> LogSegment:
     """Rescan the active segment's file, and return a separate Segment that lists its holes."""
     end, following = active.end, active.next_offset
-    scanned = Segment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)
+    scanned = LogSegment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)
     scan_to(scanned, end, following)
     return scanned

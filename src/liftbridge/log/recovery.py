@@ -35,8 +35,8 @@ import uuid
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, Segment
-from liftbridge.log.errors import ForeignLogError, LogDamagedError
+from liftbridge._log import SEGMENT_HEADER_BYTES, CorruptBatchError, LogSegment
+from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError
 from liftbridge.log.files import (
     FAILED_SYNC_NAME,
     INDEX_SUFFIX,
@@ -52,8 +52,8 @@ from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import SegmentSummary, ends_with, load_index, read_summary, try_write_index
 from liftbridge.log.segment_swap import finish_swaps
 from liftbridge.log.segments import (
-    CodecSource,
-    PrecedingBatch,
+    CodecFactory,
+    PreviousBatchInfo,
     SealedSegment,
     detached,
     has_valid_header,
@@ -74,7 +74,7 @@ _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log")
 
 
 @dataclass(frozen=True)
-class Damage:
+class DamagedLogRange:
     """A damaged part of a file, which begins at the byte `position`.
 
     The offsets in [`first_offset`, `next_offset`) are lost. That range may be empty.
@@ -106,11 +106,11 @@ class RecoveredLog:
         noted_start: the stored start offset (`start_note.py`), or None if there is none.
     """
 
-    active: Segment
+    active: LogSegment
     sealed: list[SealedSegment]
     scanned_bytes: int
     truncated_bytes: int
-    damage: list[Damage]
+    damage: list[DamagedLogRange]
     noted_start: int | None = None
 
 
@@ -118,7 +118,7 @@ def recover(
     directory: Path,
     stream_id: uuid.UUID,
     partition: int,
-    codecs: CodecSource,
+    codecs: CodecFactory,
     *,
     power_lost: bool = False,
     deep: bool = False,
@@ -129,9 +129,9 @@ def recover(
         power_lost: a power failure may have destroyed unsynced data since the log was open.
         deep: also scan segments that have a valid index file, in order to find all damage.
 
-    Creates the directory and the first segment if they are missing. Raises ForeignLogError if the files
-    belong to another stream; LogDamagedError if two files have the same offsets, or if a newer version has
-    written them; LogError if a key is missing; OSError.
+    Creates the directory and the first segment if they are missing. Raises LogIdentityMismatchError if the
+    files belong to another stream; LogDamagedError if two files have the same offsets, or if a newer version
+    has written them; LogError if a key is missing; OSError.
     """
     cut = 0
     while True:
@@ -143,7 +143,7 @@ def recover(
         cut = recovery.truncated_bytes
 
 
-def begin_encryption(found: RecoveredLog, stream_id: uuid.UUID, partition: int, codecs: CodecSource) -> None:
+def begin_encryption(found: RecoveredLog, stream_id: uuid.UUID, partition: int, codecs: CodecFactory) -> None:
     """Make sure that the active segment is encrypted. Blocks.
 
     An active segment without a data key predates the encryption setting, and is sealed. If it has no record,
@@ -160,7 +160,7 @@ def begin_encryption(found: RecoveredLog, stream_id: uuid.UUID, partition: int, 
         content = active.read(SEGMENT_HEADER_BYTES, active.end - SEGMENT_HEADER_BYTES)
     header = SegmentHeader(stream_id, partition, active.next_offset, time.time_ns())
     path = write_segment(active.path.parent, header, codecs, content)
-    before = PrecedingBatch.of(found.sealed[-1].summary) if found.sealed else PrecedingBatch()
+    before = PreviousBatchInfo.of(found.sealed[-1].summary) if found.sealed else PreviousBatchInfo()
     found.active, _ = open_segment(path, os.O_RDWR, codecs, before)
     reason = found.active.scan(SEGMENT_HEADER_BYTES + len(content))
     assert not reason, reason
@@ -168,7 +168,7 @@ def begin_encryption(found: RecoveredLog, stream_id: uuid.UUID, partition: int, 
 
 class _LogRecovery:
     def __init__(
-        self, directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecSource, deep: bool
+        self, directory: Path, stream_id: uuid.UUID, partition: int, codecs: CodecFactory, deep: bool
     ) -> None:
         self.deep = deep
         self.directory = directory
@@ -178,14 +178,14 @@ class _LogRecovery:
         self.sealed: list[SealedSegment] = []
         self.scanned_bytes = 0
         self.truncated_bytes = 0
-        self.damage: list[Damage] = []
+        self.damage: list[DamagedLogRange] = []
         self.lost_segment_indexes: list[Path] = []  # index files at the end of the log without a segment
         self.synced_offset = 0  # orphaned indexes or the stored start prove that lower offsets existed
         self.noted_start: int | None = None
         self.proven_offset = 0  # all offsets below it were on disk once
         # Intact segments after damage get their index files last. An index file proves that everything before
         # it was on disk, and that proof could be wrong if the power failed again during recovery.
-        self.unindexed: list[Segment] = []
+        self.unindexed: list[LogSegment] = []
 
     def run(self, *, power_lost: bool) -> RecoveredLog | None:
         """Return the result, or None if the log was truncated and has to be recovered again."""
@@ -284,7 +284,9 @@ class _LogRecovery:
             self._remove(paths.pop(0))
             sync_directory(self.directory)
         if not paths and not self.lost_segment_indexes:
-            self.damage.append(Damage(segment_path(self.directory, start), 0, start, start, ALL_MISSING))
+            self.damage.append(
+                DamagedLogRange(segment_path(self.directory, start), 0, start, start, ALL_MISSING)
+            )
         if paths and int(paths[0].stem) > start:
             following = int(paths[0].stem)
             self.proven_offset = max(self.proven_offset, following)  # all offsets up to here were once synced
@@ -312,15 +314,15 @@ class _LogRecovery:
         index_path(path).unlink(missing_ok=True)
         summary_path(path).unlink(missing_ok=True)
 
-    def _begin(self, base_offset: int) -> Segment:
+    def _begin(self, base_offset: int) -> LogSegment:
         return open_segment(self._write_empty(base_offset), os.O_RDWR, self.codecs, self._before())[0]
 
     def _write_empty(self, base_offset: int) -> Path:
         header = SegmentHeader(self.stream_id, self.partition, base_offset, time.time_ns())
         return write_segment(self.directory, header, self.codecs)
 
-    def _before(self) -> PrecedingBatch:
-        return self.sealed[-1].behind if self.sealed else PrecedingBatch()
+    def _before(self) -> PreviousBatchInfo:
+        return self.sealed[-1].behind if self.sealed else PreviousBatchInfo()
 
     # ---- headers ----
 
@@ -344,7 +346,7 @@ class _LogRecovery:
         except ValueError as error:
             raise LogDamagedError(path, 0, str(error)) from None
 
-    def _open(self, path: Path, flags: int) -> tuple[Segment, int, bool]:
+    def _open(self, path: Path, flags: int) -> tuple[LogSegment, int, bool]:
         """Open a file. Returns the Segment, the size of the file, and whether its header is undamaged."""
         try:
             segment, header = open_segment(path, flags, self.codecs, self._before())
@@ -352,7 +354,7 @@ class _LogRecovery:
             raise LogDamagedError(path, 0, str(error)) from None
         good = header is not None and has_valid_header(segment)
         if header is not None and (header.stream_id, header.partition) != (self.stream_id, self.partition):
-            raise ForeignLogError(
+            raise LogIdentityMismatchError(
                 f"{path} belongs to stream {header.stream_id} partition {header.partition}, not to stream "
                 f"{self.stream_id} partition {self.partition}; "
                 "move the file away or restore the right directory"
@@ -361,7 +363,9 @@ class _LogRecovery:
             raise LogDamagedError(path, 0, f"its header says that it begins at offset {header.base_offset}")
         if not good:
             self.damage.append(
-                Damage(path, 0, segment.base_offset, segment.base_offset, "the header block is damaged")
+                DamagedLogRange(
+                    path, 0, segment.base_offset, segment.base_offset, "the header block is damaged"
+                )
             )
         return segment, segment.size, good
 
@@ -373,11 +377,11 @@ class _LogRecovery:
             self.proven_offset = max(self.proven_offset, summary.next_offset)
         return summary
 
-    def _note_holes(self, segment: Segment) -> None:
+    def _note_holes(self, segment: LogSegment) -> None:
         for first, following, position, _, reason in segment.holes:
-            self.damage.append(Damage(segment.path, position, first, following, reason))
+            self.damage.append(DamagedLogRange(segment.path, position, first, following, reason))
 
-    def _scan_through(self, segment: Segment, size: int) -> str:
+    def _scan_through(self, segment: LogSegment, size: int) -> str:
         reason = scan_through(segment, size)
         self.scanned_bytes += segment.end - SEGMENT_HEADER_BYTES
         self.proven_offset = max(self.proven_offset, segment.proven_offset)
@@ -396,19 +400,19 @@ class _LogRecovery:
             kept.append(later.pop())
         return kept
 
-    def _is_intact(self, segment: Segment, size: int) -> bool:
+    def _is_intact(self, segment: LogSegment, size: int) -> bool:
         """Return whether a sparse segment is undamaged, which makes other files in its range obsolete."""
         whole, _ = open_segment(segment.path, os.O_RDONLY, self.codecs, self._before())
         return not self._scan_through(whole, size) and not whole.holes
 
-    def _remove_obsolete(self, path: Path, segment: Segment) -> None:
+    def _remove_obsolete(self, path: Path, segment: LogSegment) -> None:
         """Delete an older copy of a file that compaction or repair has replaced."""
         reason = f"{segment.path.name} has replaced it"
-        self.damage.append(Damage(path, 0, int(path.stem), int(path.stem), reason))
+        self.damage.append(DamagedLogRange(path, 0, int(path.stem), int(path.stem), reason))
         self._remove(path)
         sync_directory(self.directory)
 
-    def _open_sealed(self, segment: Segment, size: int, good: bool, following: int) -> SealedSegment:
+    def _open_sealed(self, segment: LogSegment, size: int, good: bool, following: int) -> SealedSegment:
         """Validate a sealed segment, given that the next segment begins at the offset `following`."""
         path = segment.path
         summary = self._summary(path)
@@ -440,7 +444,7 @@ class _LogRecovery:
             segment = self._finish_truncation(segment, size, following)
             size, reason = segment.end, ""
             why = f"it is an earlier copy with offsets up to {last}, and the next file begins at {following}"
-            self.damage.append(Damage(path, segment.end, following, following, why))
+            self.damage.append(DamagedLogRange(path, segment.end, following, following, why))
         if segment.next_offset < following or reason:
             segment.add_final_hole(
                 following, max(size, segment.end), reason or "what comes before the next file is missing"
@@ -463,7 +467,7 @@ class _LogRecovery:
         names = sorted(each.name for each in self.directory.iterdir() if _SEGMENT_NAME.fullmatch(each.name))
         return names[-1] == later.name and later.stat().st_size == SEGMENT_HEADER_BYTES
 
-    def _finish_truncation(self, segment: Segment, size: int, following: int) -> Segment:
+    def _finish_truncation(self, segment: LogSegment, size: int, following: int) -> LogSegment:
         position, start, lost = truncation_point(segment, following)
         # Delete the index durably first. If it reappeared after a power failure, recovery would report the
         # truncated offsets as lost.
@@ -476,7 +480,7 @@ class _LogRecovery:
         self._scan_through(cut, size)
         return cut
 
-    def _sealed(self, segment: Segment, good: bool) -> SealedSegment:
+    def _sealed(self, segment: LogSegment, good: bool) -> SealedSegment:
         sealed = SealedSegment.of(segment, self.codecs)
         return sealed if good else replace(sealed, damaged=True)
 
@@ -488,7 +492,7 @@ class _LogRecovery:
         finally:
             os.close(fd)
 
-    def _open_last(self, path: Path) -> Segment | None:
+    def _open_last(self, path: Path) -> LogSegment | None:
         """Return the last segment, ready for appends. If it is damaged, seal it and return None."""
         segment, size, good = self._open(path, os.O_RDWR)
         summary = self._summary(path)
@@ -511,9 +515,9 @@ class _LogRecovery:
         sync_data(segment.fileno())
         return segment
 
-    def _after_checkpoint(self, segment: Segment, summary: SegmentSummary) -> Segment | None:
+    def _after_checkpoint(self, segment: LogSegment, summary: SegmentSummary) -> LogSegment | None:
         """Return the segment with its index file loaded, or None if that is not valid."""
-        known = Segment(
+        known = LogSegment(
             os.dup(segment.fileno()),
             segment.path,
             segment.base_offset,
@@ -529,7 +533,7 @@ class _LogRecovery:
             return None
         return known
 
-    def _seal_last(self, segment: Segment, size: int, reason: str, synced_offset: int, good: bool) -> None:
+    def _seal_last(self, segment: LogSegment, size: int, reason: str, synced_offset: int, good: bool) -> None:
         """Seal the last segment with its holes. It once contained all offsets below `synced_offset`."""
         reason = self._scan_through(segment, size) or reason or "the file is shorter than it was"
         if segment.next_offset < synced_offset:

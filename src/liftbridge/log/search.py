@@ -18,10 +18,10 @@ from bisect import bisect_right
 
 from liftbridge._log import RecordFilter
 from liftbridge.log.reader import DEFAULT_READ_BYTES, LogReader
-from liftbridge.log.summaries import MatchForecast
+from liftbridge.log.summaries import FilterCandidateRanges
 
 
-class FilteredSearch:
+class FilteredLogReader:
     """The filtered reads of one subscription, which must not run concurrently.
 
     `only` is the filter. `skips` says whether it tests subjects or keys; summaries do not cover headers.
@@ -30,7 +30,7 @@ class FilteredSearch:
     def __init__(self, only: RecordFilter, *, skips: bool = True) -> None:
         self._only = only
         self._skips = skips
-        self._forecast = MatchForecast()
+        self._forecast = FilterCandidateRanges()
         self._found_nothing = False
 
     def read(

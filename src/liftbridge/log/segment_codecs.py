@@ -25,7 +25,7 @@ from liftbridge.log.batch_codec import BatchCodec
 from liftbridge.log.encryption_keys import (
     MASTER_KEY_VARIABLE,
     DamagedKeyError,
-    Keyring,
+    MasterKeyring,
     MissingKeyError,
     encode_slot,
     key_of,
@@ -39,13 +39,13 @@ from liftbridge.log.options import LogOptions
 logger = logging.getLogger("liftbridge.log")
 
 
-class SegmentCodecs:
+class SegmentCodecFactory:
     """The codec factory for the segments of one log. `keyring` is None if the server has no master keys."""
 
     __slots__ = ("_keyring", "_options", "_partition", "_rotation_lock", "_stream_id")
 
     def __init__(
-        self, stream_id: uuid.UUID, partition: int, options: LogOptions, keyring: Keyring | None
+        self, stream_id: uuid.UUID, partition: int, options: LogOptions, keyring: MasterKeyring | None
     ) -> None:
         self._stream_id = stream_id
         self._partition = partition
@@ -98,7 +98,7 @@ class SegmentCodecs:
     def _codec(self, data_key: bytes | None) -> BatchCodec:
         return BatchCodec(self._stream_id, self._partition, self._options.compression, data_key)
 
-    def _rotate(self, path: Path, keyring: Keyring) -> None:
+    def _rotate(self, path: Path, keyring: MasterKeyring) -> None:
         try:
             with self._rotation_lock:
                 fd = os.open(path, os.O_RDWR | os.O_CLOEXEC)

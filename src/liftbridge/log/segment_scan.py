@@ -1,8 +1,8 @@
 """Scans one segment file batch by batch, and finds everything that can be wrong.
 
-The scan checks that each batch continues the previous one (`BatchChain`), searches for the next good batch
-after a bad one, and decides whether a bad end is an incomplete write or damage. `inspect.py` has the rules,
-and combines the segments of a directory.
+The scan checks that each batch continues the previous one (`BatchContinuityChecker`), searches for the next
+good batch after a bad one, and decides whether a bad end is an incomplete write or damage. `inspect.py` has
+the rules, and combines the segments of a directory.
 
 Invariants: whatever the content, each step moves forward, and the scan ends at the size that the file had
 when it was opened. It keeps one batch in memory.
@@ -17,12 +17,12 @@ from pathlib import Path
 
 from liftbridge.log import layout
 from liftbridge.log.inspection_results import (
-    Batch,
-    Finding,
-    Index,
+    InspectedBatch,
+    InspectedIndex,
+    InspectedSegment,
+    InspectionFinding,
     InspectionTotals,
     Item,
-    Segment,
     note_epoch,
 )
 from liftbridge.log.layout import (
@@ -30,9 +30,9 @@ from liftbridge.log.layout import (
     BATCH_MAGIC,
     FIRST_POSITION,
     BatchHeader,
-    FormatError,
     IndexEntry,
     IndexFile,
+    LogFormatError,
 )
 
 READ_AHEAD = 1024 * 1024
@@ -42,7 +42,7 @@ ADVICE_REBUILD = "stop the server and delete this index file; the next start reb
 
 
 @dataclass
-class BatchChain:
+class BatchContinuityChecker:
     """The properties of the last valid batch, which the next batch must continue. None means unknown.
 
     Each batch stores the checksum of its predecessor. In a sparse segment, that batch may have been removed.
@@ -142,11 +142,11 @@ class BufferedFile:
         return True
 
     def batch(self, position: int) -> tuple[BatchHeader, bytes]:
-        """Return the header and the body of the undamaged batch at a position. Raises FormatError."""
+        """Return the header and the body of the undamaged batch at a position. Raises LogFormatError."""
         header = layout.parse_batch_header(self.at(position, BATCH_HEADER))
         data = b"" if header.length > self.size - position else self.at(position, header.length)
         if len(data) < header.length:
-            raise FormatError("the file ends inside the batch")
+            raise LogFormatError("the file ends inside the batch")
         layout.check_checksum(data)
         layout.check_batch_header(header)
         return header, data[BATCH_HEADER:]
@@ -179,7 +179,7 @@ class BufferedFile:
                 return False
             layout.check_batch_header(header)
             self.batch(position)
-        except FormatError:
+        except LogFormatError:
             return False
         return True
 
@@ -196,10 +196,10 @@ class SegmentScan:
     def __init__(
         self,
         file: BufferedFile,
-        segment: Segment,
+        segment: InspectedSegment,
         following: int | None,
-        index: Index,
-        chain: BatchChain,
+        index: InspectedIndex,
+        chain: BatchContinuityChecker,
         totals: InspectionTotals,
         live: bool,
     ) -> None:
@@ -214,7 +214,7 @@ class SegmentScan:
         self.position = FIRST_POSITION
         self.data_end = max(file.size, FIRST_POSITION)
         self.damaged = segment.problem is not None
-        self._index = _IndexCheck(index, segment.base_offset, self.sparse)
+        self._index = _SegmentIndexChecker(index, segment.base_offset, self.sparse)
 
     def run(self) -> Iterator[Item]:
         """Yield batches and findings, then the index. Raises OSError."""
@@ -230,7 +230,7 @@ class SegmentScan:
 
     # ---- batches ----
 
-    def _batch(self) -> Batch | None:
+    def _batch(self) -> InspectedBatch | None:
         """Return the batch at the current position, even if damaged, or None if no header is there."""
         batch = self._read_batch()
         if self.may_be_growing and (batch is None or batch.problem is not None):
@@ -238,22 +238,22 @@ class SegmentScan:
             batch = self._read_batch()
         return batch
 
-    def _read_batch(self) -> Batch | None:
+    def _read_batch(self) -> InspectedBatch | None:
         path, position, sum_state, body = self.segment.path, self.position, "good", None
         try:
             header = layout.parse_batch_header(self.file.at(position, BATCH_HEADER))
-        except FormatError:
+        except LogFormatError:
             return None
         try:
             header, body = self.file.batch(position)
             problem = self.chain.refuses(header)
             if self.end_offset is not None and header.next_offset > self.end_offset:
                 problem = f"its offsets reach beyond {self.end_offset}, where the segment ends"
-        except FormatError as error:
+        except LogFormatError as error:
             problem = str(error)
             sum_state = self._checksum_state(header)
         chain = "unchecked" if body is None else self.chain.state(header)
-        return Batch(path, position, header, sum_state, chain, problem, body)
+        return InspectedBatch(path, position, header, sum_state, chain, problem, body)
 
     def _checksum_state(self, header: BatchHeader) -> str:
         data = (
@@ -265,11 +265,11 @@ class SegmentScan:
             return "unread"
         try:
             layout.check_checksum(data)
-        except FormatError:
+        except LogFormatError:
             return "bad"
         return "good"
 
-    def _accept(self, batch: Batch) -> Iterator[Finding]:
+    def _accept(self, batch: InspectedBatch) -> Iterator[InspectionFinding]:
         header, expected = batch.header, self.chain.next_offset
         if not self.sparse and expected is not None and header.base_offset > expected:
             self.damaged = True
@@ -288,7 +288,7 @@ class SegmentScan:
         self.totals.add(header)
         self.position += header.length
 
-    def _problem_of_records(self, batch: Batch) -> str | None:
+    def _problem_of_records(self, batch: InspectedBatch) -> str | None:
         try:
             records = batch.records()
             if records is None:
@@ -298,7 +298,7 @@ class SegmentScan:
             for record in records:
                 tombstones |= record.key is not None and record.value is None
                 expiring |= record.expiry is not None
-        except FormatError as error:
+        except LogFormatError as error:
             return str(error)
         attributes = batch.header.attributes
         if (tombstones and not attributes & layout.HAS_TOMBSTONES) or (
@@ -309,7 +309,7 @@ class SegmentScan:
 
     # ---- after damage ----
 
-    def _skip_damage(self, batch: Batch | None) -> Iterator[Finding]:
+    def _skip_damage(self, batch: InspectedBatch | None) -> Iterator[InspectionFinding]:
         """Skip from a damaged batch to the next intact one, or to the end of the file."""
         problem = "its magic number or its length is wrong" if batch is None else batch.problem
         expected = self._expected()
@@ -329,7 +329,7 @@ class SegmentScan:
         offset = self.chain.next_offset
         return self.segment.base_offset if offset is None else offset
 
-    def _extent(self, batch: Batch | None) -> int:
+    def _extent(self, batch: InspectedBatch | None) -> int:
         """Return how many bytes to skip for a damaged batch: all of it if its header is consistent, else 1.
 
         A message payload may itself look like a batch. If the scan found it, an incomplete write would be
@@ -342,11 +342,11 @@ class SegmentScan:
             return header.length
         try:
             layout.check_batch_header(header)
-        except FormatError:
+        except LogFormatError:
             return 1
         return header.length if header.base_offset == self._expected() else 1
 
-    def _tail(self, problem: str, expected: int) -> Iterator[Finding]:
+    def _tail(self, problem: str, expected: int) -> Iterator[InspectionFinding]:
         """Decide what invalid bytes at the end of the file mean."""
         start, self.position = self.position, self.file.size
         self.data_end = start
@@ -371,7 +371,7 @@ class SegmentScan:
             self.totals.tail_bytes += self.file.size - start
             if not self.may_be_growing:
                 text = f"the last write was not finished ({problem}); a stop without a shutdown leaves this"
-                yield Finding(
+                yield InspectionFinding(
                     "torn-tail",
                     False,
                     self.segment.path,
@@ -390,11 +390,11 @@ class SegmentScan:
             stated = self._index.content.next_offset
         return stated if stated is None or stated >= expected else expected
 
-    def _lost(self, reason: str, start: int, expected: int, index: IndexFile) -> Finding:
+    def _lost(self, reason: str, start: int, expected: int, index: IndexFile) -> InspectionFinding:
         text = f"{reason}; the index file shows that the data was intact up to byte {index.end}"
         following = max(expected, index.next_offset)
         self.chain.jump(following)
-        return Finding(
+        return InspectionFinding(
             "lost",
             True,
             self.segment.path,
@@ -424,17 +424,19 @@ class SegmentScan:
 
     def _hole(
         self, kind: str, text: str, end: int, first: int, following: int | None, start: int | None = None
-    ) -> Finding:
+    ) -> InspectionFinding:
         if first == following:
             text += "; no message is missing"
         start = self.position if start is None else start
-        return Finding(kind, True, self.segment.path, text, ADVICE_RESTORE, start, end, first, following)
+        return InspectionFinding(
+            kind, True, self.segment.path, text, ADVICE_RESTORE, start, end, first, following
+        )
 
 
-class _IndexCheck:
+class _SegmentIndexChecker:
     """A comparison of an index file with the batches that a scan finds."""
 
-    def __init__(self, index: Index, base_offset: int, sparse: bool) -> None:
+    def __init__(self, index: InspectedIndex, base_offset: int, sparse: bool) -> None:
         self.index = index
         self.sparse = sparse
         self.content = index.content
@@ -450,7 +452,7 @@ class _IndexCheck:
         self._last: BatchHeader | None = None
         self._end = FIRST_POSITION
 
-    def compare(self, batch: Batch, before: int | None) -> None:
+    def compare(self, batch: InspectedBatch, before: int | None) -> None:
         """Check the index entries up to an intact batch. `before` is the largest earlier timestamp."""
         header, content = batch.header, self.content
         if content is None or batch.position >= content.end:
@@ -482,7 +484,9 @@ class _IndexCheck:
         """
         return entry.before == before or (entry.position == FIRST_POSITION and entry.before < before)
 
-    def result(self, damaged: bool, end: int, next_offsets: set[int | None]) -> tuple[Index, Finding | None]:
+    def result(
+        self, damaged: bool, end: int, next_offsets: set[int | None]
+    ) -> tuple[InspectedIndex, InspectionFinding | None]:
         """Return the index with its state, and a finding or None.
 
         `end` is the end of the data. `next_offsets` are the valid values for the offset after the segment.
@@ -491,23 +495,23 @@ class _IndexCheck:
         state = index.state
         if state == "damaged":
             text = "the index is damaged; it is ignored"
-            return index, Finding("index-damaged", False, index.path, text, ADVICE_NOTHING)
+            return index, InspectionFinding("index-damaged", False, index.path, text, ADVICE_NOTHING)
         if state == "foreign":
             text = "the index belongs to another log; it is ignored"
-            return index, Finding("index-foreign", False, index.path, text, ADVICE_NOTHING)
+            return index, InspectionFinding("index-foreign", False, index.path, text, ADVICE_NOTHING)
         if content is None:
             return index, None
         if damaged:
-            return Index(index.path, "unchecked", content), None
+            return InspectedIndex(index.path, "unchecked", content), None
         if self.problem is None and self._entry is not None:
             self.problem = f"its entry for byte {self._entry.position} is past the end of the data"
         if self.problem is None:
             self.problem = self._summary_problem(content, next_offsets if content.end == end else None)
         if self.problem is not None:
             text = f"the index is intact, but does not match this file: {self.problem}"
-            wrong = Finding("index-wrong", True, index.path, text, ADVICE_REBUILD)
-            return Index(index.path, "wrong", content), wrong
-        return Index(index.path, "valid" if content.end == end else "stale", content), None
+            wrong = InspectionFinding("index-wrong", True, index.path, text, ADVICE_REBUILD)
+            return InspectedIndex(index.path, "wrong", content), wrong
+        return InspectedIndex(index.path, "valid" if content.end == end else "stale", content), None
 
     def _summary_problem(self, content: IndexFile, next_offsets: set[int | None] | None) -> str | None:
         if content.end != self._end:

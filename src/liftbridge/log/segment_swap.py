@@ -21,7 +21,7 @@ from collections.abc import Callable
 from pathlib import Path
 
 from liftbridge._log import SEGMENT_HEADER_BYTES
-from liftbridge.log.errors import ForeignLogError, LogDamagedError
+from liftbridge.log.errors import LogDamagedError, LogIdentityMismatchError
 from liftbridge.log.files import index_path, segment_path, summary_path
 from liftbridge.log.header import SegmentHeader
 from liftbridge.util.durable_files import sync_directory
@@ -79,7 +79,8 @@ def finish_swaps(directory: Path, stream_id: uuid.UUID, partition: int) -> None:
     """Complete the replacements that a crash has interrupted. Blocks.
 
     Call this before anything else reads the directory. Raises OSError, LogDamagedError if a `.swap` file is
-    damaged, or ForeignLogError if it belongs to another log. In the last two cases, the old files are kept.
+    damaged, or LogIdentityMismatchError if it belongs to another log. In the last two cases, the old files
+    are kept.
     """
     names = sorted(entry.name for entry in directory.iterdir())
     for name in names:
@@ -105,7 +106,7 @@ def _validate_swap(swap: Path, stream_id: uuid.UUID, partition: int) -> tuple[Pa
     if header is None or header.end_offset < 0 or segment != segment_path(swap.parent, header.base_offset):
         raise LogDamagedError(swap, 0, "its header does not match the compacted segment in its name")
     if (header.stream_id, header.partition) != (stream_id, partition):
-        raise ForeignLogError(
+        raise LogIdentityMismatchError(
             f"{swap} belongs to stream {header.stream_id} partition {header.partition}, not to stream "
             f"{stream_id} partition {partition}; move the file away"
         )

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Protocol
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, Segment
+from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment
 from liftbridge.log.batch_codec import ENCRYPTED
 from liftbridge.log.files import (
     FILE_MODE,
@@ -43,7 +43,7 @@ ZEROS_REASON = "zeros in the middle of the log"
 LOST = b"the batches that were here are lost\n"
 
 
-class CodecSource(Protocol):
+class CodecFactory(Protocol):
     """A source of codecs for the batch bodies of segments. A codec of None leaves bodies unchanged."""
 
     def fresh(self) -> tuple[BodyCodec | None, bytes]:
@@ -56,8 +56,8 @@ class CodecSource(Protocol):
         """Return the codec of batches that are not encrypted."""
 
 
-class PassThroughCodecs:
-    """The `CodecSource` implementation for tools that neither decode nor encode batch bodies."""
+class PassThroughCodecFactory:
+    """The `CodecFactory` implementation for tools that neither decode nor encode batch bodies."""
 
     def fresh(self) -> tuple[None, bytes]:
         return None, b""
@@ -70,7 +70,7 @@ class PassThroughCodecs:
 
 
 @dataclass(frozen=True)
-class PrecedingBatch:
+class PreviousBatchInfo:
     """The timestamp, epoch and CRC of the last batch before a segment, which its first batch continues."""
 
     last_timestamp: int = 0
@@ -78,7 +78,7 @@ class PrecedingBatch:
     last_crc: int = -1
 
     @classmethod
-    def of(cls, segment: Segment | SegmentSummary) -> PrecedingBatch:
+    def of(cls, segment: LogSegment | SegmentSummary) -> PreviousBatchInfo:
         return cls(segment.last_timestamp, segment.last_epoch, segment.last_crc)
 
 
@@ -96,7 +96,7 @@ class SealedSegment:
     path: Path
     base_offset: int
     summary: SegmentSummary
-    codecs: CodecSource = field(default_factory=PassThroughCodecs, repr=False)
+    codecs: CodecFactory = field(default_factory=PassThroughCodecFactory, repr=False)
     sparse: bool = False
     damaged: bool = False
     created: int = MAX_TIMESTAMP
@@ -104,7 +104,7 @@ class SealedSegment:
     older_than: int = field(default=MAX_TIMESTAMP, init=False)
 
     @classmethod
-    def of(cls, segment: Segment, codecs: CodecSource) -> SealedSegment:
+    def of(cls, segment: LogSegment, codecs: CodecFactory) -> SealedSegment:
         return cls(
             segment.path,
             segment.base_offset,
@@ -120,9 +120,9 @@ class SealedSegment:
         return self.summary.next_offset
 
     @property
-    def behind(self) -> PrecedingBatch:
+    def behind(self) -> PreviousBatchInfo:
         """The last batch of this segment, which the first batch of the next segment must continue."""
-        before = PrecedingBatch.of(self.summary)
+        before = PreviousBatchInfo.of(self.summary)
         return replace(before, last_crc=-1) if self.sparse else before
 
     @property
@@ -138,7 +138,7 @@ class SealedSegment:
         except OSError:
             return 0.0
 
-    def open(self, *, believe_index: bool = True, last_crc: int = -1) -> Segment:
+    def open(self, *, believe_index: bool = True, last_crc: int = -1) -> LogSegment:
         """Open the segment for reading. Without a valid index file, it is scanned.
 
         Offsets that the segment once had and the scan does not find become holes. If `last_crc` is given, the
@@ -146,7 +146,7 @@ class SealedSegment:
         was removed, and LogError if the key of the segment is missing.
         """
         source = self.store.open(self.path)
-        opened, _ = open_source(source, self.path, self.codecs, PrecedingBatch(last_crc=last_crc))
+        opened, _ = open_source(source, self.path, self.codecs, PreviousBatchInfo(last_crc=last_crc))
         if believe_index and not self.damaged and load_index(opened, self.summary, self.store):
             return opened
         size = opened.size
@@ -157,15 +157,15 @@ class SealedSegment:
 
 
 def open_segment(
-    path: Path, flags: int, codecs: CodecSource, before: PrecedingBatch
-) -> tuple[Segment, SegmentHeader | None]:
+    path: Path, flags: int, codecs: CodecFactory, before: PreviousBatchInfo
+) -> tuple[LogSegment, SegmentHeader | None]:
     """Open a segment file with `flags`, and return the result of `open_source`."""
     return open_source(os.open(path, flags | os.O_CLOEXEC), path, codecs, before)
 
 
 def open_source(
-    source: int | ByteSource, path: Path, codecs: CodecSource, before: PrecedingBatch
-) -> tuple[Segment, SegmentHeader | None]:
+    source: int | ByteSource, path: Path, codecs: CodecFactory, before: PreviousBatchInfo
+) -> tuple[LogSegment, SegmentHeader | None]:
     """Return a segment that was not scanned, and its header, which is None if it is damaged.
 
     Raises OSError; ValueError if the format of the header is unknown; LogError if a key is missing.
@@ -182,13 +182,13 @@ def open_source(
             os.close(source)
         raise
     end_offset = header.end_offset if header is not None else -1
-    segment = Segment(source, path, int(path.stem), end_offset=end_offset, codec=codec, **vars(before))
+    segment = LogSegment(source, path, int(path.stem), end_offset=end_offset, codec=codec, **vars(before))
     if header is not None:
         segment.created = header.created
     return segment, header
 
 
-def has_valid_header(segment: Segment) -> bool:
+def has_valid_header(segment: LogSegment) -> bool:
     """Return whether the header block of a segment is undamaged.
 
     The header's checksum does not cover the key slots, so they must either hold a usable key or be empty.
@@ -201,13 +201,15 @@ def has_valid_header(segment: Segment) -> bool:
     return encrypted or not block[KEY_SLOTS:].strip(b"\0")
 
 
-def key_slots(segment: Segment) -> bytes:
+def key_slots(segment: LogSegment) -> bytes:
     if segment.attributes & ENCRYPTED or (segment.codec is not None and segment.codec.encrypted):
         return segment.read(0, SEGMENT_HEADER_BYTES)[KEY_SLOTS:]
     return b""
 
 
-def create_segment(path: Path, header: SegmentHeader, codecs: CodecSource, before: PrecedingBatch) -> Segment:
+def create_segment(
+    path: Path, header: SegmentHeader, codecs: CodecFactory, before: PreviousBatchInfo
+) -> LogSegment:
     """Create a segment file without syncing it. Raises OSError, in which case no new file is left."""
     codec, key_slots = codecs.fresh()
     fd = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)
@@ -217,12 +219,12 @@ def create_segment(path: Path, header: SegmentHeader, codecs: CodecSource, befor
         os.close(fd)
         path.unlink()
         raise
-    segment = Segment(fd, path, header.base_offset, codec=codec, **vars(before))
+    segment = LogSegment(fd, path, header.base_offset, codec=codec, **vars(before))
     segment.created = header.created
     return segment
 
 
-def write_segment(directory: Path, header: SegmentHeader, codecs: CodecSource, content: bytes = b"") -> Path:
+def write_segment(directory: Path, header: SegmentHeader, codecs: CodecFactory, content: bytes = b"") -> Path:
     """Write and sync a segment file with `content` after the header. Returns its path. Raises OSError."""
     path = segment_path(directory, header.base_offset)
     _, key_slots = codecs.fresh()
@@ -230,7 +232,7 @@ def write_segment(directory: Path, header: SegmentHeader, codecs: CodecSource, c
     return path
 
 
-def truncation_point(segment: Segment, offset: int) -> tuple[int, int, bool]:
+def truncation_point(segment: LogSegment, offset: int) -> tuple[int, int, bool]:
     """Return where to truncate a segment so that it ends at an offset.
 
     The result is a position in the file, the offset there, and whether the offsets before it are lost. The
@@ -263,7 +265,7 @@ def truncate_segment(path: Path, position: int, following: int, *, lost: bool) -
         os.close(fd)
 
 
-def mark_truncated(segment: Segment, size: int, end: int) -> int:
+def mark_truncated(segment: LogSegment, size: int, end: int) -> int:
     """Return how many bytes of a file to scan. It has `size` bytes now, and its batches once ended at `end`.
 
     In a sparse segment, nothing else shows that the last batches are missing. So this writes `LOST` at the
@@ -279,7 +281,7 @@ def mark_truncated(segment: Segment, size: int, end: int) -> int:
     return size + len(LOST)
 
 
-def scan_through(segment: Segment, size: int, *, last: bool = True) -> str:
+def scan_through(segment: LogSegment, size: int, *, last: bool = True) -> str:
     """Scan all batches up to byte `size`. Damage becomes holes of the segment.
 
     `last` is true if no more data follows `size`. Returns what is wrong with the bytes after the last good
@@ -298,7 +300,9 @@ def scan_through(segment: Segment, size: int, *, last: bool = True) -> str:
         segment.skip(position, reason or ZEROS_REASON)
 
 
-def scan_to(segment: Segment, size: int, following: int, missing: str = "the segment ends too early") -> None:
+def scan_to(
+    segment: LogSegment, size: int, following: int, missing: str = "the segment ends too early"
+) -> None:
     """Like `scan_through`, for a segment that once had all offsets below `following`.
 
     Missing offsets become a hole, with the reason `missing` if the scan finds no better one. Raises OSError.
@@ -309,7 +313,7 @@ def scan_to(segment: Segment, size: int, following: int, missing: str = "the seg
         segment.add_final_hole(following, max(size, segment.end), reason or missing)
 
 
-def pieces(segment: Segment, start: int, stop: int) -> Iterator[bytes]:
+def pieces(segment: LogSegment, start: int, stop: int) -> Iterator[bytes]:
     """Yield the bytes between two positions of a segment. Raises OSError, also if it ends too early."""
     while start < stop:
         piece = segment.read(start, min(stop - start, READ_CHUNK_BYTES))
@@ -319,7 +323,7 @@ def pieces(segment: Segment, start: int, stop: int) -> Iterator[bytes]:
         start += len(piece)
 
 
-def is_zero(segment: Segment, end: int) -> bool:
+def is_zero(segment: LogSegment, end: int) -> bool:
     """Return whether there are only zeros after the last batch, up to byte `end`. Raises OSError."""
     start = segment.end
     while start < end:
@@ -332,11 +336,11 @@ def is_zero(segment: Segment, end: int) -> bool:
     return True
 
 
-def detached(segment: Segment) -> Segment:
+def detached(segment: LogSegment) -> LogSegment:
     return _copied(segment, -1)
 
 
-def reopened(segment: Segment) -> Segment:
+def reopened(segment: LogSegment) -> LogSegment:
     """Return a copy of a Segment whose file was closed, with the file open for reading and writing.
 
     Raises OSError, also if the file has become shorter.
@@ -354,26 +358,28 @@ def reopened(segment: Segment) -> Segment:
     return _copied(segment, fd)
 
 
-def _copied(segment: Segment, fd: int) -> Segment:
-    copy = Segment(fd, segment.path, segment.base_offset, end_offset=segment.end_offset, codec=segment.codec)
+def _copied(segment: LogSegment, fd: int) -> LogSegment:
+    copy = LogSegment(
+        fd, segment.path, segment.base_offset, end_offset=segment.end_offset, codec=segment.codec
+    )
     copy.load(segment.index_bytes(), **vars(SegmentSummary.of(segment)))
     copy.synced_offset = segment.synced_offset
     copy.created = segment.created
     return copy
 
 
-class OpenSegments:
+class OpenSegmentCache:
     """A thread-safe LRU cache of at most `capacity` open sealed segments."""
 
     def __init__(self, capacity: int = DEFAULT_OPEN_SEGMENTS) -> None:
         self.capacity = capacity
         self._lock = threading.Lock()
-        self._open: OrderedDict[SealedSegment, Segment] = OrderedDict()
+        self._open: OrderedDict[SealedSegment, LogSegment] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._open)
 
-    def get(self, sealed: SealedSegment, *, nowait: bool = False) -> Segment:
+    def get(self, sealed: SealedSegment, *, nowait: bool = False) -> LogSegment:
         """Return a segment, and open it if necessary. Raises the errors of `SealedSegment.open`.
 
         With `nowait`, raises BlockingIOError if it is not open.
@@ -389,7 +395,7 @@ class OpenSegments:
         self.keep(sealed, segment)
         return segment
 
-    def keep(self, sealed: SealedSegment, segment: Segment) -> None:
+    def keep(self, sealed: SealedSegment, segment: LogSegment) -> None:
         with self._lock:
             self._open[sealed] = segment
             self._open.move_to_end(sealed)
@@ -403,4 +409,4 @@ class OpenSegments:
 
 
 # All logs share one cache, because the limit on open files is per process.
-open_segments = OpenSegments()
+open_segments = OpenSegmentCache()

@@ -23,7 +23,7 @@ from contextlib import suppress
 from math import ceil
 from pathlib import Path
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, Segment
+from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
 from liftbridge.log.options import SEGMENTS_PER_LIMIT, LogOptions
 from liftbridge.log.segment_swap import cleaned_path
@@ -38,14 +38,14 @@ SMALL_SEGMENT_BYTES = 64 << 10
 _KEPT_FRACTION = 1 - 1 / SEGMENTS_PER_LIMIT
 
 
-def amounts(segment: Segment | SealedSegment) -> tuple[int, int]:
+def amounts(segment: LogSegment | SealedSegment) -> tuple[int, int]:
     """Return the bytes of batches and the number of messages in a segment."""
     if isinstance(segment, SealedSegment):
         return segment.size, segment.summary.count
     return segment.end - SEGMENT_HEADER_BYTES, segment.count
 
 
-def total(segments: Sequence[Segment | SealedSegment]) -> tuple[int, int]:
+def total(segments: Sequence[LogSegment | SealedSegment]) -> tuple[int, int]:
     """Return the sums of the `amounts` of segments."""
     found = [amounts(each) for each in segments]
     return sum(size for size, _ in found), sum(count for _, count in found)
@@ -56,7 +56,7 @@ def exceeds(options: LogOptions, size: int, count: int) -> bool:
     return 0 < options.retention_max_bytes < size or 0 < options.retention_max_messages < count
 
 
-def is_oversized(options: LogOptions, segment: Segment | SealedSegment) -> bool:
+def is_oversized(options: LogOptions, segment: LogSegment | SealedSegment) -> bool:
     """Return whether a segment holds more than half of a retention limit."""
     size, count = amounts(segment)
     return size > SMALL_SEGMENT_BYTES and exceeds(options, 2 * size, 2 * count)
@@ -75,7 +75,9 @@ def count_excess(options: LogOptions, segments: SegmentSnapshot) -> int:
     return 0
 
 
-def first_to_keep(options: LogOptions, segment: Segment, later: Sequence[Segment | SealedSegment]) -> int:
+def first_to_keep(
+    options: LogOptions, segment: LogSegment, later: Sequence[LogSegment | SealedSegment]
+) -> int:
     """Return the first offset of `segment` that fits within the limits together with `later`. Blocks.
 
     If nothing fits, the result is the end of the segment, but the last message of a log is always kept.
@@ -94,7 +96,7 @@ def first_to_keep(options: LogOptions, segment: Segment, later: Sequence[Segment
     return min(first, offsets.stop if later_count else offsets.stop - 1)
 
 
-def copy_end(log: LogState, old: Segment, position: int, base_offset: int) -> tuple[Path, Segment]:
+def copy_end(log: LogState, old: LogSegment, position: int, base_offset: int) -> tuple[Path, LogSegment]:
     """Copy the tail of a segment, from the batch at `position` with the offset `base_offset`. Blocks.
 
     Returns the synced `.cleaned` file, and its segment with the final path. Raises OSError, in which case no
@@ -103,7 +105,7 @@ def copy_end(log: LogState, old: Segment, position: int, base_offset: int) -> tu
     path = segment_path(log.directory, base_offset)
     cleaned = cleaned_path(path)
     fd = os.open(cleaned, os.O_RDWR | os.O_CREAT | os.O_TRUNC | os.O_CLOEXEC, FILE_MODE)
-    new = Segment(fd, path, base_offset, end_offset=old.end_offset, codec=old.codec)
+    new = LogSegment(fd, path, base_offset, end_offset=old.end_offset, codec=old.codec)
     new.created = old.created
     try:
         write_all(fd, log.header(base_offset, old.created, old.end_offset).encode(key_slots(old)), 0)
@@ -120,7 +122,7 @@ def copy_end(log: LogState, old: Segment, position: int, base_offset: int) -> tu
     return cleaned, new
 
 
-def _verify(new: Segment, end: int, path: Path) -> None:
+def _verify(new: LogSegment, end: int, path: Path) -> None:
     if (reason := new.scan(end)) or new.end != end:
         raise OSError(
             errno.EIO,

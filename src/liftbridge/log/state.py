@@ -18,14 +18,14 @@ from bisect import bisect_right
 from dataclasses import dataclass
 from pathlib import Path
 
-from liftbridge._log import DeduplicationState, LogTail, Segment
+from liftbridge._log import DeduplicationState, LogAppendState, LogSegment
 from liftbridge.log.clock import machine_clock
 from liftbridge.log.errors import LogClosedError, LogFailedError
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import try_write_index
 from liftbridge.log.options import LogOptions
-from liftbridge.log.segment_codecs import SegmentCodecs
-from liftbridge.log.segments import PrecedingBatch, SealedSegment
+from liftbridge.log.segment_codecs import SegmentCodecFactory
+from liftbridge.log.segments import PreviousBatchInfo, SealedSegment
 
 
 @dataclass(frozen=True, slots=True)
@@ -33,16 +33,16 @@ class SegmentSnapshot:
     """An immutable snapshot of the segments of a log."""
 
     sealed: tuple[SealedSegment, ...]
-    active: Segment
+    active: LogSegment
 
     @property
     def start(self) -> int:
         return self.sealed[0].base_offset if self.sealed else self.active.base_offset
 
-    def before(self, sealed: SealedSegment) -> PrecedingBatch:
+    def before(self, sealed: SealedSegment) -> PreviousBatchInfo:
         """Return the last batch of the segment that precedes `sealed`."""
         at = self.sealed.index(sealed)
-        return self.sealed[at - 1].behind if at else PrecedingBatch()
+        return self.sealed[at - 1].behind if at else PreviousBatchInfo()
 
     def stored_until(self, sealed: SealedSegment) -> int:
         """Return the latest time (ns) at which a segment can have been written.
@@ -63,7 +63,7 @@ class SegmentSnapshot:
         return self.sealed[bisect_right(self.sealed, offset, key=lambda segment: segment.base_offset) - 1]
 
 
-class LogState(LogTail):
+class LogState(LogAppendState):
     """The state shared by the writer, the reader and the maintenance of one log.
 
     Attributes:
@@ -96,7 +96,7 @@ class LogState(LogTail):
         stream_id: uuid.UUID,
         partition: int,
         options: LogOptions,
-        codecs: SegmentCodecs,
+        codecs: SegmentCodecFactory,
         segments: SegmentSnapshot,
     ) -> None:
         self.directory = directory
@@ -116,7 +116,7 @@ class LogState(LogTail):
     def header(self, base_offset: int, created: int, end_offset: int = -1) -> SegmentHeader:
         return SegmentHeader(self.stream_id, self.partition, base_offset, created, end_offset)
 
-    def try_write_index(self, segment: Segment) -> None:
+    def try_write_index(self, segment: LogSegment) -> None:
         """Write the index file of a segment that is on disk, and ignore errors."""
         try_write_index(segment, self.stream_id, self.partition)
 

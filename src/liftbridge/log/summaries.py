@@ -36,7 +36,7 @@ from typing import NamedTuple
 
 from xxhash import xxh3_128_digest
 
-from liftbridge._log import CorruptBatchError, RecordFilter, Segment, admitted_ranges, chunk_at, summarise
+from liftbridge._log import CorruptBatchError, LogSegment, RecordFilter, admitted_ranges, chunk_at, summarise
 from liftbridge.log.files import FILE_MODE, summary_path
 from liftbridge.log.state import LogState
 from liftbridge.util.durable_files import write_all
@@ -64,7 +64,7 @@ class _SegmentChunk(NamedTuple):
 
 
 @dataclass
-class MatchForecast:
+class FilterCandidateRanges:
     """The ranges of offsets in which records may pass a filter, according to the summaries.
 
     `known` is the range that the forecast covers. `admitted` lists the parts of it that have to be read, in
@@ -75,7 +75,7 @@ class MatchForecast:
     admitted: list[range] = field(default_factory=list)
 
     @classmethod
-    def of(cls, known: range, pairs: list[tuple[int, int]]) -> MatchForecast:
+    def of(cls, known: range, pairs: list[tuple[int, int]]) -> FilterCandidateRanges:
         admitted: list[range] = []
         for first, following in sorted(pairs):
             part = range(max(first, known.start), min(following, known.stop))
@@ -86,7 +86,7 @@ class MatchForecast:
         return cls(known, admitted)
 
 
-class ChunkSummaries:
+class ChunkSummaryStore:
     """The thread-safe store of one log's chunk summaries. `opening` is the lock of `LogReader`."""
 
     __slots__ = ("_making", "_opening", "_state")
@@ -97,8 +97,8 @@ class ChunkSummaries:
         self._making = threading.Lock()  # keeps concurrent searches from building a summary twice
 
     def forecast(
-        self, segment: Segment, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
-    ) -> MatchForecast:
+        self, segment: LogSegment, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
+    ) -> FilterCandidateRanges:
         """Return a forecast for the first offsets of `wanted`, or with `reverse` for its last ones.
 
         Those offsets must be in `segment`. At most one summary is built. A chunk without a summary counts as
@@ -107,7 +107,7 @@ class ChunkSummaries:
         """
         low, high = max(wanted.start, segment.base_offset), min(wanted.stop, segment.next_offset)
         if low >= high or segment.holes or not segment.count or segment.fileno() < 0:
-            return MatchForecast.of(range(low, high), [(low, high)])
+            return FilterCandidateRanges.of(range(low, high), [(low, high)])
         offset, pairs = high - 1 if reverse else low, list[tuple[int, int]]()
         for attempt in range(_CHUNKS_AT_ONCE):
             chunk = _SegmentChunk(*chunk_at(segment, offset, CHUNK_BYTES))
@@ -123,16 +123,16 @@ class ChunkSummaries:
             if found is None or not low <= offset < high:
                 break
         known = range(max(low, offset + 1), high) if reverse else range(low, min(offset, high))
-        return MatchForecast.of(known, pairs)
+        return FilterCandidateRanges.of(known, pairs)
 
-    def _is_worthwhile(self, segment: Segment, chunk: _SegmentChunk) -> bool:
+    def _is_worthwhile(self, segment: LogSegment, chunk: _SegmentChunk) -> bool:
         """Return whether a chunk is complete, and large enough to be worth summarizing."""
         is_sealed = segment.base_offset < self._state.segments.active.base_offset
         is_complete = is_sealed or (chunk.number + 1) * CHUNK_BYTES <= chunk.stop < segment.end
         return is_complete and chunk.stop - chunk.position >= SMALLEST_CHUNK_BYTES
 
     def _admitted(
-        self, segment: Segment, chunk: _SegmentChunk, only: RecordFilter, *, may_make: bool
+        self, segment: LogSegment, chunk: _SegmentChunk, only: RecordFilter, *, may_make: bool
     ) -> list[tuple[int, int]] | None:
         try:
             identity = self._identity(segment, chunk)
@@ -144,14 +144,14 @@ class ChunkSummaries:
         except (CorruptBatchError, OSError, ValueError):
             return None
 
-    def _identity(self, segment: Segment, chunk: _SegmentChunk) -> bytes:
+    def _identity(self, segment: LogSegment, chunk: _SegmentChunk) -> bytes:
         log = self._state.stream_id.bytes, self._state.partition
         place = _IDENTITY.pack(*log, segment.base_offset, segment.created, segment.end_offset, *chunk)
         if chunk.stop < segment.end:
             return place + segment.read(chunk.stop, _BATCH_HEADER_BYTES)
         return place + _END.pack(segment.count, segment.last_crc)
 
-    def _make(self, segment: Segment, chunk: _SegmentChunk, identity: bytes) -> bytes:
+    def _make(self, segment: LogSegment, chunk: _SegmentChunk, identity: bytes) -> bytes:
         summary = summarise(segment, chunk.position, chunk.stop)
         attributes, body = _NO_BATCH, summary
         if segment.codec is not None and segment.codec.encrypted:
@@ -164,13 +164,13 @@ class ChunkSummaries:
         return summary
 
 
-def _place(segment: Segment, chunk: _SegmentChunk) -> dict[str, int]:
+def _place(segment: LogSegment, chunk: _SegmentChunk) -> dict[str, int]:
     """Return the values that a summary's encryption authenticates, expressed as batch header fields."""
     offsets = {"base_offset": chunk.first_offset, "max_timestamp": chunk.next_offset}
     return {**offsets, "base_timestamp": segment.created, "epoch": chunk.stop, "count": 0, "last_delta": 0}
 
 
-def _load(segment: Segment, chunk: _SegmentChunk, identity: bytes) -> bytes | None:
+def _load(segment: LogSegment, chunk: _SegmentChunk, identity: bytes) -> bytes | None:
     """Return the summary in the slot of a chunk, or None if it is missing or not valid."""
     try:
         fd = os.open(summary_path(segment.path), os.O_RDONLY | os.O_CLOEXEC)
@@ -193,7 +193,7 @@ def _load(segment: Segment, chunk: _SegmentChunk, identity: bytes) -> bytes | No
         return None
 
 
-def _store(segment: Segment, chunk: _SegmentChunk, content: bytes) -> None:
+def _store(segment: LogSegment, chunk: _SegmentChunk, content: bytes) -> None:
     path = summary_path(segment.path)
     fd = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
     try:
@@ -205,7 +205,7 @@ def _store(segment: Segment, chunk: _SegmentChunk, content: bytes) -> None:
             path.unlink(missing_ok=True)
 
 
-def _is_in_place(segment: Segment) -> bool:
+def _is_in_place(segment: LogSegment) -> bool:
     try:
         return os.path.samestat(os.fstat(segment.fileno()), segment.path.stat())
     except FileNotFoundError:

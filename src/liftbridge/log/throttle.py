@@ -18,7 +18,7 @@ from liftbridge.log.errors import CleaningStoppedError
 _BURST_SECONDS = 0.1  # the size of the bucket, in seconds at the full rate
 
 
-class Throttle:
+class DiskBandwidthThrottle:
     """A thread-safe rate limiter for disk I/O. A rate of 0 means no limit.
 
     Tests replace `clock`, a monotonic time in seconds, and `wait`, which sleeps until a timeout or until the

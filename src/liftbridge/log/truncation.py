@@ -23,11 +23,11 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from liftbridge._log import Segment
+from liftbridge._log import LogSegment
 from liftbridge.log.compaction_state import truncate_state
 from liftbridge.log.files import index_path, summary_path, sync_data
 from liftbridge.log.segments import (
-    PrecedingBatch,
+    PreviousBatchInfo,
     SealedSegment,
     open_segment,
     open_segments,
@@ -42,13 +42,13 @@ from liftbridge.util.durable_files import sync_directory
 
 
 @dataclass(frozen=True)
-class Truncation:
+class LogTruncationOperation:
     """A truncation of a log. `unsynced` has the sealed segments that wait for a sync, and their files."""
 
     log: LogState
-    unsynced: Sequence[tuple[SealedSegment, Segment]]
+    unsynced: Sequence[tuple[SealedSegment, LogSegment]]
 
-    def run(self, offset: int) -> tuple[list[SealedSegment], Segment]:
+    def run(self, offset: int) -> tuple[list[SealedSegment], LogSegment]:
         """Remove everything from an offset on. If it is inside a batch, remove the whole batch. Blocks.
 
         Returns the remaining sealed segments and the new active one, all of them on disk. Raises
@@ -66,9 +66,11 @@ class Truncation:
         files = files[:count]
         path = write_segment(log.directory, log.header(start, time.time_ns()), log.codecs)
         if files:
-            before = files[-2].behind if len(files) > 1 else PrecedingBatch()
+            before = files[-2].behind if len(files) > 1 else PreviousBatchInfo()
             files[-1] = self._cut(files[-1], before, position, start, lost=lost)
-        fresh, _ = open_segment(path, os.O_RDWR, log.codecs, files[-1].behind if files else PrecedingBatch())
+        fresh, _ = open_segment(
+            path, os.O_RDWR, log.codecs, files[-1].behind if files else PreviousBatchInfo()
+        )
         return files, fresh
 
     def _find_cut(self, files: list[SealedSegment], offset: int) -> tuple[int, int, int, bool]:
@@ -107,7 +109,7 @@ class Truncation:
         summary_path(sealed.path).unlink(missing_ok=True)
 
     def _cut(
-        self, sealed: SealedSegment, before: PrecedingBatch, position: int, following: int, *, lost: bool
+        self, sealed: SealedSegment, before: PreviousBatchInfo, position: int, following: int, *, lost: bool
     ) -> SealedSegment:
         """Truncate a segment at byte `position`, so that it ends at the offset `following`.
 
@@ -125,7 +127,7 @@ class Truncation:
         return SealedSegment.of(segment, self.log.codecs)
 
 
-def begin_anew(log: LogState, offset: int) -> Segment:
+def begin_anew(log: LogState, offset: int) -> LogSegment:
     """Make a log without records begin at `offset`. Blocks.
 
     The old files are deleted before the new one is created. After a crash, recovery then finds an empty log;
@@ -144,5 +146,5 @@ def begin_anew(log: LogState, offset: int) -> Segment:
         summary_path(path).unlink(missing_ok=True)
     sync_directory(directory)
     path = write_segment(directory, log.header(offset, time.time_ns()), log.codecs)
-    fresh, _ = open_segment(path, os.O_RDWR, log.codecs, PrecedingBatch())
+    fresh, _ = open_segment(path, os.O_RDWR, log.codecs, PreviousBatchInfo())
     return fresh

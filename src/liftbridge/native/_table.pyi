@@ -5,7 +5,7 @@ from typing import Final, Protocol
 
 from typing_extensions import Buffer
 
-from liftbridge.client._tables.columns import Column
+from liftbridge.client._tables.columns import TableColumnSpec
 
 class PartitionRange:
     next_offset: Final[int]
@@ -36,7 +36,7 @@ class ArrowBatchBuilder:
     other_fields: Final[tuple[int, int, int]]
     untyped: Final[tuple[int, int, int]]
     def __init__(
-        self, columns: Sequence[Column], only: FilterRules | None = None, batch_bytes: int = ...
+        self, columns: Sequence[TableColumnSpec], only: FilterRules | None = None, batch_bytes: int = ...
     ) -> None: ...
     def __len__(self) -> int: ...
     def set_filter(self, only: FilterRules | None) -> None: ...

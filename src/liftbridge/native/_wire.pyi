@@ -25,13 +25,13 @@ def deliver_at_of(value: bytes) -> int: ...
 def delay_of(value: bytes) -> int: ...
 def delay_refusal(message: bytes, stream: bytes, retention: int) -> str: ...
 
-class StoredDelays:
+class JobDelayTracker:
     longest: int
     offset: int
     until: int
     expiring_until: int
 
-class InboundStream:
+class InboundHttp2Stream:
     ended: bool
     finished: bool
     receive_window: int
@@ -53,7 +53,7 @@ class Http2FrameReader:
     pending: Final[bool]
     def __init__(
         self,
-        streams: Mapping[int, InboundStream],
+        streams: Mapping[int, InboundHttp2Stream],
         max_frame_size: int,
         window: int,
         too_long: Callable[[int], NoReturn],
@@ -69,7 +69,7 @@ class AckQueue:
 class SubscriptionSink:
     owner: Final[Any]
 
-class CollectingSink(SubscriptionSink):
+class MessageCollectingSink(SubscriptionSink):
     def __init__(self, owner: object) -> None: ...
     def take(self) -> list[tuple[bytes, bytes, bytes]]: ...
 
@@ -82,13 +82,13 @@ class ReceiveCounters:
     duplicates: int
     copies_dropped: int
     total: ReceiveCounters | None
-    delays: StoredDelays
+    delays: JobDelayTracker
     has_delays: bool
     def __init__(self, total: ReceiveCounters | None = None) -> None: ...
 
 MAX_UNCONFIRMED_BYTES: int
 
-class CopyQueue:
+class NatsCopyBuffer:
     enabled: bool
     generation: Final[int]
     count: Final[int]
@@ -102,13 +102,13 @@ class CopyQueue:
     def lose(self) -> None: ...
     def wake(self) -> None: ...
 
-class DirectPath:
+class DirectPublishState:
     is_open: Final[bool]
-    def __init__(self, copies: CopyQueue, producer: int) -> None: ...
+    def __init__(self, copies: NatsCopyBuffer, producer: int) -> None: ...
     def close(self) -> None: ...
 
 class PartitionSink(SubscriptionSink):
-    path: DirectPath
+    path: DirectPublishState
     builder: BatchBuilder
     leader_acks: AckQueue
     commit_acks: AckQueue
@@ -166,7 +166,7 @@ class TrafficMeter:
     def add(self, messages: int, size: int, now: float) -> None: ...
     def rates(self, now: float) -> tuple[float, float]: ...
 
-class EventTimes:
+class FirstAndLastEventTime:
     first: int
     latest: int
     def note(self, now: int) -> None: ...
@@ -185,7 +185,7 @@ class ReplicaProgress:
     waiters: Any
     high_watermark: int
     active_at: float
-    received: EventTimes
+    received: FirstAndLastEventTime
     stored: Final[TrafficMeter]
     sent: Final[TrafficMeter]
     sync_times: Final[OffsetTimeline]
@@ -223,7 +223,7 @@ class NatsParser:
     def dispatch_messages(self, now: int) -> bytes | None: ...
     def take_touched(self) -> list[Any]: ...
 
-class PlainRoute:
+class PlainNatsRoute:
     prefix: Final[bytes]
     mark: Final[bytes]
     def __init__(self, prefix: bytes, stream_id: bytes) -> None: ...
@@ -235,7 +235,7 @@ class StreamRoute:
     check_offsets: bool
     internal: bool
     sinks: Final[dict[int, PartitionSink]]
-    plain: Final[PlainRoute | None]
+    plain: Final[PlainNatsRoute | None]
     def __init__(
         self,
         name: bytes,
@@ -243,14 +243,14 @@ class StreamRoute:
         partitions: int,
         check_offsets: bool,
         internal: bool = False,
-        plain: PlainRoute | None = None,
+        plain: PlainNatsRoute | None = None,
     ) -> None: ...
     def mark(self, partition: int, *, readonly: bool, waiting: bool) -> None: ...
 
 class RouteTable:
     retentions: dict[bytes, int] | None
     version: int
-    def __init__(self, copies: CopyQueue | None = None) -> None: ...
+    def __init__(self, copies: NatsCopyBuffer | None = None) -> None: ...
     def put(self, route: StreamRoute) -> None: ...
     def remove(self, name: bytes) -> None: ...
     def get(self, name: bytes) -> StreamRoute | None: ...
@@ -262,7 +262,7 @@ class QuotaBucket:
     spent_until: Final[float]
     waiting: int
 
-class QuotaBuckets:
+class QuotaRateLimiter:
     rate: Final[int]
     slice: int
     counts_messages: Final[bool]
@@ -274,10 +274,12 @@ class QuotaBuckets:
 
 class QuotaMeter:
     due: Final[tuple[Any, str, int]]
-    def __init__(self, quotas: tuple[QuotaBuckets, ...], client: str, clock: Callable[[], float]) -> None: ...
+    def __init__(
+        self, quotas: tuple[QuotaRateLimiter, ...], client: str, clock: Callable[[], float]
+    ) -> None: ...
     def note_paid(self) -> None: ...
 
-class PublishObstacle(IntEnum):
+class PublishWaitReason(IntEnum):
     NO_OBSTACLE = 0
     PARTITION_NOT_READY = 1
     ACK_INBOX_UNCHECKED = 2
@@ -288,7 +290,7 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
     slot: int
     generation: int
     inbox: bytes
-    outlet: CallStream | None
+    outlet: GrpcCallStream | None
     awaited: bool
     owner: _Owner | None
     unary: Final[bool]
@@ -296,7 +298,7 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
     permit: Callable[[bytes], bytes | None] | None
     denied: int
     meter: QuotaMeter | None
-    obstacle: Final[PublishObstacle]
+    obstacle: Final[PublishWaitReason]
     blocked: Final[tuple[str, int, str]]
     limit_checked: bool
     inbox_checked: bool
@@ -306,7 +308,9 @@ class PublishCall(InlineRequestHandler, Generic[_Owner]):
     outstanding: Final[int]
     published: Final[bool]
     answers_size: Final[int]
-    def use_subject(self, subject: bytes, plain_recorders: Sequence[tuple[PlainRoute, int]] = ()) -> None: ...
+    def use_subject(
+        self, subject: bytes, plain_recorders: Sequence[tuple[PlainNatsRoute, int]] = ()
+    ) -> None: ...
     def feed(self, frames: Buffer, failure: str | None = None) -> int: ...
     def inherit(self, template: PublishCall[Any]) -> None: ...
     def offer(self, data: bytes) -> bool: ...
@@ -360,7 +364,7 @@ class SendBuffer:
     def close(self) -> None: ...
     def when_sent(self, call: Callable[[], object]) -> None: ...
 
-class SocketCore:
+class NonBlockingSocket:
     session: ssl.SSLObject | None
     tls_input: ssl.MemoryBIO
     tls_output: ssl.MemoryBIO
@@ -410,7 +414,7 @@ class _Limits(Protocol):
     @property
     def write_buffer(self) -> int: ...
 
-class BufferAccount:
+class SharedBufferBudget:
     connections: int
     held: int
     unsent: int
@@ -418,7 +422,7 @@ class BufferAccount:
     def exceeds_share(self, held: int) -> bool: ...
     def write_room(self, unsent: int) -> int: ...
 
-class ConnectionFlow:
+class ConnectionFlowControl:
     send_window: int
     frame_size: int
     partial_bytes: int
@@ -430,7 +434,7 @@ class ConnectionFlow:
         self,
         writer: SendBuffer,
         reader: Http2FrameReader,
-        account: BufferAccount,
+        account: SharedBufferBudget,
         *,
         send_window: int,
         frame_size: int,
@@ -438,7 +442,7 @@ class ConnectionFlow:
     ) -> None: ...
     def send_room(self) -> int: ...
     def hold(self, change: int) -> bool: ...
-    def move_to(self, account: BufferAccount) -> None: ...
+    def move_to(self, account: SharedBufferBudget) -> None: ...
     def give_back(self, size: int) -> int: ...
     def write(self, frames: bytes) -> int: ...
     def respond(self, stream_id: int, head: bytes, data: bytes, trailers: bytes) -> None: ...
@@ -446,16 +450,16 @@ class ConnectionFlow:
 
 class InlineRequestHandler: ...
 
-class CallStream(InboundStream):
+class GrpcCallStream(InboundHttp2Stream):
     send_window: int
     max_message: int
     needed: int
     responding: bool
     mid_message: bool
     intake: InlineRequestHandler | Callable[[bytes], int] | None
-    flow: Final[ConnectionFlow]
+    flow: Final[ConnectionFlowControl]
     id: Final[int]
-    def __new__(cls, flow: ConnectionFlow, stream_id: int, *args: Any, **kwargs: Any) -> Self: ...
+    def __new__(cls, flow: ConnectionFlowControl, stream_id: int, *args: Any, **kwargs: Any) -> Self: ...
     def open_windows(self, send_window: int, receive_window: int) -> None: ...
     def consumed(self, size: int) -> int: ...
     def give_back_ahead(self) -> int: ...

@@ -32,7 +32,7 @@ from urllib.parse import urlsplit
 
 import trio
 
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.processes import OWN_GROUP, guarded
 
 DEFAULT_HOST = "0.0.0.0"
@@ -113,7 +113,7 @@ class _NatsProcess:
 
 
 @dataclass(frozen=True)
-class _RunResult:
+class _NatsProcessResult:
     """The outcome of one run of nats-server: how it ended, and how long it served (None if it never did)."""
 
     end: str
@@ -187,14 +187,14 @@ class EmbeddedNats:
         if the first start fails.
         """
         program = self._program or find_nats_server()
-        announced, backoff = False, Backoff(_BACKOFF_FIRST_SECONDS, _BACKOFF_MAX_SECONDS)
+        announced, backoff = False, ExponentialBackoff(_BACKOFF_FIRST_SECONDS, _BACKOFF_MAX_SECONDS)
         while True:
             try:
                 result = await self._run_once(program, None if announced else task_status)
             except EmbeddedNatsError as error:
                 if not announced:
                     raise
-                result = _RunResult(f"is not back ({error})", None)
+                result = _NatsProcessResult(f"is not back ({error})", None)
             if result.ready_seconds is None and not announced:
                 # nats-server prefixes configuration errors with its name, because its logger has not started
                 # yet.
@@ -210,7 +210,7 @@ class EmbeddedNats:
 
     # One run of the child process
 
-    async def _run_once(self, program: Path, task_status: trio.TaskStatus[str] | None) -> _RunResult:
+    async def _run_once(self, program: Path, task_status: trio.TaskStatus[str] | None) -> _NatsProcessResult:
         """Run the server once, until it ends or fails to become ready. The process has ended when this
         returns. Raises EmbeddedNatsError if the program cannot be run."""
         child = self._child = await self._spawn(program)
@@ -234,7 +234,7 @@ class EmbeddedNats:
                     reading.deadline = trio.current_time() + _LAST_LINES_SECONDS
         finally:
             self._child = None
-        return _RunResult(end, None if ready_at is None else trio.current_time() - ready_at)
+        return _NatsProcessResult(end, None if ready_at is None else trio.current_time() - ready_at)
 
     async def _spawn(self, program: Path) -> _NatsProcess:
         reading, writing = os.pipe()
@@ -313,7 +313,7 @@ class EmbeddedNats:
             return next(iter(local + urls), None)
         return None
 
-    def _explain(self, result: _RunResult) -> str:
+    def _explain(self, result: _NatsProcessResult) -> str:
         lines = "; its last lines: " + " | ".join(self._tail) if self._tail else "; it printed nothing"
         advice = ""
         if any("address already in use" in line for line in self._tail):

@@ -53,7 +53,7 @@ class _SingleTaskDetector(trio.abc.Instrument):
         self.is_alone = timeout > 0 and _idle_seconds(runnable=1) > 0
 
 
-class Poller(EpollLoop):
+class SocketPoller(EpollLoop):
     """The epoll set that watches all sockets and pipes of one event loop."""
 
     async def serve(self) -> None:
@@ -68,16 +68,16 @@ class Poller(EpollLoop):
             self.close()
 
 
-_poller: trio.lowlevel.RunVar[Poller | None] = trio.lowlevel.RunVar("liftbridge poller")
+_poller: trio.lowlevel.RunVar[SocketPoller | None] = trio.lowlevel.RunVar("liftbridge poller")
 
 
-def current_poller() -> Poller | None:
+def current_poller() -> SocketPoller | None:
     """Return the poller of this event loop, starting it on first use. Return None on systems
     without epoll."""
     try:
         return _poller.get()
     except LookupError:
-        poller = Poller() if POSSIBLE else None
+        poller = SocketPoller() if POSSIBLE else None
         _poller.set(poller)
         if poller is not None:
             trio.lowlevel.spawn_system_task(poller.serve)

@@ -19,7 +19,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.native._wire import ReadCycle, SendBuffer, SocketCore
+from liftbridge.native._wire import NonBlockingSocket, ReadCycle, SendBuffer
 from liftbridge.net.poller import read_ready, when_writable
 
 __all__ = ["BROKEN", "SendBuffer", "SocketConnection", "ReadCycle", "wait_sent"]
@@ -30,7 +30,7 @@ BROKEN = (trio.BrokenResourceError, trio.ClosedResourceError)
 _LINGER_SECONDS = 1.0
 
 
-class SocketConnection(SocketCore):
+class SocketConnection(NonBlockingSocket):
     """A connected socket. Write to its `output`, and receive with `read`."""
 
     __slots__ = ("_cancel_wait", "socket")
@@ -134,7 +134,7 @@ class SocketConnection(SocketCore):
                 self.session.unwrap()
             self.send_tls_output()
 
-    # -- called by `SocketCore`
+    # -- called by `NonBlockingSocket`
 
     def wait_writable(self) -> None:
         self._cancel_wait = when_writable(self.fd, self.on_writable)

@@ -4,7 +4,7 @@ Servers and tables match messages by the same rules in C (`native/shared/filter_
 is a client-side fallback for servers without filter support. Servers also validate requests with this class,
 so both sides enforce the same limits.
 
-Invariant: a `Filter` is valid and within the limits.
+Invariant: a `SubscriptionFilter` is valid and within the limits.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class FilterableMessage(Protocol):
 
 
 @dataclass(frozen=True)
-class Filter:
+class SubscriptionFilter:
     """A message filter that requires one of the subjects, one of the keys, and all of the headers.
 
     An empty set allows every message, and a filter whose sets are all empty is falsy. In a stream with
@@ -75,7 +75,7 @@ class Filter:
         subjects: Iterable[str] | None = None,
         keys: Iterable[bytes] | None = None,
         headers: Mapping[str, bytes | None] | None = None,
-    ) -> Filter:
+    ) -> SubscriptionFilter:
         """Build a filter from the arguments of `Client.subscribe`. Raises TypeError and ValueError."""
         if headers is not None and not isinstance(headers, Mapping):
             raise TypeError(f'headers must be a mapping such as {{"region": b"eu"}}, not {headers!r}')
@@ -91,7 +91,7 @@ class Filter:
         )
 
     @classmethod
-    def of_request(cls, request: Any) -> Filter:
+    def of_request(cls, request: Any) -> SubscriptionFilter:
         """Extract the filter from a `SubscribeRequest`. Raises ValueError."""
         # Count first, so that a huge request is refused before it becomes Python objects.
         _check_count("keys", len(request.keys), MAX_KEYS)

@@ -50,7 +50,7 @@ Frame = tuple[int, int, int, Buffer]
 """(type, flags, stream id, payload)"""
 
 
-class ErrorCode(enum.IntEnum):
+class Http2ErrorCode(enum.IntEnum):
     """The error codes of RST_STREAM and GOAWAY frames (RFC 9113, 7)."""
 
     NO_ERROR = 0
@@ -69,24 +69,24 @@ class ErrorCode(enum.IntEnum):
     HTTP_1_1_REQUIRED = 13
 
 
-class ConnectionFailure(Exception):  # noqa: N818  # ConnectionError, as in RFC 9113, is a builtin
+class Http2ConnectionFailure(Exception):  # noqa: N818  # ConnectionError, as in RFC 9113, is a builtin
     """An HTTP/2 protocol violation by the peer that ends the whole connection."""
 
-    def __init__(self, code: ErrorCode, message: str) -> None:
+    def __init__(self, code: Http2ErrorCode, message: str) -> None:
         super().__init__(message)
         self.code = code
 
 
-class StreamFailure(Exception):  # noqa: N818
+class Http2StreamFailure(Exception):  # noqa: N818
     """An HTTP/2 protocol violation by the peer that ends only one stream."""
 
-    def __init__(self, stream_id: int, code: ErrorCode, message: str) -> None:
+    def __init__(self, stream_id: int, code: Http2ErrorCode, message: str) -> None:
         super().__init__(message)
         self.stream_id = stream_id
         self.code = code
 
 
-class FrameReader:
+class Http2FrameParser:
     """An incremental parser that splits received bytes into frames, buffering at most one partial frame."""
 
     __slots__ = ("_max_frame_size", "_rest")
@@ -101,7 +101,7 @@ class FrameReader:
         return bool(self._rest)
 
     def frames(self, received: Buffer) -> Iterator[Frame]:
-        """Yield the frames that `received` completes. Raises ConnectionFailure if one is too long."""
+        """Yield the frames that `received` completes. Raises Http2ConnectionFailure if one is too long."""
         data: Buffer = received
         if self._rest:
             self._rest += received
@@ -112,8 +112,8 @@ class FrameReader:
             high, low, kind, flags, stream_id = unpack(data, position)
             length = high << 8 | low
             if length > self._max_frame_size:
-                raise ConnectionFailure(
-                    ErrorCode.FRAME_SIZE_ERROR,
+                raise Http2ConnectionFailure(
+                    Http2ErrorCode.FRAME_SIZE_ERROR,
                     f"a frame of {length} bytes; the limit is {self._max_frame_size}",
                 )
             end = position + 9 + length
@@ -153,50 +153,58 @@ def goaway(last_stream_id: int, code: int, message: str = "") -> bytes:
 
 
 def parse_settings(payload: Buffer) -> "list[tuple[int, int]]":
-    """Return the settings of a SETTINGS frame. Raises ConnectionFailure if its length or a value is wrong."""
+    """Return the settings of a SETTINGS frame. Raises Http2ConnectionFailure if its length or a value is
+    wrong."""
     if len(payload) % 6:
-        raise ConnectionFailure(
-            ErrorCode.FRAME_SIZE_ERROR,
+        raise Http2ConnectionFailure(
+            Http2ErrorCode.FRAME_SIZE_ERROR,
             f"a SETTINGS frame of {len(payload)} bytes, which is not a multiple of 6",
         )
     values: list[tuple[int, int]] = list(_SETTING.iter_unpack(payload))
     for name, value in values:
         if name == SETTINGS_ENABLE_PUSH and value > 1:
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"SETTINGS_ENABLE_PUSH is {value}")
+            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"SETTINGS_ENABLE_PUSH is {value}")
         if name == SETTINGS_INITIAL_WINDOW_SIZE and value > MAX_WINDOW:
-            raise ConnectionFailure(ErrorCode.FLOW_CONTROL_ERROR, f"SETTINGS_INITIAL_WINDOW_SIZE is {value}")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.FLOW_CONTROL_ERROR, f"SETTINGS_INITIAL_WINDOW_SIZE is {value}"
+            )
         if name == SETTINGS_MAX_FRAME_SIZE and not DEFAULT_FRAME_SIZE <= value < 1 << 24:
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"SETTINGS_MAX_FRAME_SIZE is {value}")
+            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"SETTINGS_MAX_FRAME_SIZE is {value}")
     return values
 
 
 def parse_uint32(payload: Buffer, name: str) -> int:
-    """Return the number that is the whole payload of a frame. Raises ConnectionFailure for another length."""
+    """Return the number that is the whole payload of a frame. Raises Http2ConnectionFailure for another
+    length."""
     if len(payload) != 4:
-        raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a {name} frame of {len(payload)} bytes, not 4")
+        raise Http2ConnectionFailure(
+            Http2ErrorCode.FRAME_SIZE_ERROR, f"a {name} frame of {len(payload)} bytes, not 4"
+        )
     value: int = _UINT32.unpack(payload)[0]
     return value
 
 
 def without_padding(flags: int, payload: Buffer) -> Buffer:
-    """Remove the padding of a DATA or HEADERS payload. Raises ConnectionFailure if it is too long."""
+    """Remove the padding of a DATA or HEADERS payload. Raises Http2ConnectionFailure if it is too long."""
     if not flags & PADDED:
         return payload
     if not payload or payload[0] >= len(payload):
-        raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "padding is longer than the frame")
+        raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "padding is longer than the frame")
     return payload[1 : len(payload) - payload[0]]
 
 
 def header_block_fragment(flags: int, stream_id: int, payload: Buffer) -> tuple[Buffer, bool]:
     """Return the header block fragment of a HEADERS frame, and whether the stream depends on itself.
 
-    Raises ConnectionFailure if the frame is too short for its flags.
+    Raises Http2ConnectionFailure if the frame is too short for its flags.
     """
     block = without_padding(flags, payload)
     if not flags & HAS_PRIORITY:
         return block, False
     if len(block) < 5:
-        raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, "a HEADERS frame is too short for its priority")
+        raise Http2ConnectionFailure(
+            Http2ErrorCode.FRAME_SIZE_ERROR, "a HEADERS frame is too short for its priority"
+        )
     depends_on = _UINT32.unpack_from(block)[0] & MAX_STREAM_ID
     return block[5:], depends_on == stream_id
 
@@ -204,17 +212,17 @@ def header_block_fragment(flags: int, stream_id: int, payload: Buffer) -> tuple[
 def check_priority(stream_id: int, payload: Buffer) -> None:
     """Check a PRIORITY frame; priorities themselves are ignored, as RFC 9113 allows.
 
-    Raises ConnectionFailure for stream 0, and StreamFailure for a wrong length or a stream that depends on
-    itself.
+    Raises Http2ConnectionFailure for stream 0, and Http2StreamFailure for a wrong length or a stream that
+    depends on itself.
     """
     if not stream_id:
-        raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "a PRIORITY frame for stream 0")
+        raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "a PRIORITY frame for stream 0")
     if len(payload) != 5:
-        raise StreamFailure(
-            stream_id, ErrorCode.FRAME_SIZE_ERROR, f"a PRIORITY frame of {len(payload)} bytes, not 5"
+        raise Http2StreamFailure(
+            stream_id, Http2ErrorCode.FRAME_SIZE_ERROR, f"a PRIORITY frame of {len(payload)} bytes, not 5"
         )
     if _UINT32.unpack_from(payload)[0] & MAX_STREAM_ID == stream_id:
-        raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, "a stream depends on itself")
+        raise Http2StreamFailure(stream_id, Http2ErrorCode.PROTOCOL_ERROR, "a stream depends on itself")
 
 
 def header_text(value: str) -> bytes:

@@ -10,7 +10,7 @@ from __future__ import annotations
 import enum
 
 
-class MetadataCode(enum.Enum):
+class MetadataErrorCode(enum.Enum):
     """The gRPC status codes that a metadata request can end with."""
 
     UNKNOWN = 2  # the partition temporarily accepts no messages, so clients retry
@@ -31,7 +31,7 @@ class MetadataError(Exception):
         text: The cause, the affected object and the next step.
     """
 
-    def __init__(self, code: MetadataCode, text: str) -> None:
+    def __init__(self, code: MetadataErrorCode, text: str) -> None:
         super().__init__(code, text)
         self.code = code
         self.text = text
@@ -42,4 +42,4 @@ class MetadataError(Exception):
 
 def invalid(text: str) -> MetadataError:
     """Return the error for a request that is invalid in any state of the cluster."""
-    return MetadataError(MetadataCode.INVALID_ARGUMENT, text)
+    return MetadataError(MetadataErrorCode.INVALID_ARGUMENT, text)

@@ -19,7 +19,7 @@ from liftbridge.util.quantities import INT64_MAX, MINUTE, SECOND
 INT32_MAX = 2**31 - 1
 
 
-class Setting(NamedTuple):
+class StreamSettingSpec(NamedTuple):
     """The declaration of one stream setting.
 
     Attributes:
@@ -63,8 +63,9 @@ class Setting(NamedTuple):
 
 
 def _setting(*about: Any, **more: Any) -> Any:
-    """Declare a dataclass field as a setting. The arguments are those of `Setting`, without `field`."""
-    return field(default=None, metadata={"setting": lambda name: Setting(name, *about, **more)})
+    """Declare a dataclass field as a setting. The arguments are those of `StreamSettingSpec`, without
+    `field`."""
+    return field(default=None, metadata={"setting": lambda name: StreamSettingSpec(name, *about, **more)})
 
 
 @dataclass(frozen=True, slots=True)
@@ -180,7 +181,7 @@ class StreamSettings:
         return {name: value for name in FIELDS if (value := getattr(self, name)) is not None}
 
 
-FIELDS: dict[str, Setting] = {
+FIELDS: dict[str, StreamSettingSpec] = {
     each.name: each.metadata["setting"](each.name) for each in fields(StreamSettings)
 }
 """The settings by their names in the metadata."""

@@ -33,7 +33,7 @@ from pathlib import Path
 from liftbridge.protocol.credentials import check_credentials
 from liftbridge.util.durable_files import replacing
 from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextError, decode
+from liftbridge.util.user_text import TextDecodingError, decode
 
 MAX_FILE_BYTES = 16 << 20
 MIN_PASSWORD = 12
@@ -160,7 +160,7 @@ def _lines(path: Path) -> list[str]:
         return decode(read_limited(path, MAX_FILE_BYTES), comment="#", secret=True).split("\n")
     except OSError as error:
         raise TokenFileError(f"cannot read {path}: {error.strerror or error}") from None
-    except TextError as error:
+    except TextDecodingError as error:
         raise TokenFileError(f"{path}: {error}") from None
 
 

@@ -27,7 +27,7 @@ class RunStatistics(NamedTuple):
     counts: tuple[tuple[str, int], ...] = ()
 
 
-class Simulation(ABC):
+class SimulationBase(ABC):
     """One simulated run. Each subclass is a workload."""
 
     KIND: ClassVar[str]  # the name of the workload in `liftbridge sim`

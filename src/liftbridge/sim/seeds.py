@@ -13,11 +13,13 @@ from dataclasses import dataclass, field
 from typing import Final
 
 from liftbridge.sim.cluster.simulation import ClusterSimulation
-from liftbridge.sim.harness import Simulation
+from liftbridge.sim.harness import SimulationBase
 from liftbridge.sim.raft.simulation import RaftSimulation
 from liftbridge.sim.results import SimulationResult
 
-_WORKLOADS: Mapping[str, type[Simulation]] = {each.KIND: each for each in (RaftSimulation, ClusterSimulation)}
+_WORKLOADS: Mapping[str, type[SimulationBase]] = {
+    each.KIND: each for each in (RaftSimulation, ClusterSimulation)
+}
 KINDS: Final = {kind: tuple(workload.PROFILES) for kind, workload in _WORKLOADS.items()}
 """The fault profiles of each kind of simulation."""
 

@@ -17,19 +17,19 @@ from pathlib import Path
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.metadata.journal_format import JournalError
-from liftbridge.broker.metadata.journal_recovery import JournalRecovery
+from liftbridge.broker.metadata.journal_recovery import JournalRecoveryReader
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import Gap
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import EntryKind
 from liftbridge.log.errors import LogError
 from liftbridge.native._table import PartitionRange
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.tables.partition_files import PartitionFiles
+from liftbridge.tables.partition_files import PartitionSegmentReader
 
 
 class DataDirectorySource:
@@ -38,7 +38,7 @@ class DataDirectorySource:
     def __init__(self, path: Path, query: TableQuery) -> None:
         self._query = query
         self._now = time.time_ns()  # expiry is evaluated at this time, so all queries see the same rows
-        self._ranges: dict[PartitionFiles, range] = {}
+        self._ranges: dict[PartitionSegmentReader, range] = {}
         with _table_errors(path):
             directory, purged = _find_stream(path, query.stream)
             self.partition_count = len(purged)
@@ -48,7 +48,7 @@ class DataDirectorySource:
                         f"{path} has no replica of partition {number} of stream {query.stream!r}: choose the "
                         "partitions that it has, and read the others from the directories of other servers"
                     )
-                files = PartitionFiles(directory / str(number), number)
+                files = PartitionSegmentReader(directory / str(number), number)
                 stored = files.offsets()
                 first = max(stored.start, purged[number], query.first or 0)
                 self._ranges[files] = range(first, min(stored.stop, query.last + 1))
@@ -99,7 +99,7 @@ def _find_stream(path: Path, name: str) -> tuple[Path, dict[int, int]]:
     return path / "streams" / str(stream.stream_id), {each.id: each.purged for each in stream.partitions}
 
 
-def _streams(path: Path) -> Mapping[str, Stream]:
+def _streams(path: Path) -> Mapping[str, StreamRecord]:
     """Return the streams in a data directory, by replaying its metadata journal."""
     advice = "name a data directory, or give the name of a directory in its `streams` as the stream"
     if not (path / METADATA_DIRECTORY).is_dir():
@@ -111,7 +111,7 @@ def _streams(path: Path) -> Mapping[str, Stream]:
             for file in (path / METADATA_DIRECTORY).iterdir():
                 with suppress(FileNotFoundError, IsADirectoryError):  # a running server replaces files
                     shutil.copyfile(file, Path(copy) / file.name)
-            journal = JournalRecovery(Path(copy))
+            journal = JournalRecoveryReader(Path(copy))
             journal.run()
         if journal.snapshot is not None:
             state.restore(journal.snapshot.state)

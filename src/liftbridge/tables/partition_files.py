@@ -1,7 +1,7 @@
 """Read-only access to a partition's segment files, for tables.
 
-Opening a `Log` would run recovery, which writes, so this module uses the native `Segment` directly. A running
-server may remove or replace files meanwhile, so the directory is listed again when one disappears.
+Opening a `Log` would run recovery, which writes, so this module uses the native `LogSegment` directly. A
+running server may remove or replace files meanwhile, so the directory is listed again when one disappears.
 
 Invariant: offsets are silently omitted only if compaction or expiry removed their messages. Offsets removed
 by retention are reported, and damage is an error.
@@ -17,12 +17,12 @@ from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge._log import SEGMENT_HEADER_BYTES, Segment
+from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment
 from liftbridge.client._subscribe.subscription import logger
 from liftbridge.client._tables.query import EARLIEST
 from liftbridge.client._tables.table import TableError
 from liftbridge.log.batch_codec import BatchCodec
-from liftbridge.log.encryption_keys import Keyring, MasterKeyError, MissingKeyError, key_of
+from liftbridge.log.encryption_keys import MasterKeyError, MasterKeyring, MissingKeyError, key_of
 from liftbridge.log.errors import LogError
 from liftbridge.log.files import INDEX_SUFFIX, READ_CHUNK_BYTES
 from liftbridge.log.header import SegmentHeader
@@ -34,7 +34,7 @@ from liftbridge.native._table import PartitionRange
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log(\.swap)?")
 
 
-class PartitionFiles:
+class PartitionSegmentReader:
     """The segments in the directory of a partition. Methods raise OSError, LogError and TableError."""
 
     def __init__(self, directory: Path, number: int) -> None:
@@ -97,7 +97,7 @@ class PartitionFiles:
         noted = read_start(self.directory)
         return min(files) if noted is None else noted
 
-    def _open(self, path: Path, base: int, following: int | None) -> Segment | None:
+    def _open(self, path: Path, base: int, following: int | None) -> LogSegment | None:
         """Open a segment. `following` is the base offset of the next segment, or None for the last.
 
         Return None for a last file that is still empty.
@@ -117,7 +117,7 @@ class PartitionFiles:
             if header is None or (header.stream_id, header.partition, header.base_offset) != ours:
                 raise LogError(f"the header of {path.name} is damaged, or belongs to another segment")
             codec = self._codec(block, path)
-            segment = Segment(os.dup(file.fileno()), path, base, end_offset=header.end_offset, codec=codec)
+            segment = LogSegment(os.dup(file.fileno()), path, base, end_offset=header.end_offset, codec=codec)
         if following is None:
             if reason := scan_through(segment, segment.size):
                 logger.warning(
@@ -135,7 +135,7 @@ class PartitionFiles:
     def _codec(self, block: bytes, path: Path) -> BatchCodec:
         key = key_of(block, path)
         try:
-            data_key = None if key is None else Keyring.load(os.environ).unwrap(key, path)
+            data_key = None if key is None else MasterKeyring.load(os.environ).unwrap(key, path)
         except (MasterKeyError, MissingKeyError) as error:
             text = f"{path} is encrypted: set LIFTBRIDGE_ENCRYPTION_KEY to the key of its server"
             raise TableError(text) from error
@@ -146,7 +146,7 @@ class _SegmentRemovedError(Exception):
     """A running server removed a segment file after it was listed."""
 
 
-def _read_segment(segment: Segment, span: PartitionRange, now: int) -> Iterator[bytearray]:
+def _read_segment(segment: LogSegment, span: PartitionRange, now: int) -> Iterator[bytearray]:
     # Search by time only in an undamaged segment, since the search would skip damage unnoticed.
     if span.since != EARLIEST and not segment.holes:
         found = segment.offset_at_or_after(span.since)

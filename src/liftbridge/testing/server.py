@@ -17,7 +17,7 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any
 
-from liftbridge.util.launcher import COMMAND, Readiness
+from liftbridge.util.launcher import COMMAND, ServerReadinessListener
 from liftbridge.util.processes import OWN_GROUP, guarded
 
 _START_TIMEOUT = 60.0
@@ -55,7 +55,7 @@ class Server:
         self._process: subprocess.Popen[bytes] | None = None
 
     def __enter__(self) -> Server:
-        self._readiness = Readiness()
+        self._readiness = ServerReadinessListener()
         try:
             self._start()
         except BaseException:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 
-class Backoff:
+class ExponentialBackoff:
     """A sequence of delays, in seconds, that doubles from `first` up to `maximum`."""
 
     __slots__ = ("_first", "_maximum", "_next")

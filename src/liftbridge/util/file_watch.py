@@ -33,7 +33,7 @@ def state_of(path: str | PathLike[str]) -> FileState | None:
     return (found.st_dev, found.st_ino, found.st_size, found.st_mtime_ns, found.st_ctime_ns)
 
 
-class FileWatch:
+class FileChangeWatcher:
     """A watcher that compares files with their state at the time when they were last read."""
 
     def __init__(self, paths: Collection[Path]) -> None:

@@ -40,7 +40,7 @@ class ReadyNotification:
         return _FIELD + json.dumps(asdict(self))
 
 
-class Readiness:
+class ServerReadinessListener:
     """A socket that receives one server's readiness notification. Keep it open until that server exits.
 
     Add `environment` to the environment variables of the server.
@@ -86,7 +86,7 @@ class Readiness:
         self._socket.close()
         self._directory.cleanup()
 
-    def __enter__(self) -> Readiness:
+    def __enter__(self) -> ServerReadinessListener:
         return self
 
     def __exit__(self, *exception: object) -> None:

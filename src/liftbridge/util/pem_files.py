@@ -18,7 +18,7 @@ from os import PathLike
 from pathlib import Path
 from typing import NamedTuple
 
-from liftbridge.util.user_text import TextError, decode
+from liftbridge.util.user_text import TextDecodingError, decode
 
 Password = str | bytes | Callable[[], str | bytes] | None
 
@@ -115,7 +115,7 @@ def _text(data: bytes) -> str:
     """Decode a PEM file and start each block on a new line. Text outside blocks may have any encoding."""
     try:
         text = decode(data, secret=True)
-    except TextError:
+    except TextDecodingError:
         text = data.decode("latin-1")
     return _JOINED.sub("\n", text)
 

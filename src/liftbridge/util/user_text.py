@@ -40,7 +40,7 @@ _VARIABLE = re.compile(r"\$\{[^{}]*\}|\$\([^()]*\)|\{\{[^{}]*\}\}")
 _ONLY_VARIABLE = re.compile(r"\$[A-Za-z_]\w*|%[A-Za-z_]\w*%")
 
 
-class TextError(ValueError):
+class TextDecodingError(ValueError):
     """The bytes are not valid text. The message names the line and the cause, but not the file."""
 
 
@@ -61,19 +61,21 @@ def decode(data: bytes, *, comment: str = "", secret: bool = False) -> str:
             not UTF-8 become surrogates, so that `errors="surrogateescape"` writes them back.
         secret: whether errors must not show the text.
 
-    Raises TextError if the encoding is unknown, or the data is binary.
+    Raises TextDecodingError if the encoding is unknown, or the data is binary.
     """
     encoding, content = _encoding_of(data)
     try:
         text = content.decode(encoding).replace("\r\n", "\n").replace("\r", "\n")
     except UnicodeDecodeError:
         if encoding != "utf-8":
-            raise TextError(f"it is not {encoding.upper()} throughout; save it as UTF-8") from None
+            raise TextDecodingError(f"it is not {encoding.upper()} throughout; save it as UTF-8") from None
         lines = content.replace(b"\r\n", b"\n").replace(b"\r", b"\n").split(b"\n")
         text = "\n".join(_decode_line(*line, comment, secret=secret) for line in enumerate(lines, 1))
     if "\0" in text:
         line = text.count("\n", 0, text.index("\0")) + 1
-        raise TextError(f"line {line} has a NUL character, so this is not a text file; save it as UTF-8")
+        raise TextDecodingError(
+            f"line {line} has a NUL character, so this is not a text file; save it as UTF-8"
+        )
     return text
 
 
@@ -97,7 +99,7 @@ def _decode_line(number: int, line: bytes, comment: str, *, secret: bool) -> str
             return line.decode(errors="surrogateescape")
         encoding, reads = guess(line)
         reading = "" if secret else f", in which it reads {reads!r}"
-        raise TextError(
+        raise TextDecodingError(
             f"line {number} is not UTF-8. It looks like {encoding}{reading}; save the file as UTF-8"
         ) from None
 

@@ -2,12 +2,12 @@
 
 import pytest
 
-from liftbridge.broker.api.metadata_responses import INSIDE, ExternalAddresses, parse_authority
+from liftbridge.broker.api.metadata_responses import INSIDE, ExternalAddressTable, parse_authority
 from liftbridge.broker.config import ConfigError, load
 
 
 def addresses(*listed):
-    return ExternalAddresses(load(None, {"external.addresses": list(listed)}, {}).external_addresses)
+    return ExternalAddressTable(load(None, {"external.addresses": list(listed)}, {}).external_addresses)
 
 
 def test_clients_get_the_addresses_of_the_place_that_they_have_dialled():

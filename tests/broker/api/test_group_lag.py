@@ -8,7 +8,7 @@ import pytest
 
 from liftbridge.broker.api.group_lag import GroupLag, GroupLagMonitor
 from liftbridge.broker.api.partition_offsets import OffsetRange
-from liftbridge.broker.internal_streams.cursor_listing import GroupPositions
+from liftbridge.broker.internal_streams.cursor_listing import ConsumerGroupPositions
 
 
 class Cluster:
@@ -22,9 +22,9 @@ class Cluster:
         self.partition = own
         self.streams = {"__cursors": SimpleNamespace(partitions=[other, own]), "orders": None}
 
-    async def of_partition(self, number: int) -> GroupPositions:
+    async def of_partition(self, number: int) -> ConsumerGroupPositions:
         self.asked.append(number)
-        found = GroupPositions()
+        found = ConsumerGroupPositions()
         found.by_group["g"] |= {("orders", 0): self.handled, ("deleted", 0): 1}
         return found
 

@@ -11,17 +11,17 @@ import trio
 
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses
-from liftbridge.core.metadata.broker_operations import RegisterBroker, UnfenceBroker
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, UnfenceBrokerOperation
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import (
-    AddPartitions,
-    CreateStream,
-    DeleteStream,
-    JoinGroup,
-    PauseStream,
-    SetStreamReadonly,
+    AddPartitionsOperation,
+    CreateStreamOperation,
+    DeleteStreamOperation,
+    JoinGroupOperation,
+    PauseStreamOperation,
+    SetStreamReadonlyOperation,
 )
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import api_pb2
 
@@ -40,8 +40,10 @@ class World:
         self.state = ClusterState()
         self.replicas: dict[tuple[str, int], SimpleNamespace] = {}
         for number, name in enumerate((HERE, "there")):
-            self.apply(RegisterBroker(name, uuid.UUID(int=number), (f"{name}:9292",), feature_level=2))
-            self.apply(UnfenceBroker(name, self.state.brokers[name].epoch))
+            self.apply(
+                RegisterBrokerOperation(name, uuid.UUID(int=number), (f"{name}:9292",), feature_level=2)
+            )
+            self.apply(UnfenceBrokerOperation(name, self.state.brokers[name].epoch))
         self.answers = MetadataResponseBuilder(
             HERE, AdvertisedAddresses(("localhost", 9292), ()), self.state, self
         )
@@ -58,8 +60,8 @@ class World:
                 replica.model = self.state.partition(name, number)
 
     def create(self, name: str, partitions: int) -> None:
-        places = tuple(Placement((HERE, "there"), HERE) for _ in range(partitions))
-        self.apply(CreateStream(name, name, "", uuid.uuid4(), 17, StreamSettings(), places))
+        places = tuple(ReplicaPlacement((HERE, "there"), HERE) for _ in range(partitions))
+        self.apply(CreateStreamOperation(name, name, "", uuid.uuid4(), 17, StreamSettings(), places))
 
     def hold(self, name: str, number: int) -> SimpleNamespace:
         replica = self.replicas[name, number] = SimpleNamespace(
@@ -115,14 +117,16 @@ async def test_responses_match_the_cluster_state(seed):
                 chosen.choice([each for each in "abcdefg" if each not in names]), chosen.randint(1, 200)
             )
         elif change == "delete":
-            world.apply(DeleteStream(name, stream.stream_id, noted=True))
+            world.apply(DeleteStreamOperation(name, stream.stream_id, noted=True))
         elif change == "grow":
-            new = (Placement(("there",), "there"),)
-            world.apply(AddPartitions(name, stream.stream_id, len(stream.partitions), new))
+            new = (ReplicaPlacement(("there",), "there"),)
+            world.apply(AddPartitionsOperation(name, stream.stream_id, len(stream.partitions), new))
         elif change == "pause":
-            world.apply(PauseStream(name, stream.stream_id, (0,), False, step + 1))
+            world.apply(PauseStreamOperation(name, stream.stream_id, (0,), False, step + 1))
         elif change == "readonly":
-            world.apply(SetStreamReadonly(name, stream.stream_id, (), chosen.random() < 0.5, step + 1))
+            world.apply(
+                SetStreamReadonlyOperation(name, stream.stream_id, (), chosen.random() < 0.5, step + 1)
+            )
         elif change == "hold":
             world.hold(name, chosen.randrange(len(stream.partitions)))
         elif world.replicas:
@@ -144,7 +148,7 @@ async def test_responses_match_the_cluster_state(seed):
 async def test_responses_contain_groups_and_streams():
     world = World()
     world.create("orders", 2)
-    world.apply(JoinGroup("g", "c", ("orders",), HERE))
+    world.apply(JoinGroupOperation("g", "c", ("orders",), HERE))
     for streams in ((), ("orders",)):
         assert await world.fetch(streams, ["g", "h"]) == world.expected(streams, ["g", "h"])
 
@@ -161,7 +165,7 @@ async def test_unchanged_streams_are_not_encoded_again():
     assert world.answers.encoded == before
     world.replicas["b", 7].data.high_watermark = 3
     stream = world.state.streams["c"]
-    world.apply(PauseStream("c", stream.stream_id, (5,), False, 1))
+    world.apply(PauseStreamOperation("c", stream.stream_id, (5,), False, 1))
     assert await world.fetch() == world.expected()
     assert world.answers.encoded == before + 2
 
@@ -215,7 +219,9 @@ async def test_clients_of_a_single_server_get_the_address_they_connected_to(
 ):
     state = ClusterState()
     for number, name in enumerate([HERE, "there"][:brokers], 1):
-        state.apply(number, RegisterBroker(name, uuid.UUID(int=number), (f"{name}:9292",), feature_level=2))
+        state.apply(
+            number, RegisterBrokerOperation(name, uuid.UUID(int=number), (f"{name}:9292",), feature_level=2)
+        )
     answers = MetadataResponseBuilder(
         HERE, AdvertisedAddresses(("10.0.0.1", 9292), (), dialled), state, World()
     )

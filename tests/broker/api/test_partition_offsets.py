@@ -6,7 +6,7 @@ from types import SimpleNamespace
 
 import trio
 
-from liftbridge.broker.api.partition_offsets import RESUMES_AT_ONCE, PartitionOffsets
+from liftbridge.broker.api.partition_offsets import RESUMES_AT_ONCE, PartitionOffsetLookup
 from liftbridge.proto import cluster_pb2
 
 
@@ -26,7 +26,7 @@ async def test_paused_partitions_are_resumed_together():
         return cluster_pb2.DescribeStreamsResponse()
 
     state = SimpleNamespace(partition=lambda *_: SimpleNamespace(paused=True))
-    offsets = PartitionOffsets(
+    offsets = PartitionOffsetLookup(
         SimpleNamespace(state=state), None, SimpleNamespace(resumed=resumed), describe, None
     )
     with trio.fail_after(30):

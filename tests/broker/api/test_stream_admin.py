@@ -9,11 +9,11 @@ import pytest
 import trio
 
 from liftbridge.broker.api.stream_admin import StreamAdmin
-from liftbridge.broker.config import Config
+from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.metadata.forwarding import UnreachableError
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, StreamSettings
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 TURN_ON = cluster_pb2.EditStreamRequest(stream="orders", settings={"nats_plain": True})
 
@@ -68,7 +68,7 @@ async def unreachable():
 @pytest.fixture
 def cluster(monkeypatch):
     monkeypatch.setattr("liftbridge.broker.api.stream_admin.check_edit_stream", lambda *_: None)
-    return FakeCluster(Config())
+    return FakeCluster(ServerConfig())
 
 
 @pytest.mark.parametrize("fault", [trio.sleep_forever, unreachable])
@@ -78,7 +78,7 @@ async def test_edit_fails_until_every_leader_confirms(cluster, fault, autojump_c
     for _ in range(2):  # the second request finds the stored "off", and has to wait too
         with pytest.raises(MetadataError, match=r"came from s2 within.*cluster status.*repeat") as raised:
             await admin.edit(TURN_ON)
-        assert raised.value.code is MetadataCode.FAILED_PRECONDITION
+        assert raised.value.code is MetadataErrorCode.FAILED_PRECONDITION
         assert cluster.stream.settings.nats_plain is False
     cluster.faults.clear()
     with pytest.raises(EditProposedError):

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from liftbridge.broker.authz import AuthzFileError, Policy, load_policy
+from liftbridge.broker.authz import AuthorizationPolicy, AuthzFileError, load_policy
 from liftbridge.broker.authz.policy import MAX_RESOURCE
 
 MODEL = """\
@@ -26,7 +26,7 @@ RULES = "p, ann, orders, Publish\n"
 
 @pytest.fixture(name="load")
 def _load(tmp_path: Path):
-    def load(model: str = MODEL, rules: "str | bytes" = RULES) -> Policy:
+    def load(model: str = MODEL, rules: "str | bytes" = RULES) -> AuthorizationPolicy:
         (tmp_path / "model.conf").write_text(model)
         (tmp_path / "policy.csv").write_bytes(rules.encode() if isinstance(rules, str) else rules)
         return load_policy(tmp_path / "model.conf", tmp_path / "policy.csv")

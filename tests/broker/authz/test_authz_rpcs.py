@@ -12,7 +12,7 @@ from google.protobuf.descriptor import FieldDescriptor
 from secured import MODEL
 
 import liftbridge.client
-from liftbridge.broker.authz import AuditLog, Authorizer, identity_of
+from liftbridge.broker.authz import AuditLog, RpcAuthorizer, identity_of
 from liftbridge.broker.authz.rpcs import ACTIONS, API_RPCS, CLUSTER, CLUSTER_RPCS, RECORD_SUBJECT, RPCS
 from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode
 from liftbridge.proto import api_pb2, cluster_pb2, queue_pb2
@@ -30,11 +30,11 @@ def call(method: str, name: str = "joe") -> CallContext:
 
 def authorizer(
     directory: Path, *rules: str, groups: bool = True, model: str = MODEL, namespace: str = ""
-) -> Authorizer:
+) -> RpcAuthorizer:
     (directory / "model.conf").write_text(model)
     (directory / "policy.csv").write_text("\n".join(rules))
     files = directory / "model.conf", directory / "policy.csv"
-    return Authorizer(*files, audit=AuditLog(10, 100), groups=groups, namespace=namespace)
+    return RpcAuthorizer(*files, audit=AuditLog(10, 100), groups=groups, namespace=namespace)
 
 
 def request_of(method: str, resource: str):

@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from liftbridge.broker.authz import TokenAuthenticator, token_clients
-from liftbridge.net.rpc import CallContext, GuardNotReady, RpcFailedError, StatusCode
+from liftbridge.net.rpc import AdmissionPendingSignal, CallContext, RpcFailedError, StatusCode
 from liftbridge.protocol import token_file as tokens
 from liftbridge.protocol.token_file import NEVER, TokenEntry, TokenFileError
 
@@ -35,7 +35,7 @@ async def identified(clients, context) -> str | None:
     while True:
         try:
             return clients.identify(context)
-        except GuardNotReady as undecided:
+        except AdmissionPendingSignal as undecided:
             wait = undecided.wait
         await wait()
 

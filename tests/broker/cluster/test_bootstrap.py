@@ -8,18 +8,23 @@ from dataclasses import replace
 import pytest
 import trio
 
-from liftbridge.broker.cluster.bootstrap import ClusterSearch, WaitForCluster, decide, find_cluster
-from liftbridge.broker.cluster.discovery import Announcement
-from liftbridge.broker.cluster.seeding import SeedCandidate
+from liftbridge.broker.cluster.bootstrap import (
+    ClusterSearchStatus,
+    WaitForClusterDecision,
+    decide,
+    find_cluster,
+)
+from liftbridge.broker.cluster.discovery import ServerAnnouncement
+from liftbridge.broker.cluster.seeding import SeedElectionRunner
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import (
     BootstrapError,
-    CreateCluster,
-    JoinCluster,
+    CreateClusterDecision,
+    JoinClusterDecision,
     create_initial_journal,
     expected_refill,
 )
-from liftbridge.broker.metadata.journal import Journal
+from liftbridge.broker.metadata.journal import MetadataJournal
 
 ONE, OTHER = uuid.UUID(int=1), uuid.UUID(int=2)
 
@@ -27,8 +32,8 @@ ONE, OTHER = uuid.UUID(int=1), uuid.UUID(int=2)
 SECRET_TEXT = "with another clustering.secret than this server"
 
 
-def announcements(**servers: uuid.UUID | None) -> dict[str, Announcement]:
-    return {name: Announcement(name, cluster, "127.0.0.1", 1) for name, cluster in servers.items()}
+def announcements(**servers: uuid.UUID | None) -> dict[str, ServerAnnouncement]:
+    return {name: ServerAnnouncement(name, cluster, "127.0.0.1", 1) for name, cluster in servers.items()}
 
 
 def decided(own="b", *, seed=False, peers=(), announced=None, strangers=None, looked=True):
@@ -44,36 +49,39 @@ def decided(own="b", *, seed=False, peers=(), announced=None, strangers=None, lo
 
 
 def test_seed_creates_a_cluster_if_there_is_none():
-    assert isinstance(decided(seed=True, looked=False), WaitForCluster)
-    assert decided(seed=True) == CreateCluster()
-    assert decided(seed=True, announced=announcements(a=None)) == CreateCluster()
+    assert isinstance(decided(seed=True, looked=False), WaitForClusterDecision)
+    assert decided(seed=True) == CreateClusterDecision()
+    assert decided(seed=True, announced=announcements(a=None)) == CreateClusterDecision()
 
 
 def test_server_never_creates_a_second_cluster():
     for looked in (True, False):
         for arguments in ({"seed": True}, {"peers": ("b", "c")}, {"peers": ("a", "b")}, {}):
             decision = decided(announced=announcements(c=ONE, a=ONE), looked=looked, **arguments)
-            assert decision == JoinCluster(ONE, ("a", "c"))
+            assert decision == JoinClusterDecision(ONE, ("a", "c"))
 
 
 def test_first_of_several_new_servers_creates_the_cluster():
-    assert decided("a", peers=("a", "b", "c"), announced=announcements(b=None, c=None)) == CreateCluster()
-    assert decided("a", peers=("b", "c"), announced=announcements(b=None, c=None)) == CreateCluster()
+    assert (
+        decided("a", peers=("a", "b", "c"), announced=announcements(b=None, c=None))
+        == CreateClusterDecision()
+    )
+    assert decided("a", peers=("b", "c"), announced=announcements(b=None, c=None)) == CreateClusterDecision()
     for own in ("b", "c"):
         others = {name: None for name in "abc" if name != own}
-        assert decided(own, peers=("a", "b", "c"), announced=announcements(**others)) == WaitForCluster(
-            "a has to bootstrap the cluster"
-        )
+        assert decided(
+            own, peers=("a", "b", "c"), announced=announcements(**others)
+        ) == WaitForClusterDecision("a has to bootstrap the cluster")
 
 
 def test_cluster_is_not_created_before_all_servers_are_found():
     decision = decided("a", peers=("a", "b", "c"), announced=announcements(c=None))
-    assert decision == WaitForCluster("b of clustering.raft.bootstrap.peers have not started yet")
+    assert decision == WaitForClusterDecision("b of clustering.raft.bootstrap.peers have not started yet")
 
 
 def test_server_without_bootstrap_settings_waits_for_a_cluster():
-    assert isinstance(decided(announced=announcements(a=None)), WaitForCluster)
-    assert decided(announced=announcements(a=ONE)) == JoinCluster(ONE, ("a",))
+    assert isinstance(decided(announced=announcements(a=None)), WaitForClusterDecision)
+    assert decided(announced=announcements(a=ONE)) == JoinClusterDecision(ONE, ("a",))
 
 
 def test_two_clusters_in_a_namespace_stop_the_server():
@@ -86,28 +94,28 @@ def test_two_clusters_in_a_namespace_stop_the_server():
 @pytest.mark.parametrize("arguments", [{"seed": True}, {"peers": ("b",)}])
 def test_cluster_with_another_secret_prevents_bootstrap(arguments):
     strangers = announcements(a=ONE)
-    assert isinstance(decided(seed=True, strangers=strangers, looked=False), WaitForCluster)
+    assert isinstance(decided(seed=True, strangers=strangers, looked=False), WaitForClusterDecision)
     with pytest.raises(BootstrapError, match=SECRET_TEXT) as caught:
         decided(strangers=strangers, **arguments)
     assert f"server a at 127.0.0.1:1 runs cluster {ONE}" in str(caught.value)
     # One that is about to join waits. Its own cluster counts, whoever else is there.
     decision = decided(strangers=strangers)
-    assert isinstance(decision, WaitForCluster) and SECRET_TEXT in decision.reason
-    assert decided(strangers=strangers, announced=announcements(c=OTHER), **arguments) == JoinCluster(
+    assert isinstance(decision, WaitForClusterDecision) and SECRET_TEXT in decision.reason
+    assert decided(strangers=strangers, announced=announcements(c=OTHER), **arguments) == JoinClusterDecision(
         OTHER, ("c",)
     )
-    assert decided(seed=True, strangers=announcements(a=None)) == CreateCluster()
+    assert decided(seed=True, strangers=announcements(a=None)) == CreateClusterDecision()
 
 
 class Hearing:
     """The results of discovery after each request."""
 
-    def __init__(self, *steps: dict[str, Announcement]) -> None:
+    def __init__(self, *steps: dict[str, ServerAnnouncement]) -> None:
         self.steps = list(steps)
-        self.announced: dict[str, Announcement] = {}
-        self.strangers: dict[str, Announcement] = {}
+        self.announced: dict[str, ServerAnnouncement] = {}
+        self.strangers: dict[str, ServerAnnouncement] = {}
 
-    def heard_since(self, time: float) -> dict[str, Announcement]:
+    def heard_since(self, time: float) -> dict[str, ServerAnnouncement]:
         return self.announced
 
     async def ask(self) -> None:
@@ -134,20 +142,20 @@ async def search(data, hearing, clusters, **arguments):
 
     with trio.fail_after(30):
         decision = await find_cluster(
-            data, hearing, cluster_of, ClusterSearch(), **{"seeding": None, "peers": (), **arguments}
+            data, hearing, cluster_of, ClusterSearchStatus(), **{"seeding": None, "peers": (), **arguments}
         )
     return decision, asked
 
 
 async def test_server_joins_the_cluster_of_a_configured_peer(data):
     hearing = Hearing({}, announcements(c=None), announcements(a=ONE, c=ONE))
-    assert await search(data, hearing, {"c": ONE}) == (JoinCluster(ONE, ("a", "c")), ["a", "c"])
+    assert await search(data, hearing, {"c": ONE}) == (JoinClusterDecision(ONE, ("a", "c")), ["a", "c"])
 
 
 async def test_announced_cluster_id_is_verified_at_the_server(data):
     hearing = Hearing(announcements(x=OTHER), announcements(a=ONE))
     decision, asked = await search(data, hearing, {"a": ONE, "x": ONE})
-    assert decision == JoinCluster(ONE, ("a",))
+    assert decision == JoinClusterDecision(ONE, ("a",))
     assert asked == ["x", "a"]
 
 
@@ -180,7 +188,7 @@ class Silent(Hearing):
 
 
 async def seeded(data, hearing, clusters, around):
-    seeding = SeedCandidate("b", around, hearing)
+    seeding = SeedElectionRunner("b", around, hearing)
     await seeding.begin()
     decision, asked = await search(data, hearing, clusters, seeding=seeding)
     return decision, asked, seeding.claim
@@ -188,35 +196,35 @@ async def seeded(data, hearing, clusters, around):
 
 async def test_seed_that_is_alone_creates_the_cluster_at_once(data, autojump_clock):
     decision, asked, claim = await seeded(data, Silent(), {}, Around(sole=True, alone=True))
-    assert (decision, asked) == (CreateCluster(claim), [])
+    assert (decision, asked) == (CreateClusterDecision(claim), [])
     assert trio.current_time() == 0
 
 
 async def test_seed_looks_first_if_nats_cannot_say_who_is_there(data, autojump_clock):
     unknown = Around(sole=None, alone=False)
-    assert isinstance((await seeded(data, Silent(), {}, unknown))[0], CreateCluster)
+    assert isinstance((await seeded(data, Silent(), {}, unknown))[0], CreateClusterDecision)
     assert trio.current_time() >= 3
     late = Silent({}, announcements(a=ONE))
-    assert (await seeded(data, late, {"a": ONE}, unknown))[:2] == (JoinCluster(ONE, ("a",)), ["a"])
+    assert (await seeded(data, late, {"a": ONE}, unknown))[:2] == (JoinClusterDecision(ONE, ("a",)), ["a"])
 
 
 async def test_cluster_that_a_seed_only_claims_is_no_cluster_yet(data, autojump_clock):
     claim = {"a": replace(announcements(a=ONE)["a"], seeds=True)}
     found = Silent(claim, claim, claim, announcements(a=ONE))
     around = Around(sole=False, alone=False)
-    assert (await seeded(data, found, {"a": ONE}, around))[:2] == (JoinCluster(ONE, ("a",)), ["a"])
+    assert (await seeded(data, found, {"a": ONE}, around))[:2] == (JoinClusterDecision(ONE, ("a",)), ["a"])
 
 
 def test_only_the_creator_is_a_member(data, tmp_path):
-    create_initial_journal(data, CreateCluster())
-    journal, recovered = Journal.open(data.path / "metadata")
+    create_initial_journal(data, CreateClusterDecision())
+    journal, recovered = MetadataJournal.open(data.path / "metadata")
     assert journal.cluster_id == data.cluster_id
     assert [entry.kind.name for entry in recovered.entries] == ["MEMBERS", "COMMAND"]
     journal.close()
 
     joining = DataDirectory.open(tmp_path / "joining", "c")
-    create_initial_journal(joining, JoinCluster(ONE, ("b",)))
-    joined, recovered = Journal.open(joining.path / "metadata")
+    create_initial_journal(joining, JoinClusterDecision(ONE, ("b",)))
+    joined, recovered = MetadataJournal.open(joining.path / "metadata")
     assert (joined.cluster_id, joining.cluster_id) == (ONE, ONE)
     assert recovered.entries == []
     assert joined.node_id != journal.node_id
@@ -226,8 +234,8 @@ def test_only_the_creator_is_a_member(data, tmp_path):
 
 def test_server_without_metadata_joins_only_its_own_cluster(data):
     data.join_cluster(ONE)
-    for decision in (CreateCluster(), JoinCluster(uuid.UUID(int=99), ("a",))):
+    for decision in (CreateClusterDecision(), JoinClusterDecision(uuid.UUID(int=99), ("a",))):
         with pytest.raises(BootstrapError, match="holds no metadata, but this server belongs to cluster"):
             create_initial_journal(data, decision)
-    create_initial_journal(data, JoinCluster(ONE, ("a",)))
+    create_initial_journal(data, JoinClusterDecision(ONE, ("a",)))
     assert expected_refill(data)

@@ -11,7 +11,7 @@ import trio
 from harness import Nats
 
 from liftbridge.broker.cluster import discovery as discovery_module
-from liftbridge.broker.cluster.discovery import Announcement, AnnouncementError, Discovery, decode
+from liftbridge.broker.cluster.discovery import AnnouncementError, ServerAnnouncement, ServerDiscovery, decode
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import NatsCredentials
@@ -21,8 +21,8 @@ CLUSTER = uuid.UUID(int=7)
 SECRET = b"of the cluster"
 
 
-def announcement(name: str, cluster: uuid.UUID | None = None, port: int = 9292) -> Announcement:
-    return Announcement(name, cluster, "127.0.0.1", port)
+def announcement(name: str, cluster: uuid.UUID | None = None, port: int = 9292) -> ServerAnnouncement:
+    return ServerAnnouncement(name, cluster, "127.0.0.1", port)
 
 
 class Around:
@@ -32,11 +32,13 @@ class Around:
         self._url = url
         self._nursery = nursery
 
-    async def discovery(self, own: Announcement, secret: bytes = b"", *, member: bool = False) -> Discovery:
+    async def discovery(
+        self, own: ServerAnnouncement, secret: bytes = b"", *, member: bool = False
+    ) -> ServerDiscovery:
         connection = NatsConnection([self._url], name="test", purpose="test", credentials=NatsCredentials())
         self._nursery.start_soon(connection.run)
         await connection.wait_connected()
-        found = Discovery(connection, "test", lambda: own, secret)
+        found = ServerDiscovery(connection, "test", lambda: own, secret)
         await found.start()
         if member:
             await self._nursery.start(found.run)
@@ -51,7 +53,7 @@ async def around(tmp_path):
             nursery.cancel_scope.cancel()
 
 
-async def wait_announced(discovery: Discovery, *names: str) -> None:
+async def wait_announced(discovery: ServerDiscovery, *names: str) -> None:
     while not set(names) <= discovery.announced.keys():
         await discovery.wait_for_announcement()
 

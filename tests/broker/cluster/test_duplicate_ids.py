@@ -12,7 +12,7 @@ from harness import Nats
 
 from liftbridge.broker.cluster import duplicate_ids as module
 from liftbridge.broker.cluster.duplicate_ids import DuplicateIdDetector, DuplicateIdError
-from liftbridge.native._wire import CollectingSink
+from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import NatsCredentials
@@ -98,7 +98,7 @@ async def _listened_to(found: Runs) -> bool:
         def on_messages(self) -> None:
             answers.extend(payload for _, _, payload in sink.take())
 
-    sink = CollectingSink(Owner())
+    sink = MessageCollectingSink(Owner())
     connection = await found.connection()
     await connection.subscribe("answer", sink)
     await connection.send(b"PUB test.servers.id.one answer 0\r\n\r\n")

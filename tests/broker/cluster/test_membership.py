@@ -9,26 +9,32 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.broker.cluster.membership import AddLearner, DemoteVoter, PromoteLearner, RemoveNode, changes
+from liftbridge.broker.cluster.membership import (
+    AddLearnerAction,
+    DemoteVoterAction,
+    PromoteLearnerAction,
+    RemoveRaftNodeAction,
+    changes,
+)
 from liftbridge.core.metadata.broker_operations import ShutdownKind
-from liftbridge.core.metadata.brokers import Broker, BrokerState
-from liftbridge.core.raft import Members
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
+from liftbridge.core.raft import RaftMembership
 
 ACTIVE, FENCED, REMOVED = BrokerState.ACTIVE, BrokerState.FENCED, BrokerState.REMOVED
 
 
-def brokers(**nodes: tuple[int, BrokerState]) -> dict[str, Broker]:
+def brokers(**nodes: tuple[int, BrokerState]) -> dict[str, RegisteredBroker]:
     return {
-        name: Broker(name, uuid.UUID(int=node), 1, (), "", 0, ShutdownKind.CLEAN, node, state)
+        name: RegisteredBroker(name, uuid.UUID(int=node), 1, (), "", 0, ShutdownKind.CLEAN, node, state)
         for name, (node, state) in nodes.items()
     }
 
 
-def members(voters=(), learners=()) -> Members:
-    return Members(frozenset(voters), frozenset(learners))
+def members(voters=(), learners=()) -> RaftMembership:
+    return RaftMembership(frozenset(voters), frozenset(learners))
 
 
-def drained(**nodes: int) -> dict[str, Broker]:
+def drained(**nodes: int) -> dict[str, RegisteredBroker]:
     found = brokers(**{name: (node, ACTIVE) for name, node in nodes.items()})
     return {name: replace(broker, drained=True) for name, broker in found.items()}
 
@@ -41,40 +47,50 @@ THREE = brokers(a=(1, ACTIVE), b=(2, ACTIVE), c=(3, ACTIVE))
     [
         (members([1]), {}, 0, []),
         (members([1]), brokers(a=(1, ACTIVE)), 0, []),
-        (members([1]), brokers(a=(1, ACTIVE), b=(2, FENCED)), 0, [AddLearner(2)]),
+        (members([1]), brokers(a=(1, ACTIVE), b=(2, FENCED)), 0, [AddLearnerAction(2)]),
         (members([1], [2]), brokers(a=(1, ACTIVE), b=(2, FENCED)), 0, []),
-        (members([1], [2, 3]), THREE, 0, [PromoteLearner(2), PromoteLearner(3)]),
-        (members([1, 2], [3]), THREE, 0, [PromoteLearner(3)]),
+        (members([1], [2, 3]), THREE, 0, [PromoteLearnerAction(2), PromoteLearnerAction(3)]),
+        (members([1, 2], [3]), THREE, 0, [PromoteLearnerAction(3)]),
         # A second vote would only mean that both are needed.
         (members([1], [2]), brokers(a=(1, ACTIVE), b=(2, ACTIVE)), 0, []),
         (members([1, 2, 3], [4]), THREE | brokers(d=(4, ACTIVE)), 0, []),
         # But the first one is to go.
-        (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 0, [PromoteLearner(2)]),
+        (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 0, [PromoteLearnerAction(2)]),
         (members([1], [2, 3]), THREE, 2, []),
-        (members([1, 2], [3]), THREE, 3, [PromoteLearner(3)]),
+        (members([1, 2], [3]), THREE, 3, [PromoteLearnerAction(3)]),
         (members([1, 2, 3]), THREE, 0, []),
         # A disk was replaced: the node that it was goes first.
         (
             members([1, 2, 3]),
             brokers(a=(1, ACTIVE), b=(20, FENCED), c=(3, ACTIVE)),
             0,
-            [RemoveNode(2), AddLearner(20)],
+            [RemoveRaftNodeAction(2), AddLearnerAction(20)],
         ),
         # A broker has gone for good.
-        (members([1, 2, 3]), brokers(a=(1, ACTIVE), b=(2, REMOVED), c=(3, ACTIVE)), 0, [RemoveNode(2)]),
+        (
+            members([1, 2, 3]),
+            brokers(a=(1, ACTIVE), b=(2, REMOVED), c=(3, ACTIVE)),
+            0,
+            [RemoveRaftNodeAction(2)],
+        ),
         # One that is dead has a vote that another could use.
-        (members([1, 2], [3]), brokers(a=(1, ACTIVE), b=(2, FENCED), c=(3, ACTIVE)), 2, [DemoteVoter(2)]),
+        (
+            members([1, 2], [3]),
+            brokers(a=(1, ACTIVE), b=(2, FENCED), c=(3, ACTIVE)),
+            2,
+            [DemoteVoterAction(2)],
+        ),
         (members([1, 2, 3]), brokers(a=(1, ACTIVE), b=(2, FENCED), c=(3, ACTIVE)), 3, []),
         # The leader stays, whatever is known of it: it was begun before brokers registered.
         (members([1, 2, 3]), brokers(b=(2, ACTIVE), c=(3, ACTIVE)), 0, []),
         # A removal has left an even number.
-        (members([1, 2]), brokers(a=(1, ACTIVE), b=(2, ACTIVE)), 0, [DemoteVoter(2)]),
-        (members([1, 2, 3, 4]), THREE | brokers(d=(4, ACTIVE)) | drained(b=2), 0, [DemoteVoter(2)]),
+        (members([1, 2]), brokers(a=(1, ACTIVE), b=(2, ACTIVE)), 0, [DemoteVoterAction(2)]),
+        (members([1, 2, 3, 4]), THREE | brokers(d=(4, ACTIVE)) | drained(b=2), 0, [DemoteVoterAction(2)]),
         (members([1, 2]), brokers(b=(2, ACTIVE)) | drained(a=1), 0, []),
         # The only voter has a successor whatever the limit is.
-        (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 1, [PromoteLearner(2)]),
+        (members([1], [2]), brokers(b=(2, ACTIVE)) | drained(a=1), 1, [PromoteLearnerAction(2)]),
         # Without the drained one, the dead one would cost the majority.
-        (members([1, 2, 3]), brokers(a=(1, ACTIVE), c=(3, FENCED)) | drained(b=2), 0, [DemoteVoter(3)]),
+        (members([1, 2, 3]), brokers(a=(1, ACTIVE), c=(3, FENCED)) | drained(b=2), 0, [DemoteVoterAction(3)]),
     ],
 )
 def test_next_membership_change_depends_on_registered_brokers(who, registered, most, wanted):
@@ -116,12 +132,12 @@ def test_membership_changes_converge(voters, learners, states, most, marked):
     assert len(alive - who.voters) <= 1 or (most and len(who.voters) + 2 > most)
 
 
-def changed(who: Members, change) -> Members:
+def changed(who: RaftMembership, change) -> RaftMembership:
     voters, learners = set(who.voters), set(who.learners)
     voters.discard(change.node)
     learners.discard(change.node)
-    if isinstance(change, PromoteLearner):
+    if isinstance(change, PromoteLearnerAction):
         voters.add(change.node)
-    elif isinstance(change, AddLearner | DemoteVoter):
+    elif isinstance(change, AddLearnerAction | DemoteVoterAction):
         learners.add(change.node)
     return members(voters, learners)

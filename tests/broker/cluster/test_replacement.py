@@ -9,14 +9,14 @@ import pytest
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.metadata import initial_journal
 from liftbridge.broker.metadata.initial_journal import (
-    JoinCluster,
+    JoinClusterDecision,
     create_initial_journal,
     expected_refill,
     finish_replacement,
     refill_known,
     replace_journal,
 )
-from liftbridge.broker.metadata.journal import Journal
+from liftbridge.broker.metadata.journal import MetadataJournal
 
 CLUSTER = uuid.UUID(int=1)
 
@@ -24,14 +24,14 @@ CLUSTER = uuid.UUID(int=1)
 @pytest.fixture
 def data(tmp_path):
     data = DataDirectory.open(tmp_path / "data", "a")
-    create_initial_journal(data, JoinCluster(CLUSTER, ("b",)))
+    create_initial_journal(data, JoinClusterDecision(CLUSTER, ("b",)))
     refill_known(data)
     yield data
     data.close()
 
 
 def node(directory):
-    journal, _ = Journal.open(directory)
+    journal, _ = MetadataJournal.open(directory)
     journal.close()
     assert journal.cluster_id == CLUSTER
     return journal.node_id
@@ -39,7 +39,7 @@ def node(directory):
 
 def test_joining_server_expects_its_replicas_to_be_copied(tmp_path):
     data = DataDirectory.open(tmp_path, "a")
-    create_initial_journal(data, JoinCluster(CLUSTER, ("b",)))
+    create_initial_journal(data, JoinClusterDecision(CLUSTER, ("b",)))
     assert expected_refill(data) == "its data directory was empty"
     refill_known(data)
     assert not expected_refill(data)

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 
 import pytest
 
-from liftbridge.broker.cluster.seed_election import SEED_EXPIRY, SILENCE_SECONDS, SeedElection
+from liftbridge.broker.cluster.seed_election import SEED_EXPIRY, SILENCE_SECONDS, SeedElectionStateMachine
 
 SECONDS = 60.0
 
@@ -31,7 +31,7 @@ class Seed:
         self.name, self.nats = name, nats
         self.heard: dict[str, tuple[float, bool]] = {}
         nats.listeners.add(name)
-        self.election = SeedElection(name, now, crowded=not nats.sole(name), clustered=clustered)
+        self.election = SeedElectionStateMachine(name, now, crowded=not nats.sole(name), clustered=clustered)
         self.listens, self.again = True, now
         self.sole = nats.sole(name)
 
@@ -118,12 +118,16 @@ def test_seeds_that_start_together_create_one_cluster(monitored):
 
 
 def test_seed_alone_creates_the_cluster_at_once():
-    assert SeedElection("a", 0.0, crowded=False, clustered=False).step(0.0, sole=True, rivals={}).creates
+    assert (
+        SeedElectionStateMachine("a", 0.0, crowded=False, clustered=False)
+        .step(0.0, sole=True, rivals={})
+        .creates
+    )
 
 
 def test_seed_waits_for_others_that_may_not_be_reachable_yet():
     for crowded, clustered in ((True, False), (False, True)):
-        election = SeedElection("a", 0.0, crowded=crowded, clustered=clustered)
+        election = SeedElectionStateMachine("a", 0.0, crowded=crowded, clustered=clustered)
         step = election.step(0.0, sole=True, rivals={})
         assert (step.creates, step.claims, step.listens) == (False, True, True)
         assert election.step(10.0, sole=True, rivals={}).creates
@@ -131,7 +135,7 @@ def test_seed_waits_for_others_that_may_not_be_reachable_yet():
 
 def test_of_two_claims_the_lower_id_stays():
     """Two NATS servers that connect late tell both seeds that they are alone."""
-    low, high = (SeedElection(name, 0.0, crowded=False, clustered=True) for name in "ab")
+    low, high = (SeedElectionStateMachine(name, 0.0, crowded=False, clustered=True) for name in "ab")
     assert low.step(0.0, sole=True, rivals={}).claims
     assert high.step(0.0, sole=True, rivals={}).claims
     assert low.step(1.0, sole=False, rivals={"b": True}).claims is False
@@ -140,7 +144,7 @@ def test_of_two_claims_the_lower_id_stays():
 
 
 def test_seed_does_not_wait_for_one_that_is_gone():
-    election = SeedElection("b", 0.0, crowded=True, clustered=False)
+    election = SeedElectionStateMachine("b", 0.0, crowded=True, clustered=False)
     assert not election.step(0.0, sole=False, rivals={"a": True}).claims
     assert not election.step(SILENCE_SECONDS - 0.1, sole=False, rivals={}).claims
     assert election.step(SILENCE_SECONDS, sole=False, rivals={}).claims

@@ -4,7 +4,7 @@ from pathlib import Path
 
 import pytest
 
-from liftbridge.broker.config import Config, ConfigError, load
+from liftbridge.broker.config import ConfigError, ServerConfig, load
 
 KEY = "sixteen bytes ok"
 OLD = "an old key of 32 bytes, all text"
@@ -48,7 +48,7 @@ def test_unusable_key_causes_a_warning() -> None:
     assert "too short" not in warning
 
 
-def with_old_keys(path: Path, content: bytes, environ: dict[str, str]) -> Config:
+def with_old_keys(path: Path, content: bytes, environ: dict[str, str]) -> ServerConfig:
     path.write_bytes(content)
     return load(None, {"streams.encryption.old.keys.file": str(path)}, environ)
 

@@ -8,8 +8,8 @@ import pytest
 from liftbridge.broker.config import load
 from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.core.metadata.model import StreamSettings
-from liftbridge.core.metadata.operations import CreateStream
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.operations import CreateStreamOperation
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.util.quantities import parse_duration
 
@@ -18,8 +18,8 @@ KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "sixteen bytes ok"}
 
 def settings_of_a_partition(config, own, subject="orders"):
     """Of a stream with these settings of its own, on a server that is configured so."""
-    placed = (Placement(("a",), "a"),)
-    creation = CreateStream("orders", subject, "", uuid.UUID(int=1), 1, own, placed)
+    placed = (ReplicaPlacement(("a",), "a"),)
+    creation = CreateStreamOperation("orders", subject, "", uuid.UUID(int=1), 1, own, placed)
     return partition_settings(load(None, config, KEY), ClusterState().apply(1, creation))
 
 
@@ -85,8 +85,8 @@ async def test_empty_value_is_a_tombstone_if_enabled(resolve):
     ]
     for config, own, expected in cases:
         assert resolve(config, compact_tombstones=own).log.tombstones is expected
-    placed = (Placement(("a",), "a"),)
-    cursors = CreateStream("__cursors", "c", "", uuid.UUID(int=1), 1, StreamSettings(), placed)
+    placed = (ReplicaPlacement(("a",), "a"),)
+    cursors = CreateStreamOperation("__cursors", "c", "", uuid.UUID(int=1), 1, StreamSettings(), placed)
     assert partition_settings(load(None, {}, {}), ClusterState().apply(1, cursors)).log.tombstones
 
 

@@ -8,7 +8,7 @@ import yaml
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.broker.config import Config, ConfigError, all_keys, load, sources
+from liftbridge.broker.config import ConfigError, ServerConfig, all_keys, load, sources
 from liftbridge.broker.config.sources import MAX_FILE_BYTES, MAX_VALUES, from_yaml
 
 
@@ -48,13 +48,13 @@ def test_random_tree_loads_or_raises_config_error(
     path = tmp_path_factory.getbasetemp() / "garbage.yaml"
     path.write_text(yaml.safe_dump(tree, allow_unicode=True), encoding="utf-8")
     with contextlib.suppress(ConfigError):
-        assert isinstance(load(str(path), {}, {}), Config)
+        assert isinstance(load(str(path), {}, {}), ServerConfig)
 
 
 @given(key=st.sampled_from(all_keys()), value=SCALARS.map(str) | st.lists(st.text(max_size=10), max_size=3))
 def test_random_value_of_any_key_loads_or_raises_config_error(key: str, value: object) -> None:
     with contextlib.suppress(ConfigError):
-        assert isinstance(load(None, {key: value}, {}), Config)
+        assert isinstance(load(None, {key: value}, {}), ServerConfig)
 
 
 def refused(data: bytes, message: str) -> None:

@@ -6,13 +6,13 @@ from typing import Any
 
 import pytest
 
-from liftbridge.broker.config import Config, ConfigError, all_keys, load
+from liftbridge.broker.config import ConfigError, ServerConfig, all_keys, load
 
 MINUTE = 60 * 10**9
 HOUR = 60 * MINUTE
 
 # A value for every key of the original that is not its default and not a feature still missing.
-ORIGINAL: dict[str, tuple[str, Callable[[Config], object], object]] = {
+ORIGINAL: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "listen": ("127.0.0.1:5050", lambda c: (c.listen.host, c.listen.port), ("127.0.0.1", 5050)),
     "host": ("my-host", lambda c: c.host, "my-host"),
     "port": ("5050", lambda c: c.port, 5050),
@@ -95,7 +95,7 @@ ORIGINAL: dict[str, tuple[str, Callable[[Config], object], object]] = {
     "telemetry.enabled": ("true", lambda c: c.telemetry.enabled, True),
     "telemetry.interval.seconds": ("60", lambda c: c.telemetry.interval_seconds, 60),
 }
-OURS: dict[str, tuple[str, Callable[[Config], object], object]] = {
+OURS: dict[str, tuple[str, Callable[[ServerConfig], object], object]] = {
     "mirrors.sources.file": ("sources", lambda c: c.mirrors.sources_file, Path("sources")),
     "queues.max.open.jobs": ("7", lambda c: c.queues.max_open_jobs, 7),
     "quotas.client.publish.bytes": ("7", lambda c: c.quotas.client_publish_bytes, 7),
@@ -193,7 +193,7 @@ PARTNERS = {
     "nats.password.file": ["nats.user"],
 }
 
-Load = Callable[..., Config]
+Load = Callable[..., ServerConfig]
 
 
 @pytest.fixture(name="load_text")
@@ -202,7 +202,7 @@ def _load_text(tmp_path: Path) -> Load:
 
     def load_text(
         text: str, flags: Mapping[str, object] | None = None, environ: Mapping[str, str] | None = None
-    ) -> Config:
+    ) -> ServerConfig:
         path = tmp_path / "lift.yaml"
         path.write_text(text, encoding="utf-8")
         return load(str(path), flags or {}, environ or {})

@@ -5,12 +5,12 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from liftbridge.broker.config import values
-from liftbridge.broker.config.values import ConfigError, ListenAddress, Raw, Setting, ValueType
+from liftbridge.broker.config.values import ConfigError, ConfigValueParser, ListenAddress, Raw, RawConfigValue
 from liftbridge.util.quantities import DAY, HOUR, MINUTE, parse_duration, parse_size
 
 
-def read(kind: ValueType, raw: Raw) -> object:
-    return kind.read("some.key", Setting(raw, "a file, line 7"))
+def read(kind: ConfigValueParser, raw: Raw) -> object:
+    return kind.read("some.key", RawConfigValue(raw, "a file, line 7"))
 
 
 @pytest.mark.parametrize(
@@ -296,7 +296,7 @@ ALL_KINDS = [
     | st.lists(st.text(), max_size=3).map(tuple)
     | st.from_regex(r"[-+]?[0-9.]{1,5}[a-z\u00b5]{0,3}")
 )
-def test_random_text_is_parsed_or_rejected(kind: ValueType, raw: Raw) -> None:
+def test_random_text_is_parsed_or_rejected(kind: ConfigValueParser, raw: Raw) -> None:
     try:
         read(kind, raw)
     except ConfigError as error:

@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from liftbridge.broker.config import Config, ConfigError, load
+from liftbridge.broker.config import ConfigError, ServerConfig, load
 from liftbridge.broker.config.values import file_path
 from liftbridge.broker.config.written_values import EXACT, PATHS, SECRETS, suspicions
 
@@ -30,7 +30,7 @@ def kinds(section, prefix=""):
 
 
 def test_every_path_and_secret_is_known_here():
-    found = list(kinds(Config))
+    found = list(kinds(ServerConfig))
     assert {key for key, kind in found if kind.accepts == file_path().accepts} == PATHS
     assert {key for key, kind in found if kind.hide("x") == "(hidden)"} == SECRETS
 

@@ -4,8 +4,8 @@ import logging
 
 import pytest
 
-from liftbridge.broker.datadir.clock import ClockWatch
-from liftbridge.log.clock import ClockHistory, machine_clock
+from liftbridge.broker.datadir.clock import ClockJumpDetector
+from liftbridge.log.clock import ClockSkewHistory, machine_clock
 
 SECOND = 10**9
 DAY = 24 * 3600 * SECOND
@@ -21,7 +21,9 @@ class Machine:
         self.boot = "a"
 
     def watch(self):
-        watch = ClockWatch(self.path, clock=lambda: self.time, steady=lambda: self.steady, boot=self.boot)
+        watch = ClockJumpDetector(
+            self.path, clock=lambda: self.time, steady=lambda: self.steady, boot=self.boot
+        )
         watch.begin()
         return watch
 
@@ -38,7 +40,7 @@ class Machine:
 def machine(tmp_path, caplog):
     caplog.set_level(logging.INFO)
     yield Machine(tmp_path / "clock")
-    machine_clock.learn(ClockHistory())
+    machine_clock.learn(ClockSkewHistory())
 
 
 def told(caplog):
@@ -78,7 +80,7 @@ def test_clock_jump_between_runs_is_detected(machine, caplog):
     assert machine_clock.history.smallest_since(old + 3 * DAY) == old
     machine.go_on(5)
     watch.note()
-    machine_clock.learn(ClockHistory())
+    machine_clock.learn(ClockSkewHistory())
     machine.go_on(3600)
     machine.watch()
     assert told(caplog) == []

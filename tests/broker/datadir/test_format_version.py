@@ -7,7 +7,7 @@ import pytest
 from liftbridge import __version__
 from liftbridge.broker.datadir.format_version import BARRIER_FILE, store_format_version
 from liftbridge.broker.datadir.identity import DataDirectory, DataDirectoryError
-from liftbridge.broker.metadata.journal import Journal
+from liftbridge.broker.metadata.journal import MetadataJournal
 from liftbridge.core.metadata.features import FEATURE_LEVEL, first_release_with
 
 
@@ -35,7 +35,7 @@ def test_damaged_files_are_written_again(tmp_path, content):
     store_format_version(tmp_path, FEATURE_LEVEL)
     assert version_of(tmp_path) == FEATURE_LEVEL
     assert (tmp_path / BARRIER_FILE).read_bytes().startswith(b"LBSNAPSH")
-    assert not Journal.exists(tmp_path / "metadata")
+    assert not MetadataJournal.exists(tmp_path / "metadata")
 
 
 def test_the_current_level_belongs_to_a_release():

@@ -8,8 +8,8 @@ import pytest
 from journals import CLUSTER, append, entry, snapshot_of
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory, DataDirectoryError
-from liftbridge.broker.metadata.journal import Journal
-from liftbridge.core.metadata.broker_operations import RegisterBroker
+from liftbridge.broker.metadata.journal import MetadataJournal
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.state import ClusterState
 
 NODE, OTHER = 77, 78
@@ -21,14 +21,14 @@ LOSSES = {
 }
 
 
-def registered(broker: str, node: int, run: int) -> RegisterBroker:
-    return RegisterBroker(broker, uuid.UUID(int=run), node_id=node)
+def registered(broker: str, node: int, run: int) -> RegisterBrokerOperation:
+    return RegisterBrokerOperation(broker, uuid.UUID(int=run), node_id=node)
 
 
-def directory(path, *operations: RegisterBroker, snapshot_after: int = 0) -> None:
+def directory(path, *operations: RegisterBrokerOperation, snapshot_after: int = 0) -> None:
     """A data directory whose metadata has these registrations."""
     data = DataDirectory.open(path, "one")
-    journal = Journal.create(path / METADATA_DIRECTORY, CLUSTER, NODE)
+    journal = MetadataJournal.create(path / METADATA_DIRECTORY, CLUSTER, NODE)
     state = ClusterState()
     for index, operation in enumerate(operations, 1):
         append(journal, index, operation.encode())
@@ -82,7 +82,7 @@ def test_unregistered_server_has_the_configured_id(tmp_path):
 
 def test_operations_of_later_versions_are_skipped(tmp_path):
     directory(tmp_path, registered("one", NODE, 1))
-    journal, _ = Journal.open(tmp_path / METADATA_DIRECTORY)
+    journal, _ = MetadataJournal.open(tmp_path / METADATA_DIRECTORY)
     journal.save(None, [entry(2, b"\xff of a later version")])
     journal.close()
     (tmp_path / "liftbridge").unlink()

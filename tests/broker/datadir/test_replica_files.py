@@ -6,12 +6,16 @@ import uuid
 
 import pytest
 
-from liftbridge.broker.datadir.replica_files import ReplicaFiles, held_elsewhere
-from liftbridge.broker.datadir.replica_inventory import ReplicaInventory
-from liftbridge.core.metadata.broker_operations import FenceBroker, RegisterBroker, UnfenceBroker
+from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager, held_elsewhere
+from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
+from liftbridge.core.metadata.broker_operations import (
+    FenceBrokerOperation,
+    RegisterBrokerOperation,
+    UnfenceBrokerOperation,
+)
 from liftbridge.core.metadata.model import StreamSettings
-from liftbridge.core.metadata.operations import CreateStream
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.operations import CreateStreamOperation
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
 
 STREAM, UNKNOWN, DELETED = uuid.UUID(int=1), uuid.UUID(int=2), uuid.UUID(int=3)
@@ -22,10 +26,10 @@ def cluster(*, replicas: tuple[str, ...] = ("b",), nodes: dict[str, int] | None 
     state = ClusterState()
     for number, broker in enumerate(("a", "b"), 1):
         node = (nodes or {}).get(broker, number)
-        state.apply(2 * number, RegisterBroker(broker, uuid.UUID(int=number), node_id=node))
-        state.apply(2 * number + 1, UnfenceBroker(broker, 2 * number))
-    placement = Placement(replicas, replicas[0])
-    state.apply(10, CreateStream("orders", "orders", "", STREAM, 1, StreamSettings(), (placement,)))
+        state.apply(2 * number, RegisterBrokerOperation(broker, uuid.UUID(int=number), node_id=node))
+        state.apply(2 * number + 1, UnfenceBrokerOperation(broker, 2 * number))
+    placement = ReplicaPlacement(replicas, replicas[0])
+    state.apply(10, CreateStreamOperation("orders", "orders", "", STREAM, 1, StreamSettings(), (placement,)))
     return state
 
 
@@ -40,7 +44,7 @@ def test_active_broker_counts_as_complete_replica():
 
 def test_fenced_broker_does_not_count_as_replica():
     state = cluster()
-    state.apply(11, FenceBroker("b", 4))
+    state.apply(11, FenceBrokerOperation("b", 4))
     assert not held(state)
 
 
@@ -57,7 +61,7 @@ def test_only_deleted_streams_are_cleaned_up(tmp_path, caplog):
     for stream_id in (STREAM, UNKNOWN, DELETED):
         (tmp_path / str(stream_id) / "0").mkdir(parents=True)
         (tmp_path / str(stream_id) / "0" / "log").write_bytes(b"messages")
-    files = ReplicaFiles(tmp_path, "a")
+    files = ReplicaDirectoryManager(tmp_path, "a")
     streams = {str(STREAM): cluster().streams["orders"]}
     assert files.clean_up(streams, {str(DELETED)}) == [(STREAM, 0)]
     assert {each.name for each in tmp_path.iterdir()} == {str(STREAM), str(UNKNOWN)}
@@ -68,16 +72,18 @@ def test_only_deleted_streams_are_cleaned_up(tmp_path, caplog):
 def test_missing_replica_files_are_detected(tmp_path, loss):
     streams = cluster(replicas=("a", "b")).streams.values()
     directory = tmp_path / "streams" / str(STREAM) / "0"
-    inventory = ReplicaInventory(tmp_path, "a", ())
+    inventory = ReplicaFileInventory(tmp_path, "a", ())
     inventory.look(streams)
-    assert not ReplicaInventory(tmp_path, "a", streams).lost, "it has never had files"
+    assert not ReplicaFileInventory(tmp_path, "a", streams).lost, "it has never had files"
     directory.mkdir(parents=True)
     (directory / "log").write_bytes(b"messages")
     inventory.look(streams)
-    assert not ReplicaInventory(tmp_path, "a", streams).lost
+    assert not ReplicaFileInventory(tmp_path, "a", streams).lost
     (directory / "log").unlink()
     if loss == "directory":
         directory.rmdir()
-    assert ReplicaInventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}
+    assert ReplicaFileInventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}
     (tmp_path / "replicas").write_bytes(b"\xff")
-    assert ReplicaInventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}, "the metadata tells it as well"
+    assert ReplicaFileInventory(tmp_path, "a", streams).lost == {(STREAM, 0): 2}, (
+        "the metadata tells it as well"
+    )

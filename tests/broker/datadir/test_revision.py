@@ -6,7 +6,7 @@ import shutil
 
 import pytest
 
-from liftbridge.broker.datadir.revision import REVISION_FILE, RevisionStore
+from liftbridge.broker.datadir.revision import REVISION_FILE, DataDirRevisionStore
 
 
 @pytest.fixture
@@ -17,7 +17,7 @@ def directory(tmp_path):
 
 def test_continued_directory_is_not_an_old_copy(directory):
     for _ in range(3):
-        revisions = RevisionStore(directory, "a")
+        revisions = DataDirRevisionStore(directory, "a")
         known = revisions.own
         revisions.rise()
         assert revisions.own > known
@@ -27,23 +27,23 @@ def test_continued_directory_is_not_an_old_copy(directory):
 
 
 def test_old_copy_has_a_lower_revision_than_others_know(directory, tmp_path):
-    revisions = RevisionStore(directory, "a")
+    revisions = DataDirRevisionStore(directory, "a")
     revisions.rise()
     shutil.copytree(directory, tmp_path / "copy")
     revisions.rise()
-    copy = RevisionStore(tmp_path / "copy", "a")
+    copy = DataDirRevisionStore(tmp_path / "copy", "a")
     copy.compare(revisions.own)
     assert copy.newer == revisions.own
 
 
 def test_old_copy_is_detected_after_it_issued_revisions(directory, tmp_path):
     """The other server returns when the copy has issued as many revisions as the original."""
-    revisions = RevisionStore(directory, "a")
+    revisions = DataDirRevisionStore(directory, "a")
     revisions.rise()
     shutil.copytree(directory, tmp_path / "copy")
     revisions.rise()
     for _ in range(20):
-        copy = RevisionStore(tmp_path / "copy", "a")
+        copy = DataDirRevisionStore(tmp_path / "copy", "a")
         known = copy.own
         copy.rise()
         copy.compare(revisions.own)
@@ -53,29 +53,29 @@ def test_old_copy_is_detected_after_it_issued_revisions(directory, tmp_path):
 
 
 def test_a_directory_without_revision_is_older_than_any(directory):
-    revisions = RevisionStore(directory, "a")
+    revisions = DataDirRevisionStore(directory, "a")
     revisions.rise()
     (directory / REVISION_FILE).write_bytes(b"\xff a b c")
-    again = RevisionStore(directory, "a")
+    again = DataDirRevisionStore(directory, "a")
     again.compare(revisions.own)
     assert again.newer
 
 
 def test_new_directory_starts_above_all_known_revisions(directory):
-    revisions = RevisionStore(directory, "a")
+    revisions = DataDirRevisionStore(directory, "a")
     revisions.compare(77 << 20)
     revisions.begin_anew()
     revisions.rise()
     revisions.compare(78 << 20)
     assert not revisions.newer
-    assert RevisionStore(directory, "a").own == revisions.own
+    assert DataDirRevisionStore(directory, "a").own == revisions.own
 
 
 def test_revisions_of_others_are_remembered(directory):
-    revisions = RevisionStore(directory, "a")
+    revisions = DataDirRevisionStore(directory, "a")
     revisions.remember("b", 7)
     revisions.remember("b", 5)
     assert revisions.unsaved
     revisions.save()
     assert not revisions.unsaved
-    assert RevisionStore(directory, "a").others == {"b": 7}
+    assert DataDirRevisionStore(directory, "a").others == {"b": 7}

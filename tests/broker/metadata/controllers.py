@@ -11,25 +11,29 @@ import trio
 from journals import CLUSTER
 
 from liftbridge.broker.cluster.membership import RaftMembershipManager
-from liftbridge.broker.cluster.registration import Registration
+from liftbridge.broker.cluster.registration import BrokerRegistrationTask
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER, ResponseLostError, UnreachableError
-from liftbridge.broker.metadata.initial_journal import JoinCluster, create_initial_journal
-from liftbridge.broker.metadata.journal import Journal
-from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind, UnfenceBroker
+from liftbridge.broker.metadata.initial_journal import JoinClusterDecision, create_initial_journal
+from liftbridge.broker.metadata.journal import MetadataJournal
+from liftbridge.core.metadata.broker_operations import (
+    RegisterBrokerOperation,
+    ShutdownKind,
+    UnfenceBrokerOperation,
+)
 from liftbridge.core.raft import (
-    Entry,
     EntryKind,
-    Members,
-    Options,
+    RaftLogEntry,
+    RaftMembership,
+    RaftNodeOptions,
     decode_message,
     encode_members,
     encode_message,
 )
 
 NOW = 1_700_000_000_000_000_000
-OPTIONS = Options(retained_entries=8)
+OPTIONS = RaftNodeOptions(retained_entries=8)
 TICK_SECONDS = 0.02
 
 
@@ -45,7 +49,7 @@ class Controllers:
 
     def __init__(self, directory: Path, nursery: trio.Nursery) -> None:
         self.directory = directory
-        self.running: dict[int, Controller] = {}
+        self.running: dict[int, MetadataController] = {}
         self.cut: set[int] = set()
         self.swallow: list[int] = []
         self.meanwhile: Callable[[], Awaitable[object]] = trio.lowlevel.checkpoint
@@ -59,25 +63,25 @@ class Controllers:
         """Make the data directory of a server that is one of the first voters."""
         path = self.directory / f"node{name}"
         data = DataDirectory.open(path, f"node{name}")
-        members = Entry(1, 1, EntryKind.MEMBERS, encode_members(Members(frozenset(voters))))
-        Journal.create(path / METADATA_DIRECTORY, CLUSTER, name, entries=[members]).close()
+        members = RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(RaftMembership(frozenset(voters))))
+        MetadataJournal.create(path / METADATA_DIRECTORY, CLUSTER, name, entries=[members]).close()
         data.close()
 
     def create_joining(self, name: int) -> None:
         """Make the data directory of a server that belongs to the cluster, and is no member yet. Its node has
         a number of its own making."""
         data = DataDirectory.open(self.directory / f"node{name}", f"node{name}")
-        create_initial_journal(data, JoinCluster(CLUSTER, ()))
+        create_initial_journal(data, JoinClusterDecision(CLUSTER, ()))
         data.close()
 
-    async def register(self, name: int, incarnation: int, **changes: object) -> Registration:
+    async def register(self, name: int, incarnation: int, **changes: object) -> BrokerRegistrationTask:
         """Have a server register, and look after the members when it leads."""
         controller = self.running[name]
         node = controller.consensus.core.node_id
-        record = RegisterBroker(
+        record = RegisterBrokerOperation(
             f"node{name}", uuid.UUID(int=incarnation), node_id=node, ended=ShutdownKind.CLEAN, **changes
         )
-        registration = Registration(controller, record)
+        registration = BrokerRegistrationTask(controller, record)
         scope = self._scopes[name]
         membership = RaftMembershipManager(controller.consensus, controller.state, 0)
         for role in (registration, membership):
@@ -89,16 +93,16 @@ class Controllers:
     async def unfence(self, name: int) -> None:
         """Have a server taken for alive, as its session would."""
         broker = self.running[name].state.brokers[f"node{name}"]
-        await self.running[name].propose(UnfenceBroker(broker.id, broker.epoch))
+        await self.running[name].propose(UnfenceBrokerOperation(broker.id, broker.epoch))
 
     async def _run_role(self, role, scope: trio.CancelScope) -> None:
         with trio.CancelScope() as own:
             self._roles.setdefault(id(scope), []).append(own)
             await role.run()
 
-    async def start(self, name: int) -> Controller:
+    async def start(self, name: int) -> MetadataController:
         data = self._data[name] = DataDirectory.open(self.directory / f"node{name}")
-        controller = self.running[name] = await Controller.start(
+        controller = self.running[name] = await MetadataController.start(
             data,
             namespace="test",
             bootstrap=False,
@@ -131,7 +135,7 @@ class Controllers:
         scope = self._scopes[name] = trio.CancelScope()
         self._nursery.start_soon(self._run, self.running[name], scope)
 
-    async def _run(self, controller: Controller, scope: trio.CancelScope) -> None:
+    async def _run(self, controller: MetadataController, scope: trio.CancelScope) -> None:
         with scope:
             await controller.consensus.run(tick_seconds=TICK_SECONDS)
 

@@ -13,12 +13,12 @@ from pathlib import Path
 import trio
 
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 
 
 async def main(directory: Path, run: str) -> None:
     data = DataDirectory.open(directory, "node1")
-    controller = await Controller.start(
+    controller = await MetadataController.start(
         data, namespace="test", bootstrap=True, clock=time.time_ns, snapshot_entries=7
     )
     print("ready", flush=True)

@@ -20,10 +20,14 @@ from liftbridge.broker.metadata.forwarding import (
     answer_not_controller,
     decode_answer,
 )
-from liftbridge.core.metadata.operations import DeleteStream, JoinGroup, PauseStream
+from liftbridge.core.metadata.operations import (
+    DeleteStreamOperation,
+    JoinGroupOperation,
+    PauseStreamOperation,
+)
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.raft import Members, Snapshot, SnapshotMeta
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.core.raft import RaftMembership, RaftStateSnapshot, SnapshotMeta
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 
 async def test_change_is_visible_on_the_asked_server_at_once(tmp_path):
@@ -71,7 +75,7 @@ async def test_refusals_are_equal_on_all_servers(tmp_path):
                 await controller.create_stream(name="orders", subject="orders")
             refusals.append((caught.value.code, caught.value.text))
         assert len(set(refusals)) == 1
-        assert refusals[0][0] is MetadataCode.ALREADY_EXISTS
+        assert refusals[0][0] is MetadataErrorCode.ALREADY_EXISTS
 
 
 async def test_deposed_leader_refuses_nothing_with_outdated_state(tmp_path):
@@ -105,7 +109,7 @@ async def test_concurrent_creates_on_all_servers_create_one_stream_each(tmp_path
             try:
                 created.append(await controller.create_stream(name=f"s{number}", subject="s"))
             except MetadataError as error:
-                assert error.code is MetadataCode.ALREADY_EXISTS
+                assert error.code is MetadataErrorCode.ALREADY_EXISTS
                 refused.append(number)
 
         async with trio.open_nursery() as nursery:
@@ -134,7 +138,7 @@ async def test_operation_with_lost_answer_is_retried_and_applied_once(tmp_path):
         assert controllers.swallow == []
         assert controllers.running[leader].state.stream("orders") == stream
         controllers.swallow = [leader]
-        pause = PauseStream("orders", stream.stream_id, (0,), False, 5)
+        pause = PauseStreamOperation("orders", stream.stream_id, (0,), False, 5)
         assert (await controllers.running[asked].propose(pause)).partitions[0].paused
         controllers.swallow = [leader]
         deleted = await controllers.running[asked].delete_stream("orders")
@@ -160,7 +164,7 @@ async def test_one_of_two_concurrent_deletions_succeeds_despite_lost_answers(tmp
                 await controllers.running[name].refresh()
                 nursery.start_soon(delete, controllers.running[name])
         assert controllers.swallow == []
-        assert MetadataCode.NOT_FOUND in answers and stream in answers
+        assert MetadataErrorCode.NOT_FOUND in answers and stream in answers
 
 
 async def test_creator_is_confirmed_although_another_stream_has_the_name(tmp_path):
@@ -183,7 +187,7 @@ def test_outcome_of_operation_in_a_snapshot_is_unknown(tmp_path):
     metadata.apply(1, create("first", 1).encode())
     for index in (1, 2):
         ahead.apply(index, create(f"stream{index}", index))
-    metadata.restore(Snapshot(SnapshotMeta(2, 1, Members(frozenset({1}))), ahead.snapshot()))
+    metadata.restore(RaftStateSnapshot(SnapshotMeta(2, 1, RaftMembership(frozenset({1}))), ahead.snapshot()))
     metadata.apply(3, create("third", 3).encode())
     with pytest.raises(MetadataError) as caught:
         metadata.outcome_of(create("stream2", 2), 1)
@@ -196,7 +200,7 @@ async def test_unrepeatable_operation_is_not_retried(tmp_path):
         leader, asked = await controllers.leader(), await controllers.follower()
         await controllers.running[asked].create_stream(name="orders", subject="orders")
         controllers.swallow = [leader]
-        join = JoinGroup("g", "c", ("orders",), "node1")
+        join = JoinGroupOperation("g", "c", ("orders",), "node1")
         with pytest.raises(MetadataError) as caught:
             await controllers.running[asked].propose(join)
         assert caught.value.text == OUTCOME_UNKNOWN_TEXT
@@ -210,7 +214,7 @@ async def test_disconnected_server_reports_no_controller(tmp_path, monkeypatch):
         controllers.cut.add(asked)
         with pytest.raises(MetadataError) as caught:
             await controllers.running[asked].create_stream(name="orders", subject="orders")
-        assert (caught.value.code, caught.value.text) == (MetadataCode.INTERNAL, LEADER_UNKNOWN_TEXT)
+        assert (caught.value.code, caught.value.text) == (MetadataErrorCode.INTERNAL, LEADER_UNKNOWN_TEXT)
         # The leader steps down when it hears of nobody; what it was asked meanwhile may yet be agreed on.
         controllers.cut = {leader}
         with pytest.raises(MetadataError) as caught:
@@ -262,11 +266,13 @@ async def test_only_the_controller_applies_forwarded_operations(tmp_path):
         assert decode_answer(await leader.answer_read(b"")) == leader.consensus.core.commit
         with pytest.raises(MetadataError, match="No such stream"):
             decode_answer(
-                await leader.answer_propose(DeleteStream("orders", create("orders").stream_id).encode())
+                await leader.answer_propose(
+                    DeleteStreamOperation("orders", create("orders").stream_id).encode()
+                )
             )
         with pytest.raises(MetadataError) as caught:
             decode_answer(await leader.answer_propose(b"\xff"))
-        assert caught.value.code is MetadataCode.FAILED_PRECONDITION
+        assert caught.value.code is MetadataErrorCode.FAILED_PRECONDITION
 
 
 async def members_are(controllers, names: set[int], *, voters: bool = True) -> None:

@@ -13,14 +13,18 @@ import trio
 from metadata_cases import create
 
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.metadata.controller import LEADER_UNKNOWN_TEXT, Controller, ControllerStartError
-from liftbridge.broker.metadata.journal import Journal, JournalError
+from liftbridge.broker.metadata.controller import (
+    LEADER_UNKNOWN_TEXT,
+    ControllerStartError,
+    MetadataController,
+)
+from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
 from liftbridge.broker.metadata.raft_node import REPLAY_SECONDS, REPLAY_TO_SNAPSHOT
 from liftbridge.core.metadata.model import StreamSettings
-from liftbridge.core.metadata.operations import CreateStream, DeleteStream
-from liftbridge.core.raft import Entry, EntryKind
+from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
+from liftbridge.core.raft import EntryKind, RaftLogEntry
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 NOW = 1_700_000_000_000_000_000
 NO_KEY = "LIFTBRIDGE_ENCRYPTION_KEY is not set"
@@ -35,7 +39,7 @@ def data(tmp_path):
     directory.close()
 
 
-async def started(data: DataDirectory, **changes: object) -> Controller:
+async def started(data: DataDirectory, **changes: object) -> MetadataController:
     arguments = {
         "namespace": "test",
         "bootstrap": True,
@@ -43,7 +47,7 @@ async def started(data: DataDirectory, **changes: object) -> Controller:
         "encryption_refusal": NO_KEY,
         **changes,
     }
-    return await Controller.start(data, **arguments)
+    return await MetadataController.start(data, **arguments)
 
 
 async def test_stream_survives_restart(data):
@@ -73,15 +77,15 @@ async def test_stream_survives_restart(data):
 @pytest.mark.parametrize(
     ("changes", "code"),
     [
-        ({"name": ""}, MetadataCode.INVALID_ARGUMENT),
-        ({"subject": "test.x"}, MetadataCode.INVALID_ARGUMENT),
-        ({"replication_factor": 2}, MetadataCode.INVALID_ARGUMENT),
-        ({"replication_factor": -2}, MetadataCode.INVALID_ARGUMENT),
+        ({"name": ""}, MetadataErrorCode.INVALID_ARGUMENT),
+        ({"subject": "test.x"}, MetadataErrorCode.INVALID_ARGUMENT),
+        ({"replication_factor": 2}, MetadataErrorCode.INVALID_ARGUMENT),
+        ({"replication_factor": -2}, MetadataErrorCode.INVALID_ARGUMENT),
         # The replication factor is checked before the name.
-        ({"name": "taken", "replication_factor": 2}, MetadataCode.INVALID_ARGUMENT),
-        ({"name": "taken"}, MetadataCode.ALREADY_EXISTS),
-        ({"settings": StreamSettings(encryption=True)}, MetadataCode.FAILED_PRECONDITION),
-        ({"settings": StreamSettings(sync_policy="often")}, MetadataCode.INVALID_ARGUMENT),
+        ({"name": "taken", "replication_factor": 2}, MetadataErrorCode.INVALID_ARGUMENT),
+        ({"name": "taken"}, MetadataErrorCode.ALREADY_EXISTS),
+        ({"settings": StreamSettings(encryption=True)}, MetadataErrorCode.FAILED_PRECONDITION),
+        ({"settings": StreamSettings(sync_policy="often")}, MetadataErrorCode.INVALID_ARGUMENT),
     ],
 )
 async def test_refused_operation_is_not_journaled(data, changes, code):
@@ -95,10 +99,10 @@ async def test_refused_operation_is_not_journaled(data, changes, code):
     assert caught.value.code is code
     with pytest.raises(MetadataError) as caught:
         await controller.delete_stream("fresh")
-    assert caught.value.code is MetadataCode.NOT_FOUND
+    assert caught.value.code is MetadataErrorCode.NOT_FOUND
     with pytest.raises(MetadataError) as caught:
         await controller.delete_stream("__cursors")
-    assert caught.value.code is MetadataCode.INVALID_ARGUMENT
+    assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT
     assert {path: path.read_bytes() for path in (data.path / "metadata").iterdir()} == before
     assert seen == []
     await controller.close()
@@ -115,7 +119,7 @@ async def test_refusal_of_encryption_has_the_reason(data):
     controller = await started(data)
     with pytest.raises(MetadataError, match=NO_KEY) as caught:
         await controller.create_stream(name="a", subject="a", settings=StreamSettings(encryption=True))
-    assert caught.value.code is MetadataCode.FAILED_PRECONDITION
+    assert caught.value.code is MetadataErrorCode.FAILED_PRECONDITION
     await controller.close()
 
 
@@ -140,11 +144,11 @@ async def test_subscribers_are_notified_before_the_caller(data):
 
     controller.subscribe(hear)
     await controller.create_stream(name="a", subject="a")
-    assert heard == [(FIRST, CreateStream, "a")]
+    assert heard == [(FIRST, CreateStreamOperation, "a")]
     stream = await controller.propose(create("b", partitions=controller.state.stream("a").partitions))
-    await controller.propose(DeleteStream("b", stream.stream_id))
+    await controller.propose(DeleteStreamOperation("b", stream.stream_id))
     await controller.delete_stream("a")
-    expected = [(CreateStream, "b"), (DeleteStream, "b"), (DeleteStream, "a")]
+    expected = [(CreateStreamOperation, "b"), (DeleteStreamOperation, "b"), (DeleteStreamOperation, "a")]
     assert heard[1:] == [(index, *each) for index, each in enumerate(expected, FIRST + 1)]
     await controller.close()
 
@@ -163,7 +167,7 @@ async def test_one_of_several_concurrent_creates_succeeds(data):
         for _ in range(20):
             nursery.start_soon(attempt)
     assert outcomes.count("a") == 1
-    assert outcomes.count(MetadataCode.ALREADY_EXISTS) == 19
+    assert outcomes.count(MetadataErrorCode.ALREADY_EXISTS) == 19
     assert controller.state.applied_index == FIRST
     await controller.close()
 
@@ -208,10 +212,10 @@ async def test_failed_journal_stops_changes_but_not_reads(data):
     for _ in range(2):
         with pytest.raises(MetadataError, match="restarted") as caught:
             await controller.create_stream(name="b", subject="b")
-        assert caught.value.code is MetadataCode.INTERNAL
+        assert caught.value.code is MetadataErrorCode.INTERNAL
     with pytest.raises(MetadataError) as caught:
         await controller.delete_stream("a")
-    assert caught.value.code is MetadataCode.INTERNAL
+    assert caught.value.code is MetadataErrorCode.INTERNAL
     assert list(controller.state.streams) == ["a"]
     assert seen == []
     await controller.close()
@@ -233,7 +237,7 @@ async def test_closed_controller_has_no_leader(data):
     ):
         with pytest.raises(MetadataError) as caught:
             await attempt()
-        assert (caught.value.code, caught.value.text) == (MetadataCode.INTERNAL, LEADER_UNKNOWN_TEXT)
+        assert (caught.value.code, caught.value.text) == (MetadataErrorCode.INTERNAL, LEADER_UNKNOWN_TEXT)
 
 
 async def test_snapshots_bound_the_journal_and_keep_the_state(data):
@@ -361,7 +365,7 @@ async def stored_behind_its_back(data: DataDirectory, payload: bytes) -> int:
     await controller.create_stream(name="a", subject="a")
     journal = controller.consensus.journal
     index = journal.last_index + 1
-    journal.save(None, [Entry(index, controller.consensus.core.term, EntryKind.COMMAND, payload)])
+    journal.save(None, [RaftLogEntry(index, controller.consensus.core.term, EntryKind.COMMAND, payload)])
     await controller.close()
     return index
 
@@ -390,7 +394,7 @@ async def test_full_disk_refuses_operations_until_space_is_free(data, monkeypatc
         raise JournalError("the disk is full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Journal, "save", full)
+        patch.setattr(MetadataJournal, "save", full)
         for name in ("b", "c"):
             with pytest.raises(MetadataError, match="the disk is full"):
                 await controller.create_stream(name=name, subject="x")
@@ -399,7 +403,7 @@ async def test_full_disk_refuses_operations_until_space_is_free(data, monkeypatc
     await controller.close()
 
     with monkeypatch.context() as patch:
-        patch.setattr(Journal, "save", full)
+        patch.setattr(MetadataJournal, "save", full)
         again = await started(data)
         assert list(again.state.streams) == ["a", "c"], "what is there can be read"
         with pytest.raises(MetadataError, match="the disk is full"):
@@ -448,7 +452,9 @@ def test_acknowledged_operations_survive_kill_9(tmp_path):
 async def recovered_names(directory: Path) -> set[str]:
     data = DataDirectory.open(directory)
     try:
-        controller = await Controller.start(data, namespace="test", bootstrap=False, clock=lambda: NOW)
+        controller = await MetadataController.start(
+            data, namespace="test", bootstrap=False, clock=lambda: NOW
+        )
         await controller.close()
         assert isinstance(data.cluster_id, uuid.UUID)
         return set(controller.state.streams)

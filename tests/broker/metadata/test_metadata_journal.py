@@ -14,7 +14,12 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from journals import CLUSTER, NODE, append, filled, numbered, read, snapshot, state_of
 
-from liftbridge.broker.metadata.journal import KEPT_JOURNALS, Journal, JournalDamagedError, JournalError
+from liftbridge.broker.metadata.journal import (
+    KEPT_JOURNALS,
+    JournalDamagedError,
+    JournalError,
+    MetadataJournal,
+)
 
 SECTOR = 512
 # A journal begins with its header and a record of what was in the one before it.
@@ -36,20 +41,20 @@ def test_appended_entries_are_recovered(tmp_path):
 def test_reopened_journal_appends(tmp_path):
     filled(tmp_path / "metadata", numbered(2)).close()
     for index in (3, 4):
-        journal, _ = Journal.open(tmp_path / "metadata")
+        journal, _ = MetadataJournal.open(tmp_path / "metadata")
         append(journal, index, b"operation %d" % index)
         journal.close()
     assert state_of(tmp_path / "metadata") == (4, numbered(4))
 
 
 def test_journal_is_created_once(tmp_path):
-    assert not Journal.exists(tmp_path / "metadata")
+    assert not MetadataJournal.exists(tmp_path / "metadata")
     filled(tmp_path / "metadata", []).close()
-    assert Journal.exists(tmp_path / "metadata")
+    assert MetadataJournal.exists(tmp_path / "metadata")
     with pytest.raises(JournalError, match="already"):
-        Journal.create(tmp_path / "metadata", CLUSTER, NODE)
+        MetadataJournal.create(tmp_path / "metadata", CLUSTER, NODE)
     with pytest.raises(JournalError, match="holds no metadata journal"):
-        Journal.open(tmp_path)
+        MetadataJournal.open(tmp_path)
 
 
 def test_files_older_than_two_snapshots_are_removed(tmp_path):
@@ -137,7 +142,7 @@ def test_damaged_snapshot_does_not_replace_a_good_one(tmp_path):
     filled(directory, numbered(5), snapshot_after=(2, 4)).close()
     damaged = directory / f"snapshot-{4:020}"
     damaged.write_bytes(damaged.read_bytes()[:-1] + b"?")
-    journal, _ = Journal.open(directory)
+    journal, _ = MetadataJournal.open(directory)
     snapshot(journal, b"|".join(numbered(5)))
     journal.close()
     newest = directory / f"snapshot-{5:020}"
@@ -151,7 +156,7 @@ def test_two_damaged_snapshots_are_an_error(tmp_path):
     for path in directory.glob("snapshot-*"):
         path.write_bytes(path.read_bytes()[:-1] + b"?")
     with pytest.raises(JournalDamagedError, match=f"snapshot-{7:020}"):
-        Journal.open(directory)
+        MetadataJournal.open(directory)
 
 
 # ------------------------------------------------------------------------------------------ crashes
@@ -173,7 +178,7 @@ def crash_points(
             copy.mkdir()
         points.append((step, copy, finished))
 
-    journal = Journal.create(directory, CLUSTER, NODE, hook=look)
+    journal = MetadataJournal.create(directory, CLUSTER, NODE, hook=look)
     for index, payload in enumerate(payloads, 1):
         append(journal, index, payload)
         finished = index
@@ -189,14 +194,14 @@ def test_crash_at_any_step_loses_no_completed_operation(tmp_path):
     steps = {step for step, _, _ in points}
     assert {"record written", "snapshot renamed", "journal renamed", "old file deleted"} <= steps
     for step, directory, finished in points:
-        if not Journal.exists(directory):
+        if not MetadataJournal.exists(directory):
             assert finished == 0, step
-            Journal.create(directory, CLUSTER, NODE).close()
+            MetadataJournal.create(directory, CLUSTER, NODE).close()
         last, found = state_of(directory)
         assert finished <= last <= finished + 1, step
         assert found == payloads[:last], step
         # Recovery is not a one-time chance, and the journal can be used afterwards.
-        journal, _ = Journal.open(directory)
+        journal, _ = MetadataJournal.open(directory)
         append(journal, last + 1, b"after the crash")
         journal.close()
         assert state_of(directory) == (last + 1, [*payloads[:last], b"after the crash"]), step
@@ -216,7 +221,7 @@ def test_journal_opens_after_an_exception_at_any_step(tmp_path, failing):
 
     payloads = numbered(4)
     with pytest.raises(CrashError):
-        journal = Journal.create(directory, CLUSTER, NODE, hook=fail)
+        journal = MetadataJournal.create(directory, CLUSTER, NODE, hook=fail)
         for index, payload in enumerate(payloads, 1):
             append(journal, index, payload)
             finished = index
@@ -225,7 +230,7 @@ def test_journal_opens_after_an_exception_at_any_step(tmp_path, failing):
         # More steps than this would mean that the parametrization reaches too far.
         assert failing >= 20
         raise CrashError("the run has fewer steps")
-    if Journal.exists(directory):
+    if MetadataJournal.exists(directory):
         last, found = state_of(directory)
         assert finished <= last <= finished + 1
         assert found == payloads[:last]
@@ -296,7 +301,7 @@ def test_damage_error_names_file_and_position(tmp_path):
     at = FIRST + SECTOR
     path.write_bytes(whole[: at + 6] + b"?" + whole[at + 7 :])
     with pytest.raises(JournalDamagedError) as caught:
-        Journal.open(directory)
+        MetadataJournal.open(directory)
     assert (caught.value.path, caught.value.position) == (path, at)
     assert str(path) in str(caught.value)
     assert f"byte {at}" in str(caught.value)
@@ -331,7 +336,7 @@ def test_zeroed_sector_before_a_valid_record_is_damage(tmp_path):
     whole[FIRST + SECTOR : FIRST + 2 * SECTOR] = bytes(SECTOR)
     path.write_bytes(whole)
     with pytest.raises(JournalDamagedError):
-        Journal.open(directory)
+        MetadataJournal.open(directory)
     assert path.read_bytes() == whole
 
 
@@ -343,7 +348,7 @@ def test_missing_journal_file_is_detected_if_it_is_needed(tmp_path):
     assert state_of(directory) == (9, numbered(9))
     (directory / f"journal-{7:020}").unlink()
     with pytest.raises(JournalError, match="lacks the journal that follows index 7"):
-        Journal.open(directory)
+        MetadataJournal.open(directory)
 
 
 def test_truncated_journal_before_another_is_detected(tmp_path):
@@ -357,11 +362,11 @@ def test_truncated_journal_before_another_is_detected(tmp_path):
     with pytest.raises(
         JournalError, match="follows a snapshot that is not there, and the earlier files end with entry 6"
     ):
-        Journal.open(directory)
+        MetadataJournal.open(directory)
     # Only the newest journal can end with an unfinished record.
     path.write_bytes(whole[: FIRST + 2 * SECTOR + 10])
     with pytest.raises(JournalDamagedError):
-        Journal.open(directory)
+        MetadataJournal.open(directory)
     assert path.read_bytes() == whole[: FIRST + 2 * SECTOR + 10]
 
 
@@ -372,12 +377,12 @@ def test_misplaced_files_and_records_are_detected(tmp_path):
     kept = {base: path.read_bytes() for base, path in journals.items()}
     journals[2].write_bytes(kept[0])
     with pytest.raises(JournalDamagedError, match="it is the journal that follows index 0"):
-        Journal.open(directory)
+        MetadataJournal.open(directory)
     # The first record once more, in place of the second.
     first, second, end = SECTOR, 2 * SECTOR, 3 * SECTOR
     journals[2].write_bytes(kept[2][:second] + kept[2][first:second] + kept[2][end:])
     with pytest.raises(JournalDamagedError, match="it holds record 1 where 2 was expected"):
-        Journal.open(directory)
+        MetadataJournal.open(directory)
     journals[2].write_bytes(kept[2])
     snapshot = directory / f"snapshot-{2:020}"
     snapshot.rename(directory / f"snapshot-{4:020}")
@@ -387,14 +392,14 @@ def test_misplaced_files_and_records_are_detected(tmp_path):
 
 def test_files_of_another_cluster_are_rejected(tmp_path):
     filled(tmp_path / "one", numbered(5), snapshot_after=(3,)).close()
-    other = Journal.create(tmp_path / "two", uuid.UUID(int=8), NODE)
+    other = MetadataJournal.create(tmp_path / "two", uuid.UUID(int=8), NODE)
     for index in range(1, 4):
         append(other, index, b"other")
     snapshot(other, b"other|other|other")
     other.close()
     shutil.copy(tmp_path / "two" / f"journal-{3:020}", tmp_path / "one")
     with pytest.raises(JournalError, match="belongs to cluster"):
-        Journal.open(tmp_path / "one")
+        MetadataJournal.open(tmp_path / "one")
 
 
 def test_unknown_format_version_is_named(tmp_path):
@@ -404,7 +409,7 @@ def test_unknown_format_version_is_named(tmp_path):
     header[8:12] = (3).to_bytes(4, "little")
     path.write_bytes(header)
     with pytest.raises(JournalError, match="format version 3"):
-        Journal.open(tmp_path / "metadata")
+        MetadataJournal.open(tmp_path / "metadata")
 
 
 @pytest.mark.usefixtures("unsynced")

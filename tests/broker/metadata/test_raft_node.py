@@ -12,28 +12,28 @@ import trio.testing
 from journals import CLUSTER
 
 from liftbridge.broker.metadata import raft_node as consensus_module
-from liftbridge.broker.metadata.journal import Journal, JournalError
+from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
 from liftbridge.broker.metadata.raft_node import (
     MembershipChangeError,
-    NotLeadingError,
+    NotRaftLeaderError,
     RaftNode,
     RaftRole,
     TooManyWaitersError,
 )
 from liftbridge.core.raft import (
-    Entry,
     EntryKind,
-    Members,
     MembershipRefusal,
-    Options,
-    Snapshot,
+    RaftLogEntry,
+    RaftMembership,
+    RaftNodeOptions,
+    RaftStateSnapshot,
     decode_message,
     encode_members,
     encode_message,
 )
 
 # Small, so that a node that was away for a little needs a snapshot, in pieces.
-OPTIONS = Options(retained_entries=0, chunk_bytes=64, promotion_lag=4)
+OPTIONS = RaftNodeOptions(retained_entries=0, chunk_bytes=64, promotion_lag=4)
 TICK_SECONDS = 0.01
 
 
@@ -50,7 +50,7 @@ class Words:
     def snapshot(self) -> bytes:
         return b" ".join(self.words)
 
-    def restore(self, snapshot: Snapshot) -> None:
+    def restore(self, snapshot: RaftStateSnapshot) -> None:
         self.words = snapshot.state.split()
 
 
@@ -72,12 +72,12 @@ class Nodes:
         """Create the journal of a node, either of an initial voter or of a node without a cluster."""
         entries = []
         if voters is not None:
-            members = encode_members(Members(frozenset(voters)))
-            entries = [Entry(1, 1, EntryKind.MEMBERS, members)]
-        Journal.create(self.directory / str(name), CLUSTER, name, entries=entries).close()
+            members = encode_members(RaftMembership(frozenset(voters)))
+            entries = [RaftLogEntry(1, 1, EntryKind.MEMBERS, members)]
+        MetadataJournal.create(self.directory / str(name), CLUSTER, name, entries=entries).close()
 
     async def start(self, name: int) -> RaftNode:
-        journal, recovered = Journal.open(self.directory / str(name))
+        journal, recovered = MetadataJournal.open(self.directory / str(name))
         journal.snapshot_entries = 8
         machine = self.machines[name] = Words()
         consensus = RaftNode(journal, recovered, machine, self._send, OPTIONS)
@@ -123,7 +123,7 @@ class Nodes:
     async def at_leader(self, ask) -> object:
         """Ask leaders until one stays the leader long enough to answer."""
         while True:
-            with suppress(NotLeadingError):
+            with suppress(NotRaftLeaderError):
                 return await ask(await self.leader())
             await trio.sleep(TICK_SECONDS)
 
@@ -171,7 +171,7 @@ async def test_nodes_apply_equal_entries_in_equal_order(tmp_path):
         words = await nodes.agree()
         assert sorted(words, key=int) == numbered(0, 50)
         follower = next(consensus for consensus in nodes.running.values() if consensus is not leader)
-        with pytest.raises(NotLeadingError):
+        with pytest.raises(NotRaftLeaderError):
             await follower.propose(b"x")
 
 
@@ -205,7 +205,7 @@ async def test_node_with_full_disk_loses_only_unstored_entries(tmp_path, monkeyp
     async with nodes_of(tmp_path) as nodes:
         leader = await nodes.leader()
         follower = next(each for each in nodes.running.values() if each is not leader)
-        reopen, save = consensus_module._reopen, Journal.save
+        reopen, save = consensus_module._reopen, MetadataJournal.save
         failed = trio.Event()
 
         def full(journal, *arguments):
@@ -219,7 +219,7 @@ async def test_node_with_full_disk_loses_only_unstored_entries(tmp_path, monkeyp
             trio.from_thread.run_sync(failed.set)
             return reopen(journal)
 
-        monkeypatch.setattr(Journal, "save", full)
+        monkeypatch.setattr(MetadataJournal, "save", full)
         monkeypatch.setattr(consensus_module, "_reopen", reopen_late)
         for word in numbered(0, 5):
             await nodes.propose(word)
@@ -233,7 +233,7 @@ async def test_node_with_broken_disk_stops_despite_incoming_messages(tmp_path, m
     async with nodes_of(tmp_path) as nodes:
         leader = await nodes.leader()
         name, follower = next(item for item in nodes.running.items() if item[1] is not leader)
-        save = Journal.save
+        save = MetadataJournal.save
 
         def broken(journal, *arguments):
             if journal is follower.journal:
@@ -241,7 +241,7 @@ async def test_node_with_broken_disk_stops_despite_incoming_messages(tmp_path, m
                 raise JournalError(journal.failed)
             save(journal, *arguments)
 
-        monkeypatch.setattr(Journal, "save", broken)
+        monkeypatch.setattr(MetadataJournal, "save", broken)
         await nodes.propose(b"x")
         await nodes._ended[name].wait()
         with pytest.raises(JournalError, match="the disk is broken"):
@@ -252,7 +252,7 @@ async def test_node_with_broken_disk_stops_despite_incoming_messages(tmp_path, m
 async def test_replica_that_cannot_store_does_not_claim_to_lead(tmp_path, monkeypatch):
     async with nodes_of(tmp_path) as nodes:
         leader = await nodes.leader()
-        save = Journal.save
+        save = MetadataJournal.save
 
         def full(journal, *arguments):
             if journal is leader.journal:
@@ -264,10 +264,10 @@ async def test_replica_that_cannot_store_does_not_claim_to_lead(tmp_path, monkey
                 await leader.propose(b"x")
 
         nodes.cut = {name for name, each in nodes.running.items() if each is not leader}  # no answer comes
-        monkeypatch.setattr(Journal, "save", full)
+        monkeypatch.setattr(MetadataJournal, "save", full)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(propose)
-            with pytest.raises(NotLeadingError):
+            with pytest.raises(NotRaftLeaderError):
                 await leader.read_index()
 
 
@@ -306,7 +306,7 @@ async def test_disconnected_leader_commits_nothing(tmp_path):
         await nodes.propose(b"first")
         old = await nodes.leader()
         nodes.cut.add(old.core.node_id)
-        with pytest.raises(NotLeadingError):
+        with pytest.raises(NotRaftLeaderError):
             await old.propose(b"lost")
         await nodes.propose(b"second")
         nodes.cut.clear()
@@ -362,7 +362,7 @@ async def test_followers_read_up_to_the_leaders_read_index(tmp_path):
                 assert nodes.machines[name].words[-1] == word
         leader = await nodes.leader()
         follower = next(node for node in nodes.running.values() if node is not leader)
-        with pytest.raises(NotLeadingError):
+        with pytest.raises(NotRaftLeaderError):
             await follower.read_index()
 
 
@@ -372,7 +372,7 @@ async def test_disconnected_leader_answers_no_reads(tmp_path):
         old = await nodes.leader()
         assert old.leads
         nodes.cut.add(old.core.node_id)
-        with pytest.raises(NotLeadingError):
+        with pytest.raises(NotRaftLeaderError):
             await old.read_index()
 
 
@@ -391,14 +391,16 @@ async def test_wait_for_a_role_ends_when_it_begins(tmp_path):
 
 
 async def test_closing_a_node_ends_all_waits(tmp_path):
-    Journal.create(tmp_path / "1", CLUSTER, 1).close()  # it belongs to nobody, so nothing ever happens to it
-    journal, recovered = Journal.open(tmp_path / "1")
+    MetadataJournal.create(
+        tmp_path / "1", CLUSTER, 1
+    ).close()  # it belongs to nobody, so nothing ever happens to it
+    journal, recovered = MetadataJournal.open(tmp_path / "1")
     node = RaftNode(journal, recovered, Words(), lambda _: None, OPTIONS)
     await node.start()
     ended = []
 
     async def expect_end(wait) -> None:
-        with pytest.raises(NotLeadingError):
+        with pytest.raises(NotRaftLeaderError):
             await wait
         ended.append(wait)
 
@@ -423,7 +425,7 @@ async def test_number_of_waiting_proposals_is_limited(tmp_path, monkeypatch):
         async def ask(question) -> None:
             try:
                 await question
-            except (NotLeadingError, TooManyWaitersError) as error:
+            except (NotRaftLeaderError, TooManyWaitersError) as error:
                 refused.append(type(error))
 
         async with trio.open_nursery() as nursery:
@@ -431,7 +433,7 @@ async def test_number_of_waiting_proposals_is_limited(tmp_path, monkeypatch):
                 nursery.start_soon(ask, old.propose(b"lost"))
                 nursery.start_soon(ask, old.read_index())
         assert refused.count(TooManyWaitersError) == 4
-        assert refused.count(NotLeadingError) == 16
+        assert refused.count(NotRaftLeaderError) == 16
         await nodes.propose(b"second")  # without it, the old leader could be elected again with its entries
         nodes.cut.clear()
         assert await nodes.agree() == [b"first", b"second"]

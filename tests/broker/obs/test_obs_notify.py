@@ -14,7 +14,7 @@ import trio.testing
 from calls import TIMEOUT
 from harness import Server, run_command
 
-from liftbridge.broker.lifecycle import Lifecycle, ServerPhase
+from liftbridge.broker.lifecycle import ServerPhase, ServerPhaseTracker
 from liftbridge.broker.obs import notify
 
 
@@ -83,7 +83,7 @@ async def test_blocked_event_loop_sends_no_watchdog_messages(manager, environmen
 def test_each_phase_is_reported_to_the_service_manager(manager, notifier):
     reasons = ["waiting for NATS"]
     notifier.reasons = lambda: reasons
-    lifecycle = Lifecycle(notifier.enter)
+    lifecycle = ServerPhaseTracker(notifier.enter)
     notifier.send_periodic()
     notifier.send_periodic()
     assert manager.heard() == [

@@ -13,7 +13,7 @@ from waiting import spin_until
 
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.partition import ReplicaState
-from liftbridge.log import BatchBuilder, Log, LogOptions, Throttle
+from liftbridge.log import BatchBuilder, DiskBandwidthThrottle, Log, LogOptions
 from liftbridge.proto import api_pb2
 
 NOW = 1_000_000_000
@@ -110,7 +110,7 @@ def clock(mock_clock):
 
 @pytest.fixture
 async def cleaner(nursery):
-    cleaner = LogCleaner(workers=2, compactions=2, throttle=Throttle(), clock=lambda: NOW)
+    cleaner = LogCleaner(workers=2, compactions=2, throttle=DiskBandwidthThrottle(), clock=lambda: NOW)
     await nursery.start(cleaner.run)
     return cleaner
 
@@ -277,7 +277,7 @@ async def test_log_closed_during_a_job_is_not_a_failure(clock, cleaner, open_log
 
 
 async def test_stop_waits_for_running_jobs(clock, nursery, open_log):
-    cleaner = LogCleaner(workers=2, compactions=2, throttle=Throttle(), clock=lambda: NOW)
+    cleaner = LogCleaner(workers=2, compactions=2, throttle=DiskBandwidthThrottle(), clock=lambda: NOW)
     ended = trio.Event()
 
     async def run(task_status=trio.TASK_STATUS_IGNORED):
@@ -363,7 +363,7 @@ async def test_run_without_removals_notifies_nobody(clock, cleaner, open_log):
 def stuck():
     """Throttles at which every compaction stands still until `release` is set, or the throttle is stopped."""
 
-    class Stuck(Throttle):
+    class Stuck(DiskBandwidthThrottle):
         def __init__(self):
             super().__init__(1, wait=self._wait_here)
             self.waiting = 0

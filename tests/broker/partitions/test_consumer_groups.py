@@ -9,16 +9,21 @@ from waiting import spin_until
 
 from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.forwarding.errors import NotResponsibleError
-from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.journal import Journal, JournalError
+from liftbridge.broker.forwarding.errors import WrongServerError
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
 from liftbridge.broker.partitions.consumer_groups import ConsumerGroupManager, MemberHeartbeats
-from liftbridge.core.metadata.operations import ChangeGroupCoordinator, CreateStream, JoinGroup, LeaveGroup
-from liftbridge.core.metadata.placement import Placement
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.core.metadata.operations import (
+    ChangeCoordinatorOperation,
+    CreateStreamOperation,
+    JoinGroupOperation,
+    LeaveGroupOperation,
+)
+from liftbridge.core.metadata.placement import ReplicaPlacement
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 SECOND = 10**9
-FOUR = (Placement(("node1",), "node1"),) * 4
+FOUR = (ReplicaPlacement(("node1",), "node1"),) * 4
 
 
 @pytest.fixture
@@ -30,7 +35,7 @@ def data(tmp_path):
 
 @pytest.fixture
 async def controller(data, nursery):
-    controller = await Controller.start(
+    controller = await MetadataController.start(
         data, namespace="test", bootstrap=True, clock=lambda: 1, snapshot_entries=20
     )
     await controller.propose(create("a", partitions=FOUR))
@@ -67,11 +72,11 @@ async def test_each_member_is_removed_after_its_own_timeout(controller, groups, 
     mock_clock.jump(9)
     groups.assignments("g", "c2", epoch)
     await wait_idle(controller)
-    assert [operation for operation in seen if isinstance(operation, LeaveGroup)] == []
+    assert [operation for operation in seen if isinstance(operation, LeaveGroupOperation)] == []
     mock_clock.jump(1)
     await spin_until(lambda: list(controller.state.groups["g"].members) == ["c2"])
-    assert {operation for operation in seen if isinstance(operation, LeaveGroup)} == {
-        LeaveGroup("g", name, members[name].joined, expired=True) for name in ("c1", "c3")
+    assert {operation for operation in seen if isinstance(operation, LeaveGroupOperation)} == {
+        LeaveGroupOperation("g", name, members[name].joined, expired=True) for name in ("c1", "c3")
     }
     mock_clock.jump(8)
     await wait_idle(controller)
@@ -101,26 +106,26 @@ async def test_request_during_other_operations_renews_the_membership(controller,
         await trio.testing.wait_all_tasks_blocked()
         groups.assignments("g", "c1", epoch)
     await controller.propose(create("b", 2))
-    assert [type(operation) for operation in seen] == [CreateStream]
+    assert [type(operation) for operation in seen] == [CreateStreamOperation]
     assert "c1" in controller.state.groups["g"].members
 
 
 async def test_member_being_removed_gets_an_error(controller, groups, mock_clock, monkeypatch):
     epoch = (await groups.join("g", "c1", ["a"])).epoch
     written, go_on = trio.Event(), trio.Event()
-    save = Journal.save
+    save = MetadataJournal.save
 
     def slow(*arguments):
         trio.from_thread.run_sync(written.set)
         trio.from_thread.run(go_on.wait)
         save(*arguments)
 
-    monkeypatch.setattr(Journal, "save", slow)
+    monkeypatch.setattr(MetadataJournal, "save", slow)
     mock_clock.jump(10)
     await written.wait()
     with pytest.raises(MetadataError, match="silent for too long") as caught:
         groups.assignments("g", "c1", epoch)
-    assert caught.value.code is MetadataCode.FAILED_PRECONDITION
+    assert caught.value.code is MetadataErrorCode.FAILED_PRECONDITION
     go_on.set()
     await spin_until(lambda: "g" not in controller.state.groups)
 
@@ -132,7 +137,7 @@ async def test_removal_with_a_lost_answer_is_not_retried(controller, groups, moc
     async def lost(decide):
         tried.append(decide)
         await change(decide)
-        raise MetadataError(MetadataCode.INTERNAL, "the controller is gone")
+        raise MetadataError(MetadataErrorCode.INTERNAL, "the controller is gone")
 
     monkeypatch.setattr(controller, "change", lost)
     mock_clock.jump(10)
@@ -153,7 +158,7 @@ async def test_failed_removal_of_a_member_is_retried(controller, groups, mock_cl
         raise JournalError("the disk is full")
 
     with monkeypatch.context() as patch:
-        patch.setattr(Journal, "save", failing)
+        patch.setattr(MetadataJournal, "save", failing)
         mock_clock.jump(10)
         await spin_until(lambda: len(tried) == 2)
         await wait_idle(controller)
@@ -180,8 +185,8 @@ async def test_suspended_coordinator_removes_no_member_at_once(controller, group
 
 
 async def test_restored_member_gets_a_full_timeout(controller, mock_clock, nursery):
-    await controller.propose(JoinGroup("g", "c1", ("a",), "node1"))
-    await controller.propose(JoinGroup("other", "c1", ("a",), "node2"))
+    await controller.propose(JoinGroupOperation("g", "c1", ("a",), "node1"))
+    await controller.propose(JoinGroupOperation("other", "c1", ("a",), "node2"))
     mock_clock.jump(1000)
     groups = ConsumerGroupManager(controller, GroupsConfig(consumer_timeout=10 * SECOND))
     await nursery.start(groups.run)
@@ -197,19 +202,19 @@ async def test_restored_member_gets_a_full_timeout(controller, mock_clock, nurse
     mock_clock.jump(100)
     await wait_idle(controller)
     assert "other" in controller.state.groups, "another server coordinates it"
-    with pytest.raises(NotResponsibleError, match="not the coordinator") as caught:
+    with pytest.raises(WrongServerError, match="not the coordinator") as caught:
         groups.assignments("other", "c1", 0)
     assert caught.value.server == controller.state.groups["other"].coordinator
 
 
 async def test_member_timeouts_start_when_a_server_becomes_coordinator(controller, groups, mock_clock):
-    await controller.propose(JoinGroup("g", "c1", ("a",), "node2"))
+    await controller.propose(JoinGroupOperation("g", "c1", ("a",), "node2"))
     mock_clock.jump(100)
-    group = await controller.propose(ChangeGroupCoordinator("g", "node1", 0))
+    group = await controller.propose(ChangeCoordinatorOperation("g", "node1", 0))
     mock_clock.jump(9.9)
     await wait_idle(controller)
     groups.assignments("g", "c1", group.epoch)
-    await controller.propose(ChangeGroupCoordinator("g", "node2", group.epoch))
+    await controller.propose(ChangeCoordinatorOperation("g", "node2", group.epoch))
     mock_clock.jump(100)
     await wait_idle(controller)
     assert "g" in controller.state.groups
@@ -219,7 +224,7 @@ async def test_reported_coordinator_is_replaced_once(controller, groups, monkeyp
     monkeypatch.setattr(ConsumerGroupManager, "_brokers", ("node1", "node2", "node3"))
     for name in ("c1", "c2", "c3"):
         await groups.join("g", name, ["a"])
-    await controller.propose(JoinGroup("h", "c", ("a",), "node2"))
+    await controller.propose(JoinGroupOperation("h", "c", ("a",), "node2"))
     group = controller.state.groups["g"]
     await groups.report("g", "c1", "node1", group.epoch)
     assert controller.state.groups["g"] is group
@@ -240,7 +245,7 @@ async def test_other_operations_run_between_joins(controller, groups):
             nursery.start_soon(groups.join, "g", f"c{number}", ["a"])
         await spin_until(lambda: seen)
         await controller.propose(create("b", 2))
-    (place,) = (place for place, operation in enumerate(seen) if isinstance(operation, CreateStream))
+    (place,) = (place for place, operation in enumerate(seen) if isinstance(operation, CreateStreamOperation))
     assert place <= 3
     assert len(seen) == 201
 
@@ -260,10 +265,10 @@ async def test_waiting_joins_are_limited(controller, groups, monkeypatch):
             for number in range(10):
                 nursery.start_soon(join, f"c{number}")
             await trio.testing.wait_all_tasks_blocked()
-            assert codes == [MetadataCode.RESOURCE_EXHAUSTED] * 4
+            assert codes == [MetadataErrorCode.RESOURCE_EXHAUSTED] * 4
             with pytest.raises(MetadataError) as caught:
                 await groups.join("", "c", ["a"])
-            assert caught.value.code is MetadataCode.INVALID_ARGUMENT, "who is refused does not wait"
+            assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT, "who is refused does not wait"
     assert len(controller.state.groups["g"].members) == 6
 
 

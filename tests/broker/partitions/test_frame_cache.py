@@ -8,7 +8,7 @@ import trio.testing
 from calls import create, drain, publish_many, subscribe, take
 from harness import Server
 
-from liftbridge.broker.partitions.frame_cache import LARGE_BYTES, OVERHEAD_BYTES, FrameCache
+from liftbridge.broker.partitions.frame_cache import LARGE_BYTES, OVERHEAD_BYTES, EncodedMessageCache
 
 LOG_VERSION = object()
 
@@ -34,7 +34,7 @@ async def read(cache, log, offset, limit, log_version=LOG_VERSION):
 
 
 async def test_second_reader_gets_the_cached_bytes():
-    cache, log = FrameCache(10_000), Log()
+    cache, log = EncodedMessageCache(10_000), Log()
     first = await read(cache, log, 3, 10)
     second = await read(cache, log, 3, 10)
     assert first == (bytes(range(3, 10)), 10)
@@ -44,7 +44,7 @@ async def test_second_reader_gets_the_cached_bytes():
 
 
 async def test_read_ends_at_the_limit_of_the_reader():
-    cache, log = FrameCache(10_000), Log()
+    cache, log = EncodedMessageCache(10_000), Log()
     await read(cache, log, 0, 20)
     assert (await read(cache, log, 0, 10))[1] == 10
     assert (await read(cache, log, 0, 20))[1] == 20
@@ -52,7 +52,7 @@ async def test_read_ends_at_the_limit_of_the_reader():
 
 
 async def test_short_cached_frames_do_not_fragment_a_replay():
-    cache, log = FrameCache(10_000), Log()
+    cache, log = EncodedMessageCache(10_000), Log()
     await read(cache, log, 0, 10)
     assert (await read(cache, log, 0, 20))[1] == 10, "half of what there is will do"
     assert (await read(cache, log, 0, 21))[1] == 21
@@ -61,7 +61,7 @@ async def test_short_cached_frames_do_not_fragment_a_replay():
 
 
 async def test_large_cached_frame_is_sent_alone():
-    cache = FrameCache(10 * LARGE_BYTES)
+    cache = EncodedMessageCache(10 * LARGE_BYTES)
 
     async def large():
         return bytes(LARGE_BYTES), 5
@@ -74,7 +74,7 @@ async def test_large_cached_frame_is_sent_alone():
 
 
 async def test_another_log_version_shares_no_frames():
-    cache, log = FrameCache(10_000), Log()
+    cache, log = EncodedMessageCache(10_000), Log()
     await read(cache, log, 0, 10)
     await read(cache, log, 0, 10, log_version=object())
     assert len(log.reads) == 2
@@ -82,7 +82,7 @@ async def test_another_log_version_shares_no_frames():
 
 async def test_least_recently_used_frame_is_evicted_first():
     room = 3 * (10 + OVERHEAD_BYTES)
-    cache, log = FrameCache(room), Log()
+    cache, log = EncodedMessageCache(room), Log()
     for offset in (0, 10, 20):
         await read(cache, log, offset, offset + 10)
     await read(cache, log, 0, 10)
@@ -97,21 +97,21 @@ async def test_least_recently_used_frame_is_evicted_first():
 
 
 async def test_frame_larger_than_the_cache_is_not_stored():
-    cache, log = FrameCache(OVERHEAD_BYTES + 9), Log()
+    cache, log = EncodedMessageCache(OVERHEAD_BYTES + 9), Log()
     for _ in range(2):
         await read(cache, log, 0, 10)
     assert (cache.size, len(log.reads)) == (0, 2)
 
 
 async def test_readers_without_cache_read_the_log():
-    cache, log = FrameCache(0), Log()
+    cache, log = EncodedMessageCache(0), Log()
     for _ in range(2):
         await read(cache, log, 0, 10)
     assert (len(log.reads), cache.hits, cache.misses) == (2, 0, 0)
 
 
 async def test_one_reader_reads_the_disk_while_others_wait(nursery):
-    cache, log, results = FrameCache(10_000), Log(), []
+    cache, log, results = EncodedMessageCache(10_000), Log(), []
     log.disk = trio.Event()
 
     async def reader(limit):
@@ -129,7 +129,7 @@ async def test_one_reader_reads_the_disk_while_others_wait(nursery):
 
 @pytest.mark.parametrize("how", ["cancelled", "failed"])
 async def test_failed_read_is_repeated_by_another_reader(nursery, how):
-    cache, log, results = FrameCache(10_000), Log(), []
+    cache, log, results = EncodedMessageCache(10_000), Log(), []
     scope, failure = trio.CancelScope(), trio.Event()
 
     async def fails():

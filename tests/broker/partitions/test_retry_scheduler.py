@@ -5,7 +5,7 @@ from itertools import pairwise
 import pytest
 import trio
 
-from liftbridge.broker.partition_health import Problem, ProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.partitions.retry_scheduler import (
     FIRST_DELAY,
     MAX_CONCURRENT_RETRIES,
@@ -28,7 +28,7 @@ class Failing:
     async def fail(self):
         """Fail, and retry as the task of a replica does. Returns the delay of the first retry."""
         self.broken, began, first = (
-            Problem(ProblemCause.DISK_FULL, "full"),
+            PartitionHealthProblem(PartitionProblemCause.DISK_FULL, "full"),
             trio.current_time(),
             len(self.retries),
         )

@@ -10,8 +10,8 @@ from replicas_support import LIMITS, RECORDS, Cluster
 
 from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.broker.partitions.scrubber import LogScrubber
-from liftbridge.broker.replication.range_comparison import COMPARE_RANGE, RangeComparison
-from liftbridge.log import CleaningStoppedError, Throttle
+from liftbridge.broker.replication.range_comparison import COMPARE_RANGE, ReplicaRangeComparator
+from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle
 
 
 class Compared(Cluster):
@@ -21,7 +21,7 @@ class Compared(Cluster):
         super().__init__(directory)
         self.damaged = []
         self.comparisons = {
-            name: RangeComparison(
+            name: ReplicaRangeComparator(
                 name,
                 lambda key, name=name: self.replicas[name],
                 partial(self.ask, name),
@@ -100,13 +100,19 @@ async def scrub(scrubber):
 async def test_each_segment_is_checked_once_per_interval(cluster):
     replica, clock = cluster.replicas["s0"], partial(float, later())
     cluster.replace_log("s2", 3)
-    scrubber = LogScrubber([replica], cluster.comparisons["s0"], Throttle(), interval=100.0, clock=clock)
+    scrubber = LogScrubber(
+        [replica], cluster.comparisons["s0"], DiskBandwidthThrottle(), interval=100.0, clock=clock
+    )
     await scrub(scrubber)
     assert scrubber.checked_bytes == sum(each.size for each in replica.log.segments.sealed)
     assert len(replica.differences) == 1
     assert "the offsets 3 to 5" in replica.differences[0]
     assert scrubber.differing_offsets == 3
-    await scrub(LogScrubber([replica], cluster.comparisons["s0"], Throttle(), interval=100.0, clock=clock))
+    await scrub(
+        LogScrubber(
+            [replica], cluster.comparisons["s0"], DiskBandwidthThrottle(), interval=100.0, clock=clock
+        )
+    )
     read = scrubber.checked_bytes
     await scrubber._check(replica)
     assert scrubber.checked_bytes == read
@@ -115,14 +121,16 @@ async def test_each_segment_is_checked_once_per_interval(cluster):
 async def test_damage_is_reported(cluster):
     replica = cluster.replicas["s1"]
     cluster.lose("s1", 6)
-    scrubber = LogScrubber([replica], cluster.comparisons["s1"], Throttle(), interval=100.0, clock=later)
+    scrubber = LogScrubber(
+        [replica], cluster.comparisons["s1"], DiskBandwidthThrottle(), interval=100.0, clock=later
+    )
     await scrub(scrubber)
     assert cluster.damaged == [(0, "scrub")]
     assert scrubber.damaged_segments == 1
 
 
 async def test_stop_ends_a_slow_check(cluster, nursery):
-    throttle = Throttle(1)
+    throttle = DiskBandwidthThrottle(1)
     scrubber = LogScrubber(
         [cluster.replicas["s0"]], cluster.comparisons["s0"], throttle, interval=100.0, clock=later
     )

@@ -7,7 +7,7 @@ import trio
 from peers_support import Node, greet, linked, net, own, stranger
 
 from liftbridge.broker.peers.call_pipe import SERVICE
-from liftbridge.broker.peers.model import LinkPurpose
+from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.client._connections.connection import open_connection
 from liftbridge.client.errors import ResourceExhaustedError, RpcError, StatusCode
 from liftbridge.client.options import Options
@@ -58,15 +58,15 @@ async def test_client_policy_does_not_apply_to_links():
 async def test_link_gives_no_access_to_the_api():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, pipe):
             connection = pipe._connection
             assert await connection.unary("FetchMetadata", b"", 5) == b""
-            await greet(messages, LinkPurpose.CONTROL, own(1), node)
+            await greet(messages, PeerLinkKind.CONTROL, own(1), node)
             while not node.peers.linked:
                 await trio.sleep(0.01)
             with pytest.raises(RpcError, match="only for other servers of the cluster"):
                 await connection.unary("FetchMetadata", b"", 5)
-            with await connection.call(f"/{SERVICE}/{LinkPurpose.CONTROL.value}") as call:
+            with await connection.call(f"/{SERVICE}/{PeerLinkKind.CONTROL.value}") as call:
                 await call.send(message_frame(b""))
 
 
@@ -83,7 +83,7 @@ async def test_links_are_not_counted_among_the_connections_of_clients():
 async def test_links_connect_at_the_client_connection_limit():
     async with net() as made:
         node = await made.add(Node(own(2), limits=RpcLimits(max_connections=1)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL):  # takes the place, and is no link
+        async with stranger(node, PeerLinkKind.CONTROL):  # takes the place, and is no link
             other = await made.add(Node(own(1)))
             await linked(other, node)
             with pytest.raises(ResourceExhaustedError, match=r"limits\.connections allows no more"):
@@ -95,7 +95,7 @@ async def test_reserved_connections_for_links_are_limited_in_number_and_time(mon
     monkeypatch.setattr(rpc_server, "_RESERVED_SECONDS", 0.2)
     async with net() as made:
         node = await made.add(Node(own(2), limits=RpcLimits(max_connections=1)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL):
+        async with stranger(node, PeerLinkKind.CONTROL):
             streams = [await trio.open_tcp_stream(*node.address) for _ in range(3)]
             with trio.fail_after(5):
                 for stream in streams:
@@ -110,8 +110,8 @@ async def test_reserved_connections_for_links_are_limited_in_number_and_time(mon
 async def test_link_memory_does_not_count_against_clients():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
-            await greet(messages, LinkPurpose.CONTROL, own(1), node)
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, pipe):
+            await greet(messages, PeerLinkKind.CONTROL, own(1), node)
             while not node.peers.linked:
                 await trio.sleep(0.01)
             await pipe.send(b"\0\0\0\xff\xff" + bytes(1000))  # the rest never comes

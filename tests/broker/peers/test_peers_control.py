@@ -11,11 +11,11 @@ from peers_support import Node, append, greet, linked, net, own, stranger, timeo
 from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
 from liftbridge.broker.peers import LinkError, RequestDeclinedError, link_limits
 from liftbridge.broker.peers.control import _REQUEST, _REQUEST_HEAD
-from liftbridge.broker.peers.model import LinkPurpose
+from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.broker.peers.priority_queues import MessagePriority
-from liftbridge.broker.timeouts import Timeouts
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.raft import SnapshotChunk, SnapshotMeta, encode_message
-from liftbridge.core.raft.messages import Members
+from liftbridge.core.raft.messages import RaftMembership
 from liftbridge.protocol.grpc_messages import message_frame
 
 
@@ -94,7 +94,7 @@ async def test_a_full_queue_drops_and_counts():
 async def test_a_heartbeat_overtakes_a_snapshot():
     async with net() as made:
         one, other = await two(made)
-        meta = SnapshotMeta(5, 1, Members(frozenset({1})))
+        meta = SnapshotMeta(5, 1, RaftMembership(frozenset({1})))
         one.peers.send(SnapshotChunk(1, 2, 1, 5, 1, meta, 0, 3_000_000, 1, bytes(3_000_000)))
         one.peers.send(append(one, other, 7))
         await other.until(lambda: len(other.delivered) == 2)
@@ -231,8 +231,8 @@ async def test_server_with_too_many_requests_gets_an_error(monkeypatch):
             await trio.sleep_forever()
 
         node.answer = never
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
-            await greet(messages, LinkPurpose.CONTROL, own(1), node)
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, pipe):
+            await greet(messages, PeerLinkKind.CONTROL, own(1), node)
             monkeypatch.setattr(link_limits, "MAX_UNANSWERED", 2)
             for number in (1, 2, 3):
                 question = b"\x02" + number.to_bytes(8, "little") + b"\x01k"
@@ -272,8 +272,8 @@ HEAD = (1).to_bytes(8, "little")
 async def test_invalid_message_ends_only_its_link(piece, words):
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
-            await greet(messages, LinkPurpose.CONTROL, own(1), node)
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, pipe):
+            await greet(messages, PeerLinkKind.CONTROL, own(1), node)
             await pipe.send(message_frame(piece))
             with pytest.raises(LinkError, match=words):
                 while True:
@@ -287,8 +287,8 @@ async def test_invalid_message_ends_only_its_link(piece, words):
 async def test_node_cannot_send_for_another_node(source, target):
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
-            await greet(messages, LinkPurpose.CONTROL, own(1), node)
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, pipe):
+            await greet(messages, PeerLinkKind.CONTROL, own(1), node)
             false = timeout_now(Node(own(source)), Node(own(target)))
             await pipe.send(message_frame(b"\x80\x01" + encode_message(false)))
             with pytest.raises(LinkError, match=f"node {source} to {target}"):
@@ -301,8 +301,8 @@ async def test_duplicate_request_number_ends_the_link():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
         node.answer = lambda *_: trio.sleep_forever()
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
-            await greet(messages, LinkPurpose.CONTROL, own(1), node)
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, pipe):
+            await greet(messages, PeerLinkKind.CONTROL, own(1), node)
             await pipe.send(2 * message_frame(b"\x81\x02" + HEAD + b"\x01k"))
             with pytest.raises(LinkError, match="asked twice"):
                 while True:
@@ -326,8 +326,8 @@ async def test_request_read_after_the_link_closed_is_ignored():
 async def test_unexpected_response_is_ignored():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
-            await greet(messages, LinkPurpose.CONTROL, own(1), node)
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, pipe):
+            await greet(messages, PeerLinkKind.CONTROL, own(1), node)
             await pipe.send(
                 message_frame(b"\x81\x03" + HEAD)
                 + message_frame(b"\x81\x05" + HEAD)
@@ -340,9 +340,9 @@ async def test_silent_server_loses_its_link(monkeypatch):
     """The connection stays open, but nothing arrives: it is half-open, or the process is suspended."""
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
     async with net() as made:
-        node = await made.add(Node(own(2), timeouts=Timeouts(session=0.6)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
-            await greet(messages, LinkPurpose.CONTROL, own(1), node)
+        node = await made.add(Node(own(2), timeouts=FailureDetectionTimeouts(session=0.6)), dials=False)
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
+            await greet(messages, PeerLinkKind.CONTROL, own(1), node)
             with pytest.raises(LinkError, match=r"nothing has come for 0\.3 seconds"):
                 while True:
                     await messages.receive_one()
@@ -351,7 +351,7 @@ async def test_silent_server_loses_its_link(monkeypatch):
 async def test_idle_link_stays_open(monkeypatch):
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
     async with net() as made:
-        one, other = await two(made, timeouts=Timeouts(session=0.6))
+        one, other = await two(made, timeouts=FailureDetectionTimeouts(session=0.6))
         links = one.peers._links.control(2), other.peers._links.control(1)
         await trio.sleep(1)
         assert links == (one.peers._links.control(2), other.peers._links.control(1))
@@ -386,8 +386,8 @@ async def test_links_of_one_server_are_limited():
 
 
 async def _stay(node, who, number, task_status):
-    async with stranger(node, LinkPurpose.CONTROL) as (messages, pipe):
-        await greet(messages, LinkPurpose.CONTROL, who, node)
+    async with stranger(node, PeerLinkKind.CONTROL) as (messages, pipe):
+        await greet(messages, PeerLinkKind.CONTROL, who, node)
         task_status.started()
         while True:
             try:
@@ -405,7 +405,7 @@ async def test_total_number_of_links_is_limited(monkeypatch):
             for number in (1, 2):
                 await nursery.start(_stay, node, own(number), number)
             await wait_idle()
-            async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
+            async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
                 with pytest.raises(LinkError, match="of at most 2"):
-                    await greet(messages, LinkPurpose.CONTROL, own(3), node)
+                    await greet(messages, PeerLinkKind.CONTROL, own(3), node)
             nursery.cancel_scope.cancel()

@@ -25,10 +25,15 @@ from peers_support import (
 
 from liftbridge.broker.peers import LinkError, link_limits
 from liftbridge.broker.peers.data import LinkToLeader
-from liftbridge.broker.peers.model import LinkPurpose
-from liftbridge.broker.timeouts import Timeouts
+from liftbridge.broker.peers.model import PeerLinkKind
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.replication.codec import FollowerCodec
-from liftbridge.core.replication.messages import NEVER, FenceReason, FetchAccepted, FetchFenced
+from liftbridge.core.replication.messages import (
+    NEVER,
+    FenceReason,
+    FetchAcceptedResponse,
+    FetchFencedResponse,
+)
 from liftbridge.protocol.grpc_messages import message_frame
 
 
@@ -145,7 +150,7 @@ async def test_thousands_of_partitions_get_answers():
         while len(stated) < len(keys):
             stated.update(await lead.receive())
         for key in keys:
-            lead.send(key, FetchAccepted(4, 1, 7))
+            lead.send(key, FetchAcceptedResponse(4, 1, 7))
         come = []
         while len(come) < len(keys):
             come += await follow.receive()
@@ -155,13 +160,13 @@ async def test_thousands_of_partitions_get_answers():
 async def test_newest_answer_is_sent_before_data():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
-        lead.send(KEY, FetchFenced(4, 1, FenceReason.NOT_LEADING))
-        lead.send(KEY, FetchAccepted(4, 2, 5))
+        lead.send(KEY, FetchFencedResponse(4, 1, FenceReason.NOT_LEADING))
+        lead.send(KEY, FetchAcceptedResponse(4, 2, 5))
         await lead.send_data(KEY, data(2, 0, 10), bytes(10))
         come = []
         while len(come) < 2:
             come += await follow.receive()
-        assert come == [(KEY, FetchAccepted(4, 2, 5), b""), (KEY, data(2, 0, 10), bytes(10))]
+        assert come == [(KEY, FetchAcceptedResponse(4, 2, 5), b""), (KEY, data(2, 0, 10), bytes(10))]
 
 
 async def test_newer_high_watermark_replaces_a_queued_one():
@@ -222,7 +227,10 @@ async def test_slow_follower_holds_at_most_its_window_and_one_batch(monkeypatch)
 
 async def test_link_stays_open_while_the_follower_is_busy(monkeypatch):
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
-    async with pair(timeouts=Timeouts(session=1)) as (follow, lead, _, _), trio.open_nursery() as nursery:
+    async with (
+        pair(timeouts=FailureDetectionTimeouts(session=1)) as (follow, lead, _, _),
+        trio.open_nursery() as nursery,
+    ):
         await declare(follow, lead)
         lead.turns.offer(KEY)
         nursery.start_soon(_keep_sending, lead, 1_000_000, 50)
@@ -292,7 +300,7 @@ async def test_data_of_a_forgotten_partition_is_dropped_and_credited():
         assert follow._inbox == []
         assert lead.turns.credit == window
         assert lead.turns.next() is None
-        lead.send(KEY, FetchAccepted(4, 1, 0))
+        lead.send(KEY, FetchAcceptedResponse(4, 1, 0))
         await lead.send_data(KEY, data(1, 2, 300), bytes(300))
         assert lead.turns.credit == window + 300  # what the caller then takes off again
 
@@ -318,7 +326,7 @@ async def test_forgetting_many_partitions_takes_linear_time(monkeypatch):
         heard = 0
         while heard < len(keys):
             for key, _ in await lead.receive():
-                lead.send(key, FetchAccepted(4, 1, 0))
+                lead.send(key, FetchAcceptedResponse(4, 1, 0))
                 heard += 1
         while len(follow._inbox) < len(keys):
             await trio.sleep(0.01)
@@ -334,7 +342,7 @@ async def test_forgotten_partition_is_removed_from_the_send_queue():
     async with pair() as (follow, lead, _, _):
         await declare(follow, lead)
         lead.turns.offer(KEY)
-        lead.send(KEY, FetchAccepted(4, 1, 9))
+        lead.send(KEY, FetchAcceptedResponse(4, 1, 9))
         lead.forget(KEY)
         assert lead.turns.next() is None
         await wait_idle()
@@ -513,9 +521,9 @@ async def test_oversized_window_is_refused(window):
     async with net() as made:
         leader = await made.add(Node(own(2)), dials=False)
         assert Ends(leader, leader)
-        async with stranger(leader, LinkPurpose.DATA) as (messages, _):
+        async with stranger(leader, PeerLinkKind.DATA) as (messages, _):
             with pytest.raises(LinkError, match="a window of"):
-                await greet(messages, LinkPurpose.DATA, own(1), leader, window=window)
+                await greet(messages, PeerLinkKind.DATA, own(1), leader, window=window)
 
 
 async def test_invalid_fetch_positions_end_only_the_link():
@@ -525,8 +533,8 @@ async def test_invalid_fetch_positions_end_only_the_link():
             await made.add(Node(own(2)), dials=False),
         )
         ends = Ends(follower, leader)
-        async with stranger(leader, LinkPurpose.DATA) as (messages, pipe):
-            await greet(messages, LinkPurpose.DATA, own(3), leader)
+        async with stranger(leader, PeerLinkKind.DATA) as (messages, pipe):
+            await greet(messages, PeerLinkKind.DATA, own(3), leader)
             await pipe.send(message_frame(FollowerCodec("s3").fetch(KEY, fetch("s3")) + b"\xff"))
             with pytest.raises(LinkError, match="kind 255"):
                 while True:

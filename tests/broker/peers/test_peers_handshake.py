@@ -11,11 +11,11 @@ from peers_support import CLUSTER, HOST, SECRET, Ends, Node, greet, linked, net,
 
 from liftbridge.broker.peers import HandshakeError, LinkError, LinkRefusalReason, link_limits
 from liftbridge.broker.peers.handshake import LinkHandshake, check_certificate
-from liftbridge.broker.peers.model import LinkPurpose
+from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
-LINKS = [LinkPurpose.CONTROL, LinkPurpose.DATA]
+LINKS = [PeerLinkKind.CONTROL, PeerLinkKind.DATA]
 
 
 @pytest.mark.parametrize("secret", [SECRET, b""])
@@ -30,9 +30,9 @@ async def test_servers_with_the_same_secret_are_linked(secret):
 @pytest.mark.parametrize("purpose", LINKS)
 async def test_servers_with_different_secrets_are_not_linked(secrets, purpose, caplog):
     async with net() as made:
-        one = await made.add(Node(own(1), secret=secrets[0]), dials=purpose is LinkPurpose.CONTROL)
+        one = await made.add(Node(own(1), secret=secrets[0]), dials=purpose is PeerLinkKind.CONTROL)
         other = await made.add(Node(own(2), secret=secrets[1]), dials=False)
-        if purpose is LinkPurpose.DATA:
+        if purpose is PeerLinkKind.DATA:
             made.nursery.start_soon(Ends(one, other).run)
         await refused(other, LinkRefusalReason.SECRET)
         assert other.peers.linked == one.peers.linked == ()
@@ -84,10 +84,10 @@ def _forgive(monkeypatch):
 async def test_replayed_proof_is_refused():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
             recorded = _Recorder(messages)
-            await greet(recorded, LinkPurpose.CONTROL, own(1), node)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, _pipe):
+            await greet(recorded, PeerLinkKind.CONTROL, own(1), node)
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, _pipe):
             for message in recorded.sent:
                 await messages.send_one(message)
             with pytest.raises(LinkError, match="secret"):
@@ -113,9 +113,9 @@ async def test_proof_for_another_kind_of_link_is_refused():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
         node.peers.lead(_nothing)
-        async with stranger(node, LinkPurpose.DATA) as (messages, _):
+        async with stranger(node, PeerLinkKind.DATA) as (messages, _):
             with pytest.raises(LinkError, match="secret"):
-                await greet(messages, LinkPurpose.CONTROL, own(1), node)
+                await greet(messages, PeerLinkKind.CONTROL, own(1), node)
 
 
 async def _nothing(link):
@@ -125,10 +125,10 @@ async def _nothing(link):
 async def test_server_with_wrong_secret_receives_no_proof():
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
             recorded = _Received(messages)
             with pytest.raises(LinkError):
-                await greet(recorded, LinkPurpose.CONTROL, own(1), node, b"guessed")
+                await greet(recorded, PeerLinkKind.CONTROL, own(1), node, b"guessed")
         (challenge,) = recorded.received
         assert internal_pb2.PeerChallenge.FromString(challenge).nonce
 
@@ -148,10 +148,10 @@ class _Received:
 @pytest.mark.parametrize("purpose", LINKS)
 async def test_server_of_another_cluster_is_not_linked(purpose, caplog):
     async with net() as made:
-        one = await made.add(Node(own(1)), dials=purpose is LinkPurpose.CONTROL)
+        one = await made.add(Node(own(1)), dials=purpose is PeerLinkKind.CONTROL)
         other = await made.add(Node(own(2, cluster_id=uuid.UUID(int=8))), dials=False)
         ends = Ends(one, other)
-        if purpose is LinkPurpose.DATA:
+        if purpose is PeerLinkKind.DATA:
             made.nursery.start_soon(ends.run)
         await refused(one, LinkRefusalReason.CLUSTER)
         async with stranger(other, purpose) as (messages, _):
@@ -219,16 +219,16 @@ async def test_duplicate_server_id_is_refused_while_the_first_is_linked(twin):
         node = await made.add(Node(own(2)), dials=False)
         first = await made.add(Node(own(1)), dials=True)
         await linked(first, node)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
             assert await first.peers.ask(2, "ping", b"") == b""
             with pytest.raises(LinkError, match="two running processes"):
-                await greet(messages, LinkPurpose.CONTROL, twin, node)
+                await greet(messages, PeerLinkKind.CONTROL, twin, node)
         assert node.peers.refusals[LinkRefusalReason.DUPLICATE] == 1
         made.stop(first)
         while node.peers.linked:
             await trio.sleep(0.01)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
-            await greet(messages, LinkPurpose.CONTROL, twin, node)
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
+            await greet(messages, PeerLinkKind.CONTROL, twin, node)
             while not node.peers.linked:
                 await trio.sleep(0.01)
 
@@ -249,7 +249,7 @@ async def test_server_at_the_address_of_another_is_not_linked():
         other = await made.add(Node(own(3)), dials=False, known=False)
         node.map.servers["s2"] = (2, [other.address])
         await refused(node, LinkRefusalReason.SERVER)
-        async with stranger(other, LinkPurpose.CONTROL) as (messages, _):
+        async with stranger(other, PeerLinkKind.CONTROL) as (messages, _):
             await _hello(messages, wanted="s2")
             with pytest.raises(LinkError, match="this is server s3"):
                 await _prove(messages)
@@ -273,7 +273,7 @@ async def _hello(messages, **changes):
 
 
 async def _prove(messages):
-    greeting = LinkHandshake(messages, LinkPurpose.CONTROL, own(1), SECRET)
+    greeting = LinkHandshake(messages, PeerLinkKind.CONTROL, own(1), SECRET)
     greeting._bind(messages.hello, await messages.receive_one())
     await greeting._prove(b"connects")
     await messages.receive_one()
@@ -295,7 +295,7 @@ async def _prove(messages):
 async def test_invalid_handshake_is_refused(changes, reason):
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
             await _hello(messages, **changes)
             with pytest.raises(LinkError):
                 await messages.receive_one()
@@ -312,7 +312,7 @@ async def test_garbage_ends_only_its_call():
             b"\xff" * 100,
             message_frame(bytes(link_limits.MAX_PIECE + 2)),
         ):
-            async with stranger(node, LinkPurpose.CONTROL) as (_, pipe):
+            async with stranger(node, PeerLinkKind.CONTROL) as (_, pipe):
                 await pipe.send(garbage)
                 with pytest.raises(LinkError):
                     await pipe.receive()
@@ -324,10 +324,10 @@ async def test_wait_for_a_silent_client_ends(monkeypatch):
     monkeypatch.setattr(link_limits, "HANDSHAKE_SECONDS", 0.1)
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, _):
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
             with pytest.raises(LinkError, match="no handshake within"):
                 await messages.receive_one()
-        async with stranger(node, LinkPurpose.CONTROL) as (messages, _pipe):
+        async with stranger(node, PeerLinkKind.CONTROL) as (messages, _pipe):
             await _hello(messages)
             await messages.receive_one()
             with pytest.raises(LinkError, match="no handshake within"):
@@ -340,13 +340,13 @@ async def test_number_of_concurrent_handshakes_is_limited(monkeypatch, bound):
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
         async with (
-            stranger(node, LinkPurpose.CONTROL) as (first, _),
-            stranger(node, LinkPurpose.CONTROL) as (second, _),
+            stranger(node, PeerLinkKind.CONTROL) as (first, _),
+            stranger(node, PeerLinkKind.CONTROL) as (second, _),
         ):
             for messages in (first, second):
                 await _hello(messages)
                 await messages.receive_one()
-            async with stranger(node, LinkPurpose.CONTROL) as (third, _):
+            async with stranger(node, PeerLinkKind.CONTROL) as (third, _):
                 with pytest.raises(LinkError, match="2 handshakes are in progress"):
                     await third.receive_one()
         assert node.peers.refusals[LinkRefusalReason.TOO_MANY] == 1

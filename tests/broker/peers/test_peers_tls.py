@@ -27,7 +27,7 @@ from peers_support import (
 )
 
 from liftbridge.broker.peers import LinkError, LinkRefusalReason
-from liftbridge.broker.peers.model import LinkPurpose
+from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.net import poller
 
 KEY = (uuid.UUID(int=11), 0)
@@ -126,7 +126,7 @@ async def test_tls_without_client_certificates_uses_the_secret(authority):
         assert node.peers.linked == ()
 
 
-@pytest.mark.parametrize("purpose", [LinkPurpose.CONTROL, LinkPurpose.DATA])
+@pytest.mark.parametrize("purpose", [PeerLinkKind.CONTROL, PeerLinkKind.DATA])
 async def test_client_certificate_opens_no_link(authority, purpose):
     """It has the same CA, but does not name the host of a server."""
     async with net() as made:

@@ -3,11 +3,11 @@
 import pytest
 import trio
 
-from liftbridge.broker.quotas.buckets import RECENT_SECONDS, Quota
+from liftbridge.broker.quotas.buckets import RECENT_SECONDS, TokenBucketQuota
 
 
 async def test_unused_quota_counts_for_one_second(autojump_clock):
-    quota = Quota("q", 100)
+    quota = TokenBucketQuota("q", 100)
     quota.charge("ann", 1)
     await trio.sleep(3600)
     began = trio.current_time()
@@ -20,7 +20,7 @@ async def test_unused_quota_counts_for_one_second(autojump_clock):
 
 
 async def test_amount_above_the_quota_passes_and_the_next_one_waits(autojump_clock):
-    quota, began = Quota("q", 100), trio.current_time()
+    quota, began = TokenBucketQuota("q", 100), trio.current_time()
     assert quota.take_at_once("ann", 1000)
     assert not quota.take_at_once("ann", 1)
     with trio.move_on_after(5):
@@ -30,7 +30,7 @@ async def test_amount_above_the_quota_passes_and_the_next_one_waits(autojump_clo
 
 
 async def test_senders_take_turns_and_keep_their_order(autojump_clock):
-    quota, passed = Quota("q", 1), []
+    quota, passed = TokenBucketQuota("q", 1), []
     quota.charge("orders", 2)
 
     async def take(name):
@@ -45,7 +45,7 @@ async def test_senders_take_turns_and_keep_their_order(autojump_clock):
 
 
 async def test_idle_owners_are_forgotten_but_not_their_debts(autojump_clock):
-    quota = Quota("q", 1)
+    quota = TokenBucketQuota("q", 1)
     quota.charge("ann", 1)
     quota.charge("bob", 100)
     await trio.sleep(RECENT_SECONDS)

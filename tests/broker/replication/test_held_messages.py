@@ -14,10 +14,10 @@ from harness import Nats
 
 from liftbridge._log import BatchBuilder
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.replication import held_messages as succession
-from liftbridge.broker.replication.held_messages import JOIN, TAKE, HandoverBuffer
-from liftbridge.broker.timeouts import Timeouts
+from liftbridge.broker.replication.held_messages import JOIN, TAKE, LeaderHandoverBuffer
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.operation_format import OperationError
 from liftbridge.native._wire import PartitionSink
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
@@ -32,8 +32,8 @@ class Broker:
 
     def __init__(self, controller, connection):
         self.connection = connection
-        self.succession = HandoverBuffer(
-            controller, connection, connection, self._ask, lambda _: True, Timeouts(60)
+        self.succession = LeaderHandoverBuffer(
+            controller, connection, connection, self._ask, lambda _: True, FailureDetectionTimeouts(60)
         )
         self.other = None
 
@@ -65,7 +65,7 @@ class Broker:
 async def two(tmp_path):
     """Two brokers on one NATS server."""
     data = DataDirectory.open(tmp_path / "data", "a")
-    controller = await Controller.start(data, namespace="ns", bootstrap=True, clock=time.time_ns)
+    controller = await MetadataController.start(data, namespace="ns", bootstrap=True, clock=time.time_ns)
     with Nats(tmp_path / "nats") as nats:
         async with BRIDGE.opened(), trio.open_nursery() as nursery:
             brokers = []
@@ -154,7 +154,7 @@ async def test_stop_waits_until_the_messages_are_taken(tmp_path):
 
 async def test_unrequested_messages_are_dropped(tmp_path, caplog):
     async with two(tmp_path) as (old, new):
-        old.succession.timeouts = Timeouts(session=0.015)
+        old.succession.timeouts = FailureDetectionTimeouts(session=0.015)
         sink, sid = await old.subscribe("orders", "g")
         await new.connection.send(b"PUB orders 1\r\n7\r\n")
         await new.connection.flush()

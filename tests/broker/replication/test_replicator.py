@@ -14,11 +14,16 @@ from peers_support import KEY, STREAM, Net, Node, fetch, net, own, wait_idle
 from liftbridge._log import BatchBuilder
 from liftbridge.broker.peers import LinkToLeader, link_limits
 from liftbridge.broker.replication import followers
-from liftbridge.broker.replication.replicator import Replicator
-from liftbridge.core.metadata.model import Guarantees, Partition
+from liftbridge.broker.replication.replicator import PartitionReplicator
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.replication.lease import Lease
-from liftbridge.core.replication.messages import Data, FenceReason, FetchAccepted, FetchFenced
+from liftbridge.core.replication.lease import PartitionLeaderLease
+from liftbridge.core.replication.messages import (
+    FenceReason,
+    FetchAcceptedResponse,
+    FetchFencedResponse,
+    ReplicationDataMessage,
+)
 from liftbridge.log import Log, LogOptions
 
 EPOCH = 4
@@ -29,10 +34,10 @@ class Led:
 
     def __init__(self, directory, number: int, *followers: str) -> None:
         replicas = ("s2", *followers)
-        self.model = Partition(
+        self.model = PartitionRecord(
             id=number, replicas=replicas, isr=replicas, leader="s2", leader_epoch=EPOCH, epoch=EPOCH
         )
-        self.stream = SimpleNamespace(stream_id=STREAM, guarantees=Guarantees())
+        self.stream = SimpleNamespace(stream_id=STREAM, guarantees=DurabilitySettings())
         self.log = Log.open(directory / str(number), stream_id=STREAM, partition=number, options=LogOptions())
         self.log.writer.begin_epoch(EPOCH)
         self.high_watermark = -1
@@ -59,13 +64,16 @@ async def follow(made: Net, follower: Node, leader: Node) -> LinkToLeader:
 
 
 @asynccontextmanager
-async def replicating() -> AsyncIterator[tuple[Replicator, LinkToLeader]]:
+async def replicating() -> AsyncIterator[tuple[PartitionReplicator, LinkToLeader]]:
     """The leader's replicator, and the follower's link to it."""
     async with net() as made:
         follower = await made.add(Node(own(1)), dials=False)
         leader = await made.add(Node(own(2)), dials=False)
-        replicator = Replicator(
-            SimpleNamespace(broker="s2", state=ClusterState()), leader.peers, Lease(2.0), max_lag=10.0
+        replicator = PartitionReplicator(
+            SimpleNamespace(broker="s2", state=ClusterState()),
+            leader.peers,
+            PartitionLeaderLease(2.0),
+            max_lag=10.0,
         )
         await made.nursery.start(replicator.run)
         yield replicator, await follow(made, follower, leader)
@@ -82,7 +90,7 @@ async def test_early_follower_is_answered_when_the_leader_takes_over(tmp_path):
         assert KEY not in answers, "it does not lead there yet"
 
         replicator.lead(Led(tmp_path, 0, "s1"))
-        assert isinstance((await answered(link, KEY))[KEY], FetchAccepted)
+        assert isinstance((await answered(link, KEY))[KEY], FetchAcceptedResponse)
 
 
 async def test_follower_begins_again_when_the_log_is_opened_again_in_the_same_epoch(tmp_path):
@@ -91,12 +99,12 @@ async def test_follower_begins_again_when_the_log_is_opened_again_in_the_same_ep
         led = Led(tmp_path, 0, "s1")
         paused = replicator.lead(led)
         link.send(KEY, fetch("s1", leader_epoch=EPOCH))
-        assert isinstance((await answered(link, KEY))[KEY], FetchAccepted)
+        assert isinstance((await answered(link, KEY))[KEY], FetchAcceptedResponse)
 
         paused.end()
         replicator.lead(led)
         answer = (await answered(link, KEY))[KEY]
-        assert isinstance(answer, FetchFenced)
+        assert isinstance(answer, FetchFencedResponse)
         assert answer.reason is FenceReason.OLD_SESSION
 
 
@@ -156,7 +164,11 @@ async def test_followers_get_the_high_watermark_when_a_replica_leaves_the_isr(tm
         while True:
             for where, message, payload in await link.receive():
                 link.dealt_with(len(payload))
-                if where == KEY and isinstance(message, Data) and message.high_watermark == 0:
+                if (
+                    where == KEY
+                    and isinstance(message, ReplicationDataMessage)
+                    and message.high_watermark == 0
+                ):
                     return
 
 
@@ -168,7 +180,7 @@ async def test_high_watermark_goes_with_the_next_batch_and_the_last_one_alone(tm
         leading = replicator.lead(led)
         link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH))
         await answered(link, KEY)
-        come: list[Data] = []
+        come: list[ReplicationDataMessage] = []
 
         async def replicate(offset: int) -> None:
             with replicator._peers.read_cycle:
@@ -235,6 +247,6 @@ async def answered(link: LinkToLeader, key: tuple[uuid.UUID, int]) -> dict[tuple
     while key not in answers:
         for where, message, payload in await link.receive():
             link.dealt_with(len(payload))
-            if not isinstance(message, Data):
+            if not isinstance(message, ReplicationDataMessage):
                 answers.setdefault(where, message)
     return answers

@@ -17,7 +17,7 @@ from harness import Server, freeze
 from secured import Files
 
 from liftbridge.admin import context_file
-from liftbridge.admin.context_file import SavedContexts
+from liftbridge.admin.context_file import SavedConnectionContexts
 from liftbridge.admin.errors import CommandError
 
 TALKING = [
@@ -322,7 +322,7 @@ def test_commands_need_no_home_directory(tmp_path, monkeypatch):
     monkeypatch.setattr(Path, "home", Mock(side_effect=RuntimeError("no home")))
     assert context_file.load(context_file.path({})).contexts == {}
     with pytest.raises(CommandError, match="set XDG_CONFIG_HOME"):
-        context_file.save(context_file.path({}), SavedContexts())
+        context_file.save(context_file.path({}), SavedConnectionContexts())
 
 
 def test_unreadable_contexts_are_an_error_only_in_the_own_home(tmp_path, monkeypatch):

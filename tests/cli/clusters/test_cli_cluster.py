@@ -10,7 +10,7 @@ from cli_support import NOBODY, cli, on_terminal, started
 from servers import Servers, described, until, values
 
 from liftbridge import __version__
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.move_file import read_moves
 from liftbridge.proto import api_pb2
 
@@ -196,7 +196,7 @@ def test_invalid_moves_are_rejected(line, tmp_path):
     file.write_bytes(b'{"stream": "x", "partition": 0, "replicas": ["a"]}\n\n' + line)
     with pytest.raises(CommandError, match="line 3: this is not a valid move; a line is") as refused:
         read_moves(str(file))
-    assert refused.value.status is Exit.USAGE
+    assert refused.value.status is ExitStatus.USAGE
 
 
 @pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])

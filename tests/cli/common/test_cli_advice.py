@@ -13,7 +13,7 @@ from secured import locked_pair
 
 import liftbridge
 import liftbridge.client as lc
-from liftbridge.admin.errors import Exit, explain
+from liftbridge.admin.errors import ExitStatus, explain
 from liftbridge.cli import main
 from liftbridge.cli.commands import COMMANDS
 from liftbridge.client._connections.routing import NoLeaderError
@@ -111,7 +111,7 @@ def test_key_with_a_pass_phrase_is_named(tmp_path):
         timeout=60,
         check=False,
     )
-    assert done.returncode == Exit.USAGE
+    assert done.returncode == ExitStatus.USAGE
     assert f"the key in {key} has a pass phrase" in done.stderr
 
 

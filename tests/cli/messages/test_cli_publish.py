@@ -328,6 +328,7 @@ def test_invalid_json_message_is_rejected(shared, stubs, line, text):
     ("arguments", "text"),
     [
         (("s", "x", "--partition", "1"), "--partition goes with --stream"),
+        (("s", "x", "--expected-offset", "0"), "--expected-offset goes with --stream"),
         (("s", "x", "--partitioner", "key"), "--partitioner goes with --stream"),
         (("s", "x", "--file", "f"), "VALUE"),
         (("s", "--stream", "--expected-offset", "1"), "one message"),

@@ -13,7 +13,7 @@ from cli_support import NOBODY, cli
 from s3_server import KEY_ID, S3, SECRET, TOKEN, error
 from werkzeug.wrappers import Response
 
-from liftbridge.backup.objects.store import ObjectStore, StorageAddress, StoreError
+from liftbridge.backup.objects.store import ObjectStore, ObjectStoreError, StorageAddress
 from liftbridge.tables import TableError, table
 
 URL = "s3://bucket/nothing"
@@ -123,7 +123,7 @@ def test_no_traceback_of_a_program_has_a_secret(s3):
 def test_storage_without_bulk_deletion_can_be_used(s3, monkeypatch):
     s3.gate = lambda request, answer: error(403, "AccessDenied") if request.method == "POST" else answer()
     s3.put(URL, "name", b"")
-    with pytest.raises(StoreError, match="AWS_DISABLE_BULK_DELETE=true"):
+    with pytest.raises(ObjectStoreError, match="AWS_DISABLE_BULK_DELETE=true"):
         ObjectStore(StorageAddress.of(URL)).delete(["name"])
     monkeypatch.setenv("AWS_DISABLE_BULK_DELETE", "true")
     ObjectStore(StorageAddress.of(URL)).delete(["name"])
@@ -133,7 +133,7 @@ def test_storage_without_bulk_deletion_can_be_used(s3, monkeypatch):
 def test_deletion_of_one_object_may_be_denied(s3):
     denied = "<Error><Key>nothing/name</Key><Code>AccessDenied</Code><Message>no</Message></Error>"
     s3.gate = lambda request, _: Response(f"<DeleteResult>{denied}</DeleteResult>")
-    with pytest.raises(StoreError, match="AccessDenied; allow that"):
+    with pytest.raises(ObjectStoreError, match="AccessDenied; allow that"):
         ObjectStore(StorageAddress.of(URL)).delete(["name"])
 
 

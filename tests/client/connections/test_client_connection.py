@@ -42,7 +42,7 @@ class Peer:
         with contextlib.suppress(OSError):
             self._socket, _ = self._listener.accept()
             self._socket.sendall(http2.settings({}))
-            reader = http2.FrameReader(1 << 20)
+            reader = http2.Http2FrameParser(1 << 20)
             left = len(http2.PREFACE)
             while data := self._socket.recv(65536):
                 data, left = data[left:], max(0, left - len(data))
@@ -98,7 +98,7 @@ def test_abandoned_call_is_reset(backend):
             with await connection.call("Subscribe"):
                 await in_thread(peer.wait, http2.HEADERS)
             frame = await in_thread(peer.wait, http2.RST_STREAM)
-            assert frame[2:] == (1, http2.ErrorCode.CANCEL.to_bytes(4, "big"))
+            assert frame[2:] == (1, http2.Http2ErrorCode.CANCEL.to_bytes(4, "big"))
             # What was under way for it is no error.
             peer.send(headers(OK), message(b"late"))
             call = await connection.call("Subscribe")

@@ -12,7 +12,7 @@ from client_support import both_backends, in_thread, run
 
 import liftbridge.client as lc
 from liftbridge.client._connections import transport as transports
-from liftbridge.client._connections.connection import Connection, open_connection
+from liftbridge.client._connections.connection import GrpcClientConnection, open_connection
 from liftbridge.client._connections.transport import SocketTransport, connect_socket
 from liftbridge.protocol import http2
 
@@ -184,7 +184,7 @@ def test_writes_keep_their_order_when_the_socket_is_full(backend, tls):
 
     async def scenario():
         async with connected(tls) as (transport, peer), anyio.create_task_group() as tasks:
-            connection = Connection(transport, "peer:1", "http", lc.Options())
+            connection = GrpcClientConnection(transport, "peer:1", "http", lc.Options())
             tasks.start_soon(connection.run)
             await anyio.wait_all_tasks_blocked()
             async with anyio.create_task_group() as reading:

@@ -9,7 +9,7 @@ from client_support import both_backends, run, take
 from harness import Server
 
 import liftbridge.client as lc
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 
 
 @pytest.fixture(scope="module")
@@ -50,7 +50,7 @@ def test_group_of_an_empty_stream_gets_what_nobody_has_handled(shared, backend):
 def test_requests_for_metadata_do_not_grow_with_the_partitions(shared, backend, monkeypatch):
     """Each answer describes all partitions, so one request for each would take minutes."""
     stream, requests = fresh("wide"), []
-    ask = Router.metadata
+    ask = RpcRouter.metadata
 
     async def counted(router, *args, **options):
         requests.append(args)
@@ -61,7 +61,7 @@ def test_requests_for_metadata_do_not_grow_with_the_partitions(shared, backend, 
             await client.create_stream(stream, partitions=100)
             async with client.publisher(stream, partitioner=lc.RoundRobin()) as publisher:
                 await publisher.send_batch([b"x"] * 100)
-            monkeypatch.setattr(Router, "metadata", counted)
+            monkeypatch.setattr(RpcRouter, "metadata", counted)
             async with client.consumer(fresh("group"), streams=[stream], start="earliest") as messages:
                 assert {message.partition for message in await take(messages, 100)} == set(range(100))
             assert len(requests) < 50

@@ -11,7 +11,7 @@ from relay import Relay
 from waiting import until
 
 import liftbridge.client as lc
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.proto import api_pb2
 
 # What is lost is told by the connection that breaks, not by a time-out.
@@ -39,7 +39,7 @@ def earlier(monkeypatch):
     async def takes_numbers(_) -> bool:
         return False
 
-    monkeypatch.setattr(Router, "takes_numbers", takes_numbers)
+    monkeypatch.setattr(RpcRouter, "takes_numbers", takes_numbers)
 
 
 def exists(api, name) -> bool:

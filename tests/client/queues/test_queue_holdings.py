@@ -3,12 +3,12 @@
 import pytest
 
 from liftbridge.client._queues.credit import CreditAllocator
-from liftbridge.client._queues.holdings import JobResult, PartitionHoldings
+from liftbridge.client._queues.holdings import JobResult, PartitionJobTracker
 from liftbridge.proto import queue_pb2 as pb
 
 
 def opened(partition=0):
-    holdings = PartitionHoldings("s", partition)
+    holdings = PartitionJobTracker("s", partition)
     holdings.reserve_seconds = 3.0
     holdings.take(pb.WorkResponse(received=holdings.request(0.0).sequence), 0.0)
     return holdings

@@ -1,4 +1,5 @@
-"""A cluster state with a `ControllerDecisions` that decides on it; heartbeats come when a test says so."""
+"""A cluster state with a `ControllerDecisionMaker` that decides on it; heartbeats come when a test says
+so."""
 
 from __future__ import annotations
 
@@ -8,15 +9,19 @@ from contextlib import suppress
 
 from metadata_cases import create
 
-from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind, UnfenceBroker
+from liftbridge.core.metadata.broker_operations import (
+    RegisterBrokerOperation,
+    ShutdownKind,
+    UnfenceBrokerOperation,
+)
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.comparison import LogEndPosition
-from liftbridge.core.metadata.controller_decisions import ControllerDecisions, HeartbeatResult
+from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker, HeartbeatResult
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import Guarantees, Partition
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.operations import Operation
-from liftbridge.core.metadata.placement import Placement
-from liftbridge.core.metadata.replica_operations import AlterIsr, IsrChange
+from liftbridge.core.metadata.placement import ReplicaPlacement
+from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.protocol.metadata_errors import MetadataError
 
@@ -44,17 +49,17 @@ class Controlled:
         self._incarnations = itertools.count(1000)
         for name in brokers:
             self.register(name)
-            self.apply(UnfenceBroker(name, self.epoch(name)))
-        placed = (Placement(tuple(brokers[:replicas]), brokers[0]),) * partitions
-        self.apply(create(partitions=placed, guarantees=Guarantees(**guarantees)))
+            self.apply(UnfenceBrokerOperation(name, self.epoch(name)))
+        placed = (ReplicaPlacement(tuple(brokers[:replicas]), brokers[0]),) * partitions
+        self.apply(create(partitions=placed, guarantees=DurabilitySettings(**guarantees)))
         self.begin()
 
     def begin(self) -> None:
         """A controller begins to decide."""
-        self.control = ControllerDecisions(self.state, self.now)
+        self.control = ControllerDecisionMaker(self.state, self.now)
 
     @property
-    def partition(self) -> Partition:
+    def partition(self) -> PartitionRecord:
         return self.state.partition("orders", 0)
 
     def epoch(self, name: str) -> int:
@@ -68,7 +73,7 @@ class Controlled:
 
     def register(self, name: str, ended: ShutdownKind = ShutdownKind.CLEAN) -> None:
         run = uuid.UUID(int=next(self._incarnations))
-        self.apply(RegisterBroker(name, run, feature_level=FEATURE_LEVEL, ended=ended))
+        self.apply(RegisterBrokerOperation(name, run, feature_level=FEATURE_LEVEL, ended=ended))
 
     def isr(self, *members: str, partition: int = 0, stream: str = "orders") -> None:
         found = self.state.partition(stream, partition)
@@ -80,7 +85,7 @@ class Controlled:
             found.leader_epoch,
             tuple((name, self.epoch(name)) for name in members),
         )
-        assert self.apply(AlterIsr((change,))).results[0].refusal is None
+        assert self.apply(AlterIsrOperation((change,))).results[0].refusal is None
 
     def beat(self, name: str, *, leaving: bool = False) -> HeartbeatResult:
         return self.control.heartbeat(name, self.epoch(name), self.now, leaving=leaving)

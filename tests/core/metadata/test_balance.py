@@ -11,29 +11,31 @@ from hypothesis import strategies as st
 
 from liftbridge.core.metadata.balance import ReplicaPlanner, plan
 from liftbridge.core.metadata.broker_operations import ShutdownKind
-from liftbridge.core.metadata.brokers import Broker, BrokerState
-from liftbridge.core.metadata.model import Partition, Stream, StreamSettings
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord, StreamSettings
 
 NAMES = "abcdef"
 
 
-def broker(name: str, rack: str = "", state: BrokerState = BrokerState.ACTIVE, **marks: bool) -> Broker:
+def broker(
+    name: str, rack: str = "", state: BrokerState = BrokerState.ACTIVE, **marks: bool
+) -> RegisteredBroker:
     number = ord(name)
-    return Broker(
+    return RegisteredBroker(
         name, uuid.UUID(int=number), number, (), rack, 1, ShutdownKind.CLEAN, number, state, **marks
     )
 
 
-def stream(number: int, *replicas: str, **changes) -> Stream:
+def stream(number: int, *replicas: str, **changes) -> StreamRecord:
     """A stream with a partition for each text, whose letters are its brokers."""
     partitions = tuple(
-        Partition(place, tuple(held), tuple(held), held[0], 1, 1, **changes)
+        PartitionRecord(place, tuple(held), tuple(held), held[0], 1, 1, **changes)
         for place, held in enumerate(replicas)
     )
-    return Stream(f"s{number}", "x", "", uuid.UUID(int=number), 0, StreamSettings(), partitions)
+    return StreamRecord(f"s{number}", "x", "", uuid.UUID(int=number), 0, StreamSettings(), partitions)
 
 
-def carried_out(streams: list[Stream], changes) -> list[Stream]:
+def carried_out(streams: list[StreamRecord], changes) -> list[StreamRecord]:
     """The streams as they are when that has been done."""
     return [
         stream(
@@ -44,15 +46,15 @@ def carried_out(streams: list[Stream], changes) -> list[Stream]:
     ]
 
 
-def held(streams: list[Stream]) -> Counter[str]:
+def held(streams: list[StreamRecord]) -> Counter[str]:
     return Counter(name for each in streams for one in each.partitions for name in one.replicas)
 
 
-def preferred(streams: list[Stream]) -> Counter[str]:
+def preferred(streams: list[StreamRecord]) -> Counter[str]:
     return Counter(one.replicas[0] for each in streams for one in each.partitions)
 
 
-def moved(streams: list[Stream], changes) -> int:
+def moved(streams: list[StreamRecord], changes) -> int:
     """How many replicas go somewhere else."""
     before = {(each.stream_id, one.id): set(one.replicas) for each in streams for one in each.partitions}
     return sum(len(set(replicas) - before[where]) for where, replicas in changes.items())

@@ -9,18 +9,18 @@ from controller_cases import STREAM, TICK, Controlled
 from metadata_cases import copy_of
 
 from liftbridge.core.metadata.broker_operations import (
-    AdmitBroker,
-    RegisterBroker,
+    AdmitBrokerOperation,
+    RegisterBrokerOperation,
     ShutdownKind,
-    UnfenceBroker,
+    UnfenceBrokerOperation,
 )
-from liftbridge.core.metadata.operations import PauseStream, ResumeStream
+from liftbridge.core.metadata.operations import PauseStreamOperation, ResumeStreamOperation
 from liftbridge.core.metadata.replica_operations import (
-    ChangeLeaders,
+    ChangeLeadersOperation,
     ElectionMode,
     LeaderChange,
-    Reassignment,
-    ReassignPartitions,
+    ReassignPartitionsOperation,
+    ReplicaReassignment,
 )
 
 SESSION = 3.0
@@ -30,7 +30,7 @@ def restarted(*, in_sync: str = "abc", **guarantees: int) -> Controlled:
     """All brokers were restarted, and no partition has a leader."""
     cluster = Controlled(**guarantees)
     if "a" not in in_sync:
-        cluster.apply(ChangeLeaders((LeaderChange(STREAM, 0, cluster.partition.epoch, in_sync[0]),)))
+        cluster.apply(ChangeLeadersOperation((LeaderChange(STREAM, 0, cluster.partition.epoch, in_sync[0]),)))
     cluster.isr(*in_sync)
     cluster.up = set()
     cluster.run(SESSION + TICK)
@@ -41,7 +41,9 @@ def restarted(*, in_sync: str = "abc", **guarantees: int) -> Controlled:
 
 
 def modes(done: list[object]) -> list[ElectionMode]:
-    return [change.mode for each in done if isinstance(each, ChangeLeaders) for change in each.changes]
+    return [
+        change.mode for each in done if isinstance(each, ChangeLeadersOperation) for change in each.changes
+    ]
 
 
 def test_most_complete_log_leads():
@@ -140,10 +142,12 @@ def test_eligible_replica_leads_only_after_reporting_its_position():
     assert cluster.partition.leader == "a"
 
 
-@pytest.mark.parametrize(("level", "expected"), [(1, UnfenceBroker), (2, AdmitBroker)])
+@pytest.mark.parametrize(("level", "expected"), [(1, UnfenceBrokerOperation), (2, AdmitBrokerOperation)])
 def test_new_operations_are_not_proposed_to_old_brokers(level, expected):
     cluster = Controlled(min_isr=1)
-    cluster.apply(RegisterBroker("old", uuid.UUID(int=7), feature_level=level, ended=ShutdownKind.CLEAN))
+    cluster.apply(
+        RegisterBrokerOperation("old", uuid.UUID(int=7), feature_level=level, ended=ShutdownKind.CLEAN)
+    )
     cluster.register("a")
     cluster.beat("a")
     assert [type(each) for each in cluster.due()] == [expected]
@@ -162,14 +166,14 @@ def test_replica_outside_isr_does_not_replace_the_last_in_sync_one():
     cluster = Controlled(min_isr=1)
     cluster.isr("a")
     change = LeaderChange(STREAM, 0, cluster.partition.epoch, "b", ElectionMode.COMPARED)
-    assert cluster.apply(ChangeLeaders((change,))).results[0].refusal is not None
+    assert cluster.apply(ChangeLeadersOperation((change,))).results[0].refusal is not None
     assert cluster.partition.leader == "a"
 
 
 def paused_and_restarted(name: str) -> Controlled:
     """The partition is paused, and one of its brokers restarts within its session."""
     cluster = Controlled("abcd")
-    cluster.apply(PauseStream("orders", STREAM, (0,), False, 1))
+    cluster.apply(PauseStreamOperation("orders", STREAM, (0,), False, 1))
     cluster.register(name)
     cluster.run(TICK)
     assert cluster.partition.leader
@@ -180,7 +184,7 @@ def paused_and_restarted(name: str) -> Controlled:
 @pytest.mark.parametrize("name", ["a", "b"])
 def test_resume_after_a_restart_compares_the_logs(name):
     cluster = paused_and_restarted(name)
-    cluster.apply(ResumeStream("orders", STREAM, (0,), 2))
+    cluster.apply(ResumeStreamOperation("orders", STREAM, (0,), 2))
     cluster.run(TICK)
     assert not cluster.partition.leader
     cluster.state_positions(a=(1, 7), b=(1, 7), c=(1, 9))
@@ -191,13 +195,13 @@ def test_resume_after_a_restart_compares_the_logs(name):
 
 def test_resume_without_a_restart_keeps_the_leader():
     cluster = Controlled()
-    cluster.apply(PauseStream("orders", STREAM, (0,), False, 1))
-    cluster.apply(ResumeStream("orders", STREAM, (0,), 2))
+    cluster.apply(PauseStreamOperation("orders", STREAM, (0,), False, 1))
+    cluster.apply(ResumeStreamOperation("orders", STREAM, (0,), 2))
     assert cluster.partition.leader == "a"
 
 
 def test_move_of_a_paused_partition_compares_the_logs():
     cluster = paused_and_restarted("b")
-    change = Reassignment(STREAM, 0, cluster.partition.epoch, ("a", "d"))
-    cluster.apply(ReassignPartitions((change,)))
+    change = ReplicaReassignment(STREAM, 0, cluster.partition.epoch, ("a", "d"))
+    cluster.apply(ReassignPartitionsOperation((change,)))
     assert cluster.partition.running_for_move and not cluster.partition.leader

@@ -6,12 +6,12 @@ import pytest
 from controller_cases import STREAM, TICK, WHERE, Controlled
 
 from liftbridge.core.metadata.broker_operations import (
-    AdmitBroker,
-    DrainBroker,
-    FenceBroker,
+    AdmitBrokerOperation,
+    DrainBrokerOperation,
+    FenceBrokerOperation,
     ShutdownKind,
-    UnregisterBroker,
-    WithdrawReplicas,
+    UnregisterBrokerOperation,
+    WithdrawReplicasOperation,
 )
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.comparison import LogEndPosition
@@ -19,10 +19,10 @@ from liftbridge.core.metadata.controller_decisions import (
     BROKERS_AT_ONCE,
     CHANGES_AT_ONCE,
     MOVES_AT_ONCE,
-    ControllerDecisions,
+    ControllerDecisionMaker,
     HeartbeatResult,
 )
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, ElectionMode, LeaderChange
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, ElectionMode, LeaderChange
 
 # -- sessions
 
@@ -31,7 +31,7 @@ def test_broker_without_heartbeats_for_the_session_time_is_fenced():
     cluster = Controlled()
     cluster.up = {"b", "c"}
     assert cluster.run(3.0 - TICK) == []
-    assert cluster.run(TICK) == [FenceBroker("a", cluster.epoch("a"))]
+    assert cluster.run(TICK) == [FenceBrokerOperation("a", cluster.epoch("a"))]
     assert cluster.partition.isr == ("b", "c")
     assert cluster.partition.leader == "b"
 
@@ -45,7 +45,7 @@ def test_next_due_is_in_time_for_the_end_of_a_session():
         for name in "bc":
             cluster.beat(name)
     assert cluster.now == end
-    assert operations == [FenceBroker("a", cluster.epoch("a"))]
+    assert operations == [FenceBrokerOperation("a", cluster.epoch("a"))]
 
 
 def test_new_controller_does_not_count_silence_before_its_term():
@@ -64,7 +64,7 @@ def test_suspended_controller_does_not_count_its_own_absence():
     assert cluster.due() == []
     cluster.up = {"a", "b"}
     assert cluster.run(3.0 - TICK) == []
-    assert cluster.run(TICK) == [FenceBroker("c", cluster.epoch("c"))]
+    assert cluster.run(TICK) == [FenceBrokerOperation("c", cluster.epoch("c"))]
 
 
 def test_broker_that_sends_heartbeats_again_is_unfenced():
@@ -75,7 +75,7 @@ def test_broker_that_sends_heartbeats_again_is_unfenced():
     cluster.up = {"a", "b", "c"}
     assert cluster.beat("a") is HeartbeatResult.FENCED
     assert cluster.control.next_due() <= cluster.now
-    assert cluster.due() == [AdmitBroker("a", cluster.epoch("a"))]
+    assert cluster.due() == [AdmitBrokerOperation("a", cluster.epoch("a"))]
 
 
 def test_started_broker_is_unfenced_at_its_first_heartbeat():
@@ -83,7 +83,7 @@ def test_started_broker_is_unfenced_at_its_first_heartbeat():
     cluster.register("a")
     assert cluster.due() == []
     assert cluster.beat("a") is HeartbeatResult.FENCED
-    assert cluster.due() == [AdmitBroker("a", cluster.epoch("a"))]
+    assert cluster.due() == [AdmitBrokerOperation("a", cluster.epoch("a"))]
 
 
 def test_broker_with_an_old_heartbeat_stays_fenced():
@@ -92,8 +92,8 @@ def test_broker_with_an_old_heartbeat_stays_fenced():
     cluster.beat("a")
     cluster.up = {"b", "c"}
     # Its operation is lost, and it is heard of no more.
-    assert cluster.due() == [AdmitBroker("a", cluster.epoch("a"))]
-    assert not any(isinstance(each, AdmitBroker) for each in cluster.run(10))
+    assert cluster.due() == [AdmitBrokerOperation("a", cluster.epoch("a"))]
+    assert not any(isinstance(each, AdmitBrokerOperation) for each in cluster.run(10))
 
 
 def test_silent_broker_leaves_the_isr_after_a_session():
@@ -103,7 +103,7 @@ def test_silent_broker_leaves_the_isr_after_a_session():
     cluster.up = {"a", "c"}
     assert cluster.run(2) == []
     assert cluster.partition.isr == ("a", "b", "c")
-    assert [type(each) for each in cluster.run(10)] == [FenceBroker]
+    assert [type(each) for each in cluster.run(10)] == [FenceBrokerOperation]
     assert cluster.partition.isr == ("a", "c")
 
 
@@ -117,7 +117,7 @@ def test_heartbeat_of_an_unknown_old_or_removed_broker_is_refused():
     assert cluster.control.heartbeat("a", old, cluster.now) is HeartbeatResult.REGISTERED_ANEW
     assert cluster.due() == []  # what the old run says is no sign of the new one
     cluster = Controlled("abcd")
-    cluster.apply(UnregisterBroker("d", cluster.epoch("d")))
+    cluster.apply(UnregisterBrokerOperation("d", cluster.epoch("d")))
     assert cluster.beat("d") is HeartbeatResult.REMOVED
 
 
@@ -127,7 +127,7 @@ def test_heartbeat_is_not_confirmed_during_fencing():
     cluster.run(3.0 - TICK)
     cluster.now += TICK
     (fence,) = cluster.due()
-    assert isinstance(fence, FenceBroker)
+    assert isinstance(fence, FenceBrokerOperation)
     assert cluster.beat("a") is HeartbeatResult.FENCED
     # Nor after a long time: it may still take effect. It is asked for again, as it cannot be taken back.
     for _ in range(8):
@@ -152,7 +152,7 @@ def test_pending_operation_is_proposed_again_only_after_a_timeout():
         for name in "bc":
             cluster.beat(name)
         found += [(cluster.now, operation) for operation in cluster.due()]
-    assert [operation for _, operation in found] == [FenceBroker("a", cluster.epoch("a"))] * 2
+    assert [operation for _, operation in found] == [FenceBrokerOperation("a", cluster.epoch("a"))] * 2
     assert found[1][0] - found[0][0] == 3.0
 
 
@@ -199,11 +199,11 @@ def test_available_eligible_replica_leads():
     cluster.isr("a")
     cluster.up = {"a", "c"}
     cluster.run(4)
-    cluster.apply(WithdrawReplicas("a", cluster.epoch("a"), (WHERE,)))
+    cluster.apply(WithdrawReplicasOperation("a", cluster.epoch("a"), (WHERE,)))
     partition = cluster.partition
     assert (partition.leader, set(partition.elr)) == ("", {"a", "b"})
     done = cluster.run(TICK)
-    assert done == [ChangeLeaders((LeaderChange(STREAM, 0, partition.epoch, "a"),))]
+    assert done == [ChangeLeadersOperation((LeaderChange(STREAM, 0, partition.epoch, "a"),))]
     assert cluster.partition.leader == "a"
 
 
@@ -344,7 +344,7 @@ def test_leaders_change_in_batches():
     everywhere = tuple((STREAM, number) for number in range(CHANGES_AT_ONCE + 10))
     for number in range(CHANGES_AT_ONCE + 10):
         cluster.isr("a", partition=number)
-    cluster.apply(WithdrawReplicas("a", cluster.epoch("a"), everywhere))
+    cluster.apply(WithdrawReplicasOperation("a", cluster.epoch("a"), everywhere))
     (first,) = cluster.due()
     assert len(first.changes) == CHANGES_AT_ONCE
     assert cluster.control.next_due() <= cluster.now
@@ -360,7 +360,7 @@ def test_leaving_broker_is_drained_then_fenced():
     cluster.leaving = {"a"}
     done = cluster.run(1.0)
     epoch = cluster.epoch("a")
-    assert done == [DrainBroker("a", epoch), FenceBroker("a", epoch)]
+    assert done == [DrainBrokerOperation("a", epoch), FenceBrokerOperation("a", epoch)]
     assert cluster.partition.leader == "b"
     assert cluster.partition.isr == ("b", "c")
     # It is still there, and stays fenced.
@@ -371,14 +371,14 @@ def test_leaving_broker_waits_for_another_in_sync_replica():
     cluster = Controlled(min_isr=2)
     cluster.isr("a")
     cluster.leaving = {"a"}
-    assert [type(each) for each in cluster.run(1.0)] == [DrainBroker]
+    assert [type(each) for each in cluster.run(1.0)] == [DrainBrokerOperation]
     cluster.isr("a", "b")
     done = cluster.run(1.0)
-    assert [type(each) for each in done] == [ChangeLeaders]
+    assert [type(each) for each in done] == [ChangeLeadersOperation]
     assert cluster.partition.leader == "b"
     # Without it there would be one in sync, and nothing could be acked.
     cluster.isr("a", "b", "c")
-    assert [type(each) for each in cluster.run(1.0)] == [FenceBroker]
+    assert [type(each) for each in cluster.run(1.0)] == [FenceBrokerOperation]
 
 
 def test_leaving_broker_is_released_when_another_leads():
@@ -387,15 +387,15 @@ def test_leaving_broker_is_released_when_another_leads():
     cluster.leaving = {"a"}
     cluster.run(1.0)
     cluster.isr("a", "b")
-    assert [type(each) for each in cluster.run(1.0)] == [ChangeLeaders, FenceBroker]
+    assert [type(each) for each in cluster.run(1.0)] == [ChangeLeadersOperation, FenceBrokerOperation]
 
 
 def test_leaving_broker_waits_for_a_limited_time():
     cluster = Controlled(min_isr=2)
     cluster.isr("a")
     cluster.leaving = {"a"}
-    assert [type(each) for each in cluster.run(11.0)] == [DrainBroker]
-    assert [type(each) for each in cluster.run(2.0)] == [FenceBroker]
+    assert [type(each) for each in cluster.run(11.0)] == [DrainBrokerOperation]
+    assert [type(each) for each in cluster.run(2.0)] == [FenceBrokerOperation]
 
 
 def test_last_broker_leaves_without_waiting():
@@ -403,7 +403,7 @@ def test_last_broker_leaves_without_waiting():
     cluster.up = {"a"}
     cluster.run(4.0)
     cluster.leaving = {"a"}
-    assert [type(each) for each in cluster.run(1.0)] == [DrainBroker, FenceBroker]
+    assert [type(each) for each in cluster.run(1.0)] == [DrainBrokerOperation, FenceBrokerOperation]
     assert cluster.partition.elr == ("a",)
 
 
@@ -428,14 +428,14 @@ def test_preferred_leader_leads_again_after_a_stable_time():
     cluster.isr("a", "b", "c")
     assert cluster.run(10.5) == []
     done = cluster.run(5)
-    assert [type(each) for each in done] == [ChangeLeaders]
+    assert [type(each) for each in done] == [ChangeLeadersOperation]
     assert cluster.partition.leader == "a"
 
 
 def test_preferred_leader_does_not_lead_again_without_rebalancing():
     cluster = Controlled()
-    cluster.control = ControllerDecisions(cluster.state, cluster.now, rebalance_leaders=False)
-    cluster.apply(ChangeLeaders((LeaderChange(STREAM, 0, cluster.partition.epoch, "b"),)))
+    cluster.control = ControllerDecisionMaker(cluster.state, cluster.now, rebalance_leaders=False)
+    cluster.apply(ChangeLeadersOperation((LeaderChange(STREAM, 0, cluster.partition.epoch, "b"),)))
     assert cluster.run(30) == []
 
 
@@ -444,7 +444,7 @@ def test_stalled_leader_does_not_lead_again_soon():
     cluster = Controlled()
     cluster.run(13)
     cluster.control.stalled("a", cluster.now)
-    cluster.apply(ChangeLeaders((LeaderChange(STREAM, 0, cluster.partition.epoch, "b"),)))
+    cluster.apply(ChangeLeadersOperation((LeaderChange(STREAM, 0, cluster.partition.epoch, "b"),)))
     assert cluster.run(590) == []
     cluster.run(15)
     assert cluster.partition.leader == "a"
@@ -454,7 +454,7 @@ def test_leaderships_move_back_a_few_at_a_time():
     cluster = Controlled(partitions=2 * MOVES_AT_ONCE + 1)
     for number in range(2 * MOVES_AT_ONCE + 1):
         epoch = cluster.state.partition("orders", number).epoch
-        cluster.apply(ChangeLeaders((LeaderChange(STREAM, number, epoch, "b"),)))
+        cluster.apply(ChangeLeadersOperation((LeaderChange(STREAM, number, epoch, "b"),)))
     done = cluster.run(12)
     assert [len(each.changes) for each in done] == [MOVES_AT_ONCE]
     done = cluster.run(6)
@@ -469,17 +469,17 @@ def test_leaderships_do_not_move_to_inactive_brokers(how):
     if how == "silent":
         cluster.up = {"b", "c"}
         cluster.run(1)
-    cluster.apply(ChangeLeaders((LeaderChange(STREAM, 0, cluster.partition.epoch, "b"),)))
+    cluster.apply(ChangeLeadersOperation((LeaderChange(STREAM, 0, cluster.partition.epoch, "b"),)))
     if how == "leaving":
         cluster.leaving = {"a"}
     elif how == "not in sync":
         cluster.isr("b", "c")
     done = cluster.run(10)
-    assert not [each for each in done if isinstance(each, ChangeLeaders)]
+    assert not [each for each in done if isinstance(each, ChangeLeadersOperation)]
 
 
 def test_controller_without_brokers_proposes_nothing():
     cluster = Controlled()
-    empty = ControllerDecisions(type(cluster.state)(), 5.0)
+    empty = ControllerDecisionMaker(type(cluster.state)(), 5.0)
     assert empty.due(5.0) == []
     assert 5.0 < empty.next_due() <= 5.0 + 3.0

@@ -18,18 +18,18 @@ from hypothesis import strategies as st
 from rounds import soak
 
 from liftbridge.core.metadata.broker_operations import (
-    AdmitBroker,
-    DrainBroker,
-    FenceBroker,
+    AdmitBrokerOperation,
+    DrainBrokerOperation,
+    FenceBrokerOperation,
     ShutdownKind,
-    UnfenceBroker,
-    WithdrawReplicas,
+    UnfenceBrokerOperation,
+    WithdrawReplicasOperation,
 )
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.controller_decisions import HeartbeatResult
 from liftbridge.core.metadata.elections import recoverable
 from liftbridge.core.metadata.operations import Operation
-from liftbridge.core.metadata.replica_operations import ChangeLeaders
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation
 from liftbridge.protocol.metadata_errors import MetadataError
 
 NAMES = "abcde"
@@ -70,7 +70,7 @@ class Story(Controlled):
             fences = [
                 operation
                 for _, operation in self.on_the_way
-                if isinstance(operation, FenceBroker) and operation.broker_epoch == self.epoch(name)
+                if isinstance(operation, FenceBrokerOperation) and operation.broker_epoch == self.epoch(name)
             ]
             alive = self.state.registry.alive(name)
             assert result is (HeartbeatResult.CONFIRMED if alive and not fences else HeartbeatResult.FENCED)
@@ -94,26 +94,28 @@ class Story(Controlled):
         on_the_way = [operation for _, operation in self.on_the_way]
         for operation in operations:
             about = [each for each in on_the_way if run_of(each) == run_of(operation) != ("", 0)]
-            if isinstance(operation, FenceBroker):
+            if isinstance(operation, FenceBrokerOperation):
                 # Asked for once more, when it was not known for long what has become of it.
-                again = any(isinstance(each, FenceBroker) for each in about)
+                again = any(isinstance(each, FenceBrokerOperation) for each in about)
                 last = max(self.last_heartbeats.get(operation.broker, 0.0), self.began)
                 silent = self.now - last >= SESSION
                 assert silent or operation.broker in self.left or again, operation
-                assert not any(isinstance(each, AdmitBroker) for each in about) or silent
-            elif isinstance(operation, AdmitBroker | UnfenceBroker | DrainBroker):
+                assert not any(isinstance(each, AdmitBrokerOperation) for each in about) or silent
+            elif isinstance(operation, AdmitBrokerOperation | UnfenceBrokerOperation | DrainBrokerOperation):
                 last = self.last_heartbeats[operation.broker]
-                if isinstance(operation, DrainBroker):  # after a stall everybody has a whole session again
+                if isinstance(
+                    operation, DrainBrokerOperation
+                ):  # after a stall everybody has a whole session again
                     last = max(last, self.began)
                 assert self.now - last < SESSION
-                assert not [each for each in about if isinstance(each, FenceBroker)]
+                assert not [each for each in about if isinstance(each, FenceBrokerOperation)]
             else:
-                assert isinstance(operation, ChangeLeaders)
+                assert isinstance(operation, ChangeLeadersOperation)
                 self.check_leaders(operation, [*on_the_way, *operations])
             on_the_way.append(operation)
 
-    def check_leaders(self, operation: ChangeLeaders, on_the_way: list[Operation]) -> None:
-        going = {each.broker for each in on_the_way if isinstance(each, FenceBroker)}
+    def check_leaders(self, operation: ChangeLeadersOperation, on_the_way: list[Operation]) -> None:
+        going = {each.broker for each in on_the_way if isinstance(each, FenceBrokerOperation)}
         for change in operation.changes:
             assert change.leader not in going
             assert self.now - max(self.last_heartbeats.get(change.leader, 0.0), self.began) < SESSION
@@ -158,7 +160,7 @@ class Story(Controlled):
             self.isr(*alive, partition=number)
 
     def do_withdraw(self, number: int, name: str, lost: bool) -> None:
-        self.apply(WithdrawReplicas(name, self.epoch(name), ((STREAM, number),), lost))
+        self.apply(WithdrawReplicasOperation(name, self.epoch(name), ((STREAM, number),), lost))
 
     def do_begin(self) -> None:
         self.begin()

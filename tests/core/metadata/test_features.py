@@ -8,21 +8,26 @@ import pytest
 from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata.broker_operations import (
-    MarkBroker,
-    OperatorMark,
-    RegisterBroker,
-    UnfenceBroker,
-    UnregisterBroker,
+    BrokerMaintenanceFlag,
+    MarkBrokerOperation,
+    RegisterBrokerOperation,
+    UnfenceBrokerOperation,
+    UnregisterBrokerOperation,
 )
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import StreamSettings
-from liftbridge.core.metadata.operations import DeleteStream, FinishUpgrade, JoinGroup, decode
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.operations import (
+    DeleteStreamOperation,
+    FinishUpgradeOperation,
+    JoinGroupOperation,
+    decode,
+)
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
-DRAIN = MarkBroker("a", OperatorMark.DRAINED)
+DRAIN = MarkBrokerOperation("a", BrokerMaintenanceFlag.DRAINED)
 
 
 def apply(state: ClusterState, operation) -> object:
@@ -32,8 +37,8 @@ def apply(state: ClusterState, operation) -> object:
 def cluster(**levels: int) -> ClusterState:
     state = ClusterState()
     for number, (name, level) in enumerate(levels.items()):
-        apply(state, RegisterBroker(name, uuid.UUID(int=number), feature_level=level))
-        apply(state, UnfenceBroker(name, state.brokers[name].epoch))
+        apply(state, RegisterBrokerOperation(name, uuid.UUID(int=number), feature_level=level))
+        apply(state, UnfenceBrokerOperation(name, state.brokers[name].epoch))
     return state
 
 
@@ -42,64 +47,66 @@ def refuses(state: ClusterState, operation, text: str) -> None:
     for attempt in (state.check, lambda operation: apply(state, operation)):
         with pytest.raises(MetadataError, match=text) as caught:
             attempt(operation)
-        assert caught.value.code is MetadataCode.FAILED_PRECONDITION
+        assert caught.value.code is MetadataErrorCode.FAILED_PRECONDITION
         assert state.snapshot() == before
 
 
 def test_new_feature_is_refused_until_the_last_broker_supports_it():
     state = cluster(a=1, b=0, c=1)
     refuses(state, DRAIN, r"broker 'b' runs a version .*feature level 0, needed is 1")
-    apply(state, RegisterBroker("b", uuid.UUID(int=10), feature_level=1))
+    apply(state, RegisterBrokerOperation("b", uuid.UUID(int=10), feature_level=1))
     apply(state, DRAIN)
     assert state.brokers["a"].drained
 
 
 def test_feature_does_not_wait_for_a_removed_broker():
     state = cluster(a=1, b=0, c=1)
-    apply(state, UnregisterBroker("b", state.brokers["b"].epoch))
+    apply(state, UnregisterBrokerOperation("b", state.brokers["b"].epoch))
     apply(state, DRAIN)
 
 
 def test_removed_broker_returns_when_all_others_know_that():
     state = cluster(a=4, b=3, c=4)
-    apply(state, UnregisterBroker("c", state.brokers["c"].epoch))
-    returning = RegisterBroker("c", uuid.UUID(int=10), feature_level=4, returns=True)
+    apply(state, UnregisterBrokerOperation("c", state.brokers["c"].epoch))
+    returning = RegisterBrokerOperation("c", uuid.UUID(int=10), feature_level=4, returns=True)
     refuses(state, returning, "broker 'b' runs a version")
-    apply(state, RegisterBroker("b", uuid.UUID(int=11), feature_level=4))
+    apply(state, RegisterBrokerOperation("b", uuid.UUID(int=11), feature_level=4))
     apply(state, returning)
-    refuses(state, RegisterBroker("d", uuid.UUID(int=12), feature_level=3), "uses feature level 4")
+    refuses(state, RegisterBrokerOperation("d", uuid.UUID(int=12), feature_level=3), "uses feature level 4")
 
 
 @pytest.mark.parametrize("instance", ["", "second"])
 def test_place_of_a_member_is_taken_only_when_every_broker_supports_it(instance):
     """Other brokers refuse a second join, and their groups would differ from then on."""
     state = cluster(a=4, b=3)
-    apply(state, create("s", 1, partitions=(Placement(("a",), "a"),)))
-    joined = apply(state, JoinGroup("g", "c", ("s",), "a")).members["c"].joined
-    again = JoinGroup("g", "c", ("s",), "a", instance, replaced=joined)
+    apply(state, create("s", 1, partitions=(ReplicaPlacement(("a",), "a"),)))
+    joined = apply(state, JoinGroupOperation("g", "c", ("s",), "a")).members["c"].joined
+    again = JoinGroupOperation("g", "c", ("s",), "a", instance, replaced=joined)
     refuses(state, again, "broker 'b' runs a version")
-    apply(state, RegisterBroker("b", uuid.UUID(int=10), feature_level=4))
+    apply(state, RegisterBrokerOperation("b", uuid.UUID(int=10), feature_level=4))
     assert apply(state, again).members["c"].instance == instance
 
 
 def test_outdated_broker_can_be_removed_only_when_dead():
     state = cluster(a=1, b=0, c=1)
-    refuses(state, MarkBroker("b", OperatorMark.REMOVED), "broker 'b' runs a version")
-    apply(state, RegisterBroker("b", uuid.UUID(int=10), feature_level=0))  # fenced until it is heard of
-    refuses(state, MarkBroker("a", OperatorMark.REMOVED), "broker 'b' runs a version")
-    refuses(state, MarkBroker("b", OperatorMark.DRAINED), "broker 'b' runs a version")
-    apply(state, MarkBroker("b", OperatorMark.REMOVED))
+    refuses(state, MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED), "broker 'b' runs a version")
+    apply(
+        state, RegisterBrokerOperation("b", uuid.UUID(int=10), feature_level=0)
+    )  # fenced until it is heard of
+    refuses(state, MarkBrokerOperation("a", BrokerMaintenanceFlag.REMOVED), "broker 'b' runs a version")
+    refuses(state, MarkBrokerOperation("b", BrokerMaintenanceFlag.DRAINED), "broker 'b' runs a version")
+    apply(state, MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED))
 
 
 def test_outdated_broker_cannot_register_after_use_of_a_new_feature():
     state = cluster(a=1, b=1)
-    old = RegisterBroker("c", uuid.UUID(int=10), feature_level=0)
+    old = RegisterBrokerOperation("c", uuid.UUID(int=10), feature_level=0)
     state.check(old)
     apply(state, DRAIN)
     assert state.feature_level == 1
     for each in (state, copy_of(state)):
         refuses(each, old, "the cluster uses feature level 1, and .* broker 'c' runs has 0")
-        apply(each, RegisterBroker("c", uuid.UUID(int=10), feature_level=2))
+        apply(each, RegisterBrokerOperation("c", uuid.UUID(int=10), feature_level=2))
 
 
 def test_snapshot_of_a_higher_feature_level_is_rejected():
@@ -118,14 +125,14 @@ def test_setting_unknown_to_an_older_broker_is_refused():
         refuses(state, create("orders", settings=settings), r"broker 'b' .*feature level 1, needed is 2")
     apply(state, create("orders"))
     assert state.feature_level == 0
-    apply(state, RegisterBroker("b", uuid.UUID(int=10), feature_level=2))
+    apply(state, RegisterBrokerOperation("b", uuid.UUID(int=10), feature_level=2))
     apply(state, create("keys", 2, settings=StreamSettings(compact_tombstones=True)))
     assert copy_of(state).streams["keys"].settings.compact_tombstones is True
 
 
 def test_deletion_index_is_kept_when_every_broker_supports_it():
     """Until then, deletions use the old format, and stored indexes stay unchanged."""
-    noted = DeleteStream("s", uuid.UUID(int=1), noted=True)
+    noted = DeleteStreamOperation("s", uuid.UUID(int=1), noted=True)
     for levels, known in [({"a": 2, "b": 1}, False), ({"a": 2, "b": 2}, True)]:
         state = cluster(**levels)
         assert state.permits(noted) is known
@@ -133,13 +140,15 @@ def test_deletion_index_is_kept_when_every_broker_supports_it():
 
 
 def upgrade(state: ClusterState, broker: str, level: int) -> None:
-    apply(state, RegisterBroker(broker, uuid.UUID(int=100 + state.applied_index), feature_level=level))
+    apply(
+        state, RegisterBrokerOperation(broker, uuid.UUID(int=100 + state.applied_index), feature_level=level)
+    )
 
 
 @pytest.mark.parametrize("previous", [1, 3, 4])
 def test_only_the_level_of_the_previous_release_is_usable_until_the_upgrade_is_finished(previous):
     state = cluster(a=previous, b=previous)
-    finish = decode(FinishUpgrade(FEATURE_LEVEL).encode())
+    finish = decode(FinishUpgradeOperation(FEATURE_LEVEL).encode())
     upgrade(state, "a", FEATURE_LEVEL)
     refuses(state, finish, "broker 'b' runs a version")
     upgrade(state, "b", FEATURE_LEVEL)
@@ -147,10 +156,12 @@ def test_only_the_level_of_the_previous_release_is_usable_until_the_upgrade_is_f
     upgrade(state, "a", FEATURE_LEVEL)  # a restart
     for each in (copy_of(state), state):
         assert (each.usable_level, each.upgraded_index, each.in_effect(1)) == (previous, upgraded, False)
-        assert each.permits(JoinGroup("g", "c", ("s",), "a", "instance")) is (previous == 4)
+        assert each.permits(JoinGroupOperation("g", "c", ("s",), "a", "instance")) is (previous == 4)
         apply(each, finish)
         assert each.in_effect(FEATURE_LEVEL) and each.usable_level == FEATURE_LEVEL
-        refuses(each, RegisterBroker("b", uuid.uuid4(), feature_level=previous), "uses feature level")
+        refuses(
+            each, RegisterBrokerOperation("b", uuid.uuid4(), feature_level=previous), "uses feature level"
+        )
 
 
 def test_upgrade_after_a_rollback_is_a_new_one():
@@ -163,5 +174,5 @@ def test_upgrade_after_a_rollback_is_a_new_one():
 def test_removal_of_the_last_old_broker_does_not_finish_the_upgrade():
     state = cluster(a=3, b=3)
     upgrade(state, "a", FEATURE_LEVEL)
-    apply(state, UnregisterBroker("b", state.brokers["b"].epoch))
+    apply(state, UnregisterBrokerOperation("b", state.brokers["b"].epoch))
     assert (state.usable_level, state.upgraded_index) == (3, state.applied_index)

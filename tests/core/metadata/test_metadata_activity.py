@@ -9,17 +9,17 @@ from metadata_cases import create
 
 from liftbridge.core.metadata import activity
 from liftbridge.core.metadata.operations import (
-    DeleteStream,
-    JoinGroup,
-    LeaveGroup,
-    PauseStream,
-    ResumeStream,
-    SetStreamReadonly,
+    DeleteStreamOperation,
+    JoinGroupOperation,
+    LeaveGroupOperation,
+    PauseStreamOperation,
+    ResumeStreamOperation,
+    SetStreamReadonlyOperation,
 )
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.proto import api_pb2
 
-PLACE = Placement(("alpha",), "alpha")
+PLACE = ReplicaPlacement(("alpha",), "alpha")
 ID = uuid.UUID(int=1)
 
 
@@ -33,7 +33,7 @@ ID = uuid.UUID(int=1)
             api_pb2.CreateStreamOp(stream="orders", partitions=[0, 1]),
         ),
         (
-            DeleteStream("orders", uuid.UUID(int=1)),
+            DeleteStreamOperation("orders", uuid.UUID(int=1)),
             api_pb2.DELETE_STREAM,
             "deleteStreamOp",
             api_pb2.DeleteStreamOp(stream="orders"),
@@ -55,29 +55,29 @@ EVENTS = [
         "createStreamOp",
         {"stream": "s", "partitions": [0, 1]},
     ),
-    (activity.event_of(1, DeleteStream("s", ID)), "deleteStreamOp", {"stream": "s"}),
+    (activity.event_of(1, DeleteStreamOperation("s", ID)), "deleteStreamOp", {"stream": "s"}),
     (
-        activity.event_of(1, PauseStream("s", ID, (2,), resume_all=True, time_ns=0)),
+        activity.event_of(1, PauseStreamOperation("s", ID, (2,), resume_all=True, time_ns=0)),
         "pauseStreamOp",
         {"stream": "s", "partitions": [2], "resumeAll": True},
     ),
     (
-        activity.event_of(1, ResumeStream("s", ID, (2,), 0)),
+        activity.event_of(1, ResumeStreamOperation("s", ID, (2,), 0)),
         "resumeStreamOp",
         {"stream": "s", "partitions": [2]},
     ),
     (
-        activity.event_of(1, SetStreamReadonly("s", ID, (2,), readonly=True, time_ns=0)),
+        activity.event_of(1, SetStreamReadonlyOperation("s", ID, (2,), readonly=True, time_ns=0)),
         "setStreamReadonlyOp",
         {"stream": "s", "partitions": [2], "readonly": True},
     ),
     (
-        activity.event_of(1, JoinGroup("g", "c", ("s", "t"), "alpha")),
+        activity.event_of(1, JoinGroupOperation("g", "c", ("s", "t"), "alpha")),
         "joinConsumerGroupOp",
         {"groupId": "g", "consumerId": "c", "streams": ["s", "t"]},
     ),
     (
-        activity.event_of(1, LeaveGroup("g", "c", 1, expired=True)),
+        activity.event_of(1, LeaveGroupOperation("g", "c", 1, expired=True)),
         "leaveConsumerGroupOp",
         {"groupId": "g", "consumerId": "c", "expired": True},
     ),

@@ -8,25 +8,25 @@ import pytest
 from metadata_cases import copy_of
 from test_stream_changes import STREAM, apply, cluster
 
-from liftbridge.core.metadata.broker_operations import RegisterBroker
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.erasures import KEPT, MAX_REMEMBERED
-from liftbridge.core.metadata.model import Erasures
-from liftbridge.core.metadata.stream_operations import EraseMessages
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.core.metadata.model import ErasedOffsetList
+from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 
 def erase(state, offsets, confirmed=0, by=("a", "b")):
     epoch = state.partition("orders", 1).leader_epoch
-    apply(state, EraseMessages("orders", STREAM, 1, tuple(offsets), epoch, confirmed, by))
+    apply(state, EraseMessagesOperation("orders", STREAM, 1, tuple(offsets), epoch, confirmed, by))
     return state.partition("orders", 1).erasures
 
 
 def test_repeated_erasure_changes_nothing():
     state = cluster()
     erase(state, [9, 3])
-    assert erase(state, [3, 5]) == erase(state, [3, 5]) == Erasures((9, 3, 5), 0, 10)
+    assert erase(state, [3, 5]) == erase(state, [3, 5]) == ErasedOffsetList((9, 3, 5), 0, 10)
     assert copy_of(state).streams == state.streams
-    assert state.partition("orders", 0).erasures == Erasures()
+    assert state.partition("orders", 0).erasures == ErasedOffsetList()
 
 
 def test_confirmed_erasures_are_forgotten_except_the_latest():
@@ -34,7 +34,7 @@ def test_confirmed_erasures_are_forgotten_except_the_latest():
     for first in range(20_000, 0, -500):
         found = erase(state, range(first, first + 500), confirmed=20_000 - first)
         assert len(found.offsets) <= KEPT
-    assert found == Erasures((*range(1000, 1500), *range(500, 1000)), 19_000, 20_500)
+    assert found == ErasedOffsetList((*range(1000, 1500), *range(500, 1000)), 19_000, 20_500)
     assert copy_of(state).streams == state.streams
 
 
@@ -44,12 +44,12 @@ def test_nothing_is_forgotten_that_a_replica_has_not_confirmed():
     assert len(erase(state, range(1000, 2000), confirmed=1000, by=("a",)).offsets) == MAX_REMEMBERED
     with pytest.raises(MetadataError, match="start or remove the servers") as refusal:
         erase(state, [2000])
-    assert refusal.value.code is MetadataCode.RESOURCE_EXHAUSTED
+    assert refusal.value.code is MetadataErrorCode.RESOURCE_EXHAUSTED
     assert erase(state, [2000], confirmed=3).offsets[0] == 3
 
 
 def test_broker_of_the_last_release_refuses_erasures():
     state = cluster()
-    apply(state, RegisterBroker("old", uuid.UUID(int=7), feature_level=3))
+    apply(state, RegisterBrokerOperation("old", uuid.UUID(int=7), feature_level=3))
     with pytest.raises(MetadataError, match="broker 'old' runs a version"):
         erase(state, [1])

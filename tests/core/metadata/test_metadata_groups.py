@@ -12,22 +12,22 @@ from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata import groups as limits
 from liftbridge.core.metadata.assignment import RebalanceBudget, assign
-from liftbridge.core.metadata.coordinator_reports import CoordinatorReports
-from liftbridge.core.metadata.groups import Group, Member, choose_coordinator
+from liftbridge.core.metadata.coordinator_reports import CoordinatorFailureTracker
+from liftbridge.core.metadata.groups import ConsumerGroupRecord, GroupMemberRecord, choose_coordinator
 from liftbridge.core.metadata.operations import (
-    ChangeGroupCoordinator,
-    DeleteStream,
-    JoinGroup,
-    LeaveGroup,
+    ChangeCoordinatorOperation,
+    DeleteStreamOperation,
+    JoinGroupOperation,
+    LeaveGroupOperation,
     OperationError,
     decode,
 )
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
-ONE = Placement(("alpha",), "alpha")
+ONE = ReplicaPlacement(("alpha",), "alpha")
 STREAMS = ("a", "b", "c", "d")
 CONSUMERS = tuple(f"c{number}" for number in range(6))
 
@@ -49,13 +49,13 @@ def act(state: ClusterState, operation: object) -> object:
     return state.apply(state.applied_index + 1, operation)
 
 
-def join(state: ClusterState, consumer: str, *streams: str, group: str = "g") -> Group:
-    return act(state, JoinGroup(group, consumer, tuple(sorted(streams)), "alpha"))
+def join(state: ClusterState, consumer: str, *streams: str, group: str = "g") -> ConsumerGroupRecord:
+    return act(state, JoinGroupOperation(group, consumer, tuple(sorted(streams)), "alpha"))
 
 
-def leave(state: ClusterState, consumer: str, group: str = "g") -> Group:
+def leave(state: ClusterState, consumer: str, group: str = "g") -> ConsumerGroupRecord:
     member = state.groups[group].members[consumer]
-    return act(state, LeaveGroup(group, consumer, member.joined))
+    return act(state, LeaveGroupOperation(group, consumer, member.joined))
 
 
 def shares(state: ClusterState, group: str = "g") -> dict:
@@ -167,7 +167,7 @@ def test_group_operations_give_the_same_assignments_in_every_version():
     state = with_streams(a=7, b=4, c=1)
     for number, wanted in enumerate(["abc", "ab", "a", "bc", "ab", "c", "abc", "b"]):
         join(state, f"c{number}", *wanted)
-    act(state, DeleteStream("b", state.streams["b"].stream_id))
+    act(state, DeleteStreamOperation("b", state.streams["b"].stream_id))
     leave(state, "c2")
     act(state, create("b", 10**6, partitions=(ONE,) * 5))
     leave(state, "c0")
@@ -188,57 +188,57 @@ def test_group_epoch_is_the_index_of_the_last_change():
     state = with_streams(a=2, b=1)
     assert join(state, "c1", "a").epoch == 0
     assert join(state, "c2", "a", "b").epoch == 4
-    assert act(state, ChangeGroupCoordinator("g", "beta", 4)) == state.groups["g"]
+    assert act(state, ChangeCoordinatorOperation("g", "beta", 4)) == state.groups["g"]
     assert (state.groups["g"].coordinator, state.groups["g"].epoch) == ("beta", 5)
     assert leave(state, "c2").epoch == 6
-    act(state, DeleteStream("b", state.streams["b"].stream_id))
+    act(state, DeleteStreamOperation("b", state.streams["b"].stream_id))
     assert state.groups["g"].epoch == 6, "nobody wants it any more"
-    act(state, DeleteStream("a", state.streams["a"].stream_id))
+    act(state, DeleteStreamOperation("a", state.streams["a"].stream_id))
     assert state.groups["g"].epoch == 8
     act(state, stream("a", 3))
     assert state.groups["g"].epoch == 9
     assert shares(state) == {"c1": {"a": [0, 1, 2]}}
-    assert leave(state, "c1") == Group("g", "beta", 10, {})
+    assert leave(state, "c1") == ConsumerGroupRecord("g", "beta", 10, {})
     assert dict(state.groups) == {}
     assert join(state, "c1", "a").epoch == 0
 
 
 def test_first_join_names_the_coordinator():
     state = with_streams(a=1)
-    assert act(state, JoinGroup("g", "c1", ("a",), "beta")).coordinator == "beta"
-    assert act(state, JoinGroup("g", "c2", ("a",), "gamma")).coordinator == "beta"
+    assert act(state, JoinGroupOperation("g", "c1", ("a",), "beta")).coordinator == "beta"
+    assert act(state, JoinGroupOperation("g", "c2", ("a",), "gamma")).coordinator == "beta"
     assert {broker: count for broker, count in state.coordinated.items() if count} == {"beta": 1}
     assert choose_coordinator(["gamma", "beta", "alpha"], state.coordinated) == "alpha"
     assert choose_coordinator(["beta", "gamma"], state.coordinated) == "gamma"
     assert choose_coordinator(["beta"], state.coordinated) == "beta"
 
 
-INVALID = MetadataCode.INVALID_ARGUMENT
-REFUSED = MetadataCode.FAILED_PRECONDITION
-FULL = MetadataCode.RESOURCE_EXHAUSTED
+INVALID = MetadataErrorCode.INVALID_ARGUMENT
+REFUSED = MetadataErrorCode.FAILED_PRECONDITION
+FULL = MetadataErrorCode.RESOURCE_EXHAUSTED
 
 
 @pytest.mark.parametrize(
     ("operation", "code"),
     [
-        (JoinGroup("", "c", ("a",), "alpha"), INVALID),
-        (JoinGroup("g", "", ("a",), "alpha"), INVALID),
-        (JoinGroup("g", "c", (), "alpha"), INVALID),
-        (JoinGroup("g", "c", ("b", "a"), "alpha"), INVALID),
-        (JoinGroup("g", "c", ("a", "a"), "alpha"), INVALID),
-        (JoinGroup("new", "c", ("a",), ""), INVALID),
-        (JoinGroup("g", "c", tuple(f"s{number:04}" for number in range(501)), "alpha"), INVALID),
-        (JoinGroup("g" * 257, "c", ("a",), "alpha"), INVALID),
-        (JoinGroup("g", "c1", ("a",), "alpha"), REFUSED),
-        (JoinGroup("g", "c", ("a", "nope"), "alpha"), REFUSED),
-        (JoinGroup("new", "c", ("nope",), "alpha"), REFUSED),
-        (LeaveGroup("new", "c1", 3), MetadataCode.NOT_FOUND),
-        (LeaveGroup("g", "c", 3), REFUSED),
-        (LeaveGroup("g", "c1", 2), REFUSED),
-        (ChangeGroupCoordinator("new", "beta", 4), MetadataCode.NOT_FOUND),
-        (ChangeGroupCoordinator("g", "beta", 3), REFUSED),
-        (ChangeGroupCoordinator("g", "alpha", 4), REFUSED),
-        (ChangeGroupCoordinator("g", "", 4), REFUSED),
+        (JoinGroupOperation("", "c", ("a",), "alpha"), INVALID),
+        (JoinGroupOperation("g", "", ("a",), "alpha"), INVALID),
+        (JoinGroupOperation("g", "c", (), "alpha"), INVALID),
+        (JoinGroupOperation("g", "c", ("b", "a"), "alpha"), INVALID),
+        (JoinGroupOperation("g", "c", ("a", "a"), "alpha"), INVALID),
+        (JoinGroupOperation("new", "c", ("a",), ""), INVALID),
+        (JoinGroupOperation("g", "c", tuple(f"s{number:04}" for number in range(501)), "alpha"), INVALID),
+        (JoinGroupOperation("g" * 257, "c", ("a",), "alpha"), INVALID),
+        (JoinGroupOperation("g", "c1", ("a",), "alpha"), REFUSED),
+        (JoinGroupOperation("g", "c", ("a", "nope"), "alpha"), REFUSED),
+        (JoinGroupOperation("new", "c", ("nope",), "alpha"), REFUSED),
+        (LeaveGroupOperation("new", "c1", 3), MetadataErrorCode.NOT_FOUND),
+        (LeaveGroupOperation("g", "c", 3), REFUSED),
+        (LeaveGroupOperation("g", "c1", 2), REFUSED),
+        (ChangeCoordinatorOperation("new", "beta", 4), MetadataErrorCode.NOT_FOUND),
+        (ChangeCoordinatorOperation("g", "beta", 3), REFUSED),
+        (ChangeCoordinatorOperation("g", "alpha", 4), REFUSED),
+        (ChangeCoordinatorOperation("g", "", 4), REFUSED),
     ],
 )
 def test_invalid_group_operations_are_refused(operation, code):
@@ -261,7 +261,7 @@ def test_late_expiry_does_not_remove_a_rejoined_member():
     leave(state, "c2")
     join(state, "c2", "a")
     with pytest.raises(MetadataError, match="not a member"):
-        act(state, LeaveGroup("g", "c2", first, expired=True))
+        act(state, LeaveGroupOperation("g", "c2", first, expired=True))
     assert "c2" in state.groups["g"].members
 
 
@@ -277,21 +277,21 @@ def test_group_limits_are_enforced(monkeypatch):
 
     with monkeypatch.context() as patch:
         patch.setattr(limits, "MAX_GROUPS", 2)
-        full(JoinGroup("new", "c", ("a",), "alpha"), "2 consumer groups")
-        state.check(JoinGroup("g", "c", ("a",), "alpha"))
+        full(JoinGroupOperation("new", "c", ("a",), "alpha"), "2 consumer groups")
+        state.check(JoinGroupOperation("g", "c", ("a",), "alpha"))
     with monkeypatch.context() as patch:
         patch.setattr(limits, "MAX_MEMBERS", 1)
-        full(JoinGroup("g", "c", ("a",), "alpha"), "1 members")
-        state.check(JoinGroup("new", "c", ("a",), "alpha"))
+        full(JoinGroupOperation("g", "c", ("a",), "alpha"), "1 members")
+        state.check(JoinGroupOperation("new", "c", ("a",), "alpha"))
     with monkeypatch.context() as patch:
         patch.setattr(limits, "MAX_SUBSCRIPTIONS", 3)
-        full(JoinGroup("g", "c", ("a", "b"), "alpha"), "want 3 streams")
-        state.check(JoinGroup("g", "c", ("a",), "alpha"))
+        full(JoinGroupOperation("g", "c", ("a", "b"), "alpha"), "want 3 streams")
+        state.check(JoinGroupOperation("g", "c", ("a",), "alpha"))
     with monkeypatch.context() as patch:
         patch.setattr(limits, "MAX_ASSIGNED", 6)
-        full(JoinGroup("g", "c", ("b",), "alpha"), "3 more would exceed the limit of 6")
-        state.check(JoinGroup("g", "c", ("a", "c"), "alpha"))  # of which a is counted already
-        act(state, DeleteStream("c", state.streams["c"].stream_id))
+        full(JoinGroupOperation("g", "c", ("b",), "alpha"), "3 more would exceed the limit of 6")
+        state.check(JoinGroupOperation("g", "c", ("a", "c"), "alpha"))  # of which a is counted already
+        act(state, DeleteStreamOperation("c", state.streams["c"].stream_id))
         full(create("c", 10**6, partitions=(ONE,) * 4), "wait for a stream named 'c'")
         state.check(create("c", 10**6, partitions=(ONE,) * 3))
         state.check(create("d", 10**6, partitions=(ONE,) * 100))
@@ -390,7 +390,7 @@ class GroupMachine(RuleBasedStateMachine):
     @rule(name=st.sampled_from(STREAMS))
     def delete_stream(self, name):
         if name in self.state.streams:
-            self.act(DeleteStream(name, self.state.streams[name].stream_id))
+            self.act(DeleteStreamOperation(name, self.state.streams[name].stream_id))
 
     @rule(
         target=members,
@@ -399,7 +399,7 @@ class GroupMachine(RuleBasedStateMachine):
         streams=st.sets(st.sampled_from(STREAMS), min_size=1),
     )
     def join(self, group, consumer, streams):
-        if self.act(JoinGroup(group, consumer, tuple(sorted(streams)), "alpha")):
+        if self.act(JoinGroupOperation(group, consumer, tuple(sorted(streams)), "alpha")):
             return group, consumer, self.state.groups[group].members[consumer].joined
         return multiple()
 
@@ -409,7 +409,7 @@ class GroupMachine(RuleBasedStateMachine):
         group, consumer, joined = member
         before = self.state.groups[group]
         share = before.members[consumer].share
-        if not self.act(JoinGroup(group, consumer, tuple(share), "alpha", instance, joined)):
+        if not self.act(JoinGroupOperation(group, consumer, tuple(share), "alpha", instance, joined)):
             assert not share.keys() <= self.state.streams.keys()  # a deleted stream cannot be chosen again
             return member
         after = self.state.groups[group].members[consumer]
@@ -418,12 +418,12 @@ class GroupMachine(RuleBasedStateMachine):
 
     @rule(member=consumes(members), expired=st.booleans())
     def leave(self, member, expired):
-        assert self.act(LeaveGroup(*member, expired=expired))
+        assert self.act(LeaveGroupOperation(*member, expired=expired))
 
     @rule(group=st.sampled_from(["g", "h"]), broker=st.sampled_from(["alpha", "beta"]))
     def change_coordinator(self, group, broker):
         if group in self.state.groups:
-            self.act(ChangeGroupCoordinator(group, broker, self.state.groups[group].epoch))
+            self.act(ChangeCoordinatorOperation(group, broker, self.state.groups[group].epoch))
 
     @rule()
     def restore(self):
@@ -463,9 +463,17 @@ TestGroupMachine.settings = settings(max_examples=60, stateful_step_count=40, de
 
 ids = st.text(max_size=6)
 group_operations = (
-    st.builds(JoinGroup, ids, ids, st.lists(ids, max_size=4).map(tuple), ids, ids, st.integers(0, 2**64 - 1))
-    | st.builds(LeaveGroup, ids, ids, st.integers(0, 2**64 - 1), st.booleans())
-    | st.builds(ChangeGroupCoordinator, ids, ids, st.integers(0, 2**64 - 1))
+    st.builds(
+        JoinGroupOperation,
+        ids,
+        ids,
+        st.lists(ids, max_size=4).map(tuple),
+        ids,
+        ids,
+        st.integers(0, 2**64 - 1),
+    )
+    | st.builds(LeaveGroupOperation, ids, ids, st.integers(0, 2**64 - 1), st.booleans())
+    | st.builds(ChangeCoordinatorOperation, ids, ids, st.integers(0, 2**64 - 1))
 )
 
 
@@ -484,14 +492,14 @@ def test_encoded_group_operations_do_not_change(operation, data):
 # -- reports -------------------------------------------------------------------------------------------------
 
 
-def group_of(count: int, coordinator: str = "alpha") -> Group:
-    members = {f"c{number}": Member(f"c{number}", number, {}) for number in range(count)}
-    return Group("g", coordinator, 1, members)
+def group_of(count: int, coordinator: str = "alpha") -> ConsumerGroupRecord:
+    members = {f"c{number}": GroupMemberRecord(f"c{number}", number, {}) for number in range(count)}
+    return ConsumerGroupRecord("g", coordinator, 1, members)
 
 
 @pytest.mark.parametrize(("members", "needed"), [(1, 1), (2, 2), (3, 2), (4, 3), (5, 3)])
 def test_reports_of_a_majority_replace_the_coordinator(members, needed):
-    reports = CoordinatorReports(10.0)
+    reports = CoordinatorFailureTracker(10.0)
     group = group_of(members)
     for number in range(members):
         for _ in range(2):  # the same member again changes nothing
@@ -499,7 +507,7 @@ def test_reports_of_a_majority_replace_the_coordinator(members, needed):
 
 
 def test_reports_are_dropped_when_none_comes_for_the_timeout():
-    reports = CoordinatorReports(10.0)
+    reports = CoordinatorFailureTracker(10.0)
     group = group_of(3)
     assert not reports.add(group, "c0", 0.0)
     assert not reports.add(group, "c1", 10.5)
@@ -507,14 +515,14 @@ def test_reports_are_dropped_when_none_comes_for_the_timeout():
 
 
 def test_reports_of_former_members_do_not_count():
-    reports = CoordinatorReports(10.0)
+    reports = CoordinatorFailureTracker(10.0)
     assert not reports.add(group_of(4), "c3", 0.0)
     assert not reports.add(group_of(3), "c0", 0.0)
     assert reports.add(group_of(3), "c1", 0.0)
 
 
 def test_reports_about_one_coordinator_do_not_count_against_the_next():
-    reports = CoordinatorReports(10.0)
+    reports = CoordinatorFailureTracker(10.0)
     assert not reports.add(group_of(3), "c0", 0.0)
     assert not reports.add(group_of(3, "beta"), "c1", 0.0)
     for forget in (lambda: reports.forget("g"), reports.clear):

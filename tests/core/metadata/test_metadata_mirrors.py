@@ -8,15 +8,26 @@ import pytest
 from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.broker_operations import RegisterBroker
-from liftbridge.core.metadata.mirror_operations import CheckMirror, FollowSource, PromoteMirror, StopMirror
-from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, Followed, Mirror, SourceCheck, StreamSettings
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
+from liftbridge.core.metadata.mirror_operations import (
+    CheckMirrorOperation,
+    PromoteMirrorOperation,
+    StopMirrorOperation,
+    SyncMirrorSettingsOperation,
+)
+from liftbridge.core.metadata.model import (
+    DEFAULT_GUARANTEES,
+    MirrorDivergenceResult,
+    MirrorRecord,
+    MirrorSyncState,
+    StreamSettings,
+)
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.stream_operations import EditStream
+from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.protocol.metadata_errors import MetadataError
 
 STREAM = uuid.UUID(int=1)
-CREATE = create(mirror=Mirror("eu", "theirs", 7))
+CREATE = create(mirror=MirrorRecord("eu", "theirs", 7))
 
 
 def apply(state, operation):
@@ -30,29 +41,33 @@ def test_only_a_stopped_mirror_with_the_same_leaders_is_promoted():
     state = ClusterState()
     assert apply(state, CREATE).partitions[0].readonly
     with pytest.raises(MetadataError, match="ask again"):
-        apply(state, PromoteMirror("orders", STREAM, (5,), (1,)))
-    assert apply(state, StopMirror("orders", STREAM)).mirror.stopped
+        apply(state, PromoteMirrorOperation("orders", STREAM, (5,), (1,)))
+    assert apply(state, StopMirrorOperation("orders", STREAM)).mirror.stopped
     with pytest.raises(MetadataError, match="ask again"):
-        apply(state, PromoteMirror("orders", STREAM, (5,), (0,)))
-    stream = apply(state, PromoteMirror("orders", STREAM, (5,), (1,)))
+        apply(state, PromoteMirrorOperation("orders", STREAM, (5,), (0,)))
+    stream = apply(state, PromoteMirrorOperation("orders", STREAM, (5,), (1,)))
     (partition,) = stream.partitions
     assert (stream.mirror, stream.promoted_at) == (None, (5,))
     assert (partition.readonly, partition.leader_epoch) == (False, state.applied_index)
     with pytest.raises(MetadataError, match="is no mirror"):
-        apply(state, StopMirror("orders", STREAM))
+        apply(state, StopMirrorOperation("orders", STREAM))
 
 
 def test_a_late_check_undoes_no_earlier_one():
     state = ClusterState()
     apply(state, CREATE)
-    for check in (SourceCheck(0, 9), SourceCheck(0, divergence="has lost"), SourceCheck(0, 4)):
-        stream = apply(state, CheckMirror("orders", STREAM, check))
-    assert stream.mirror.checks == (SourceCheck(0, 9, "has lost"),)
+    for check in (
+        MirrorDivergenceResult(0, 9),
+        MirrorDivergenceResult(0, divergence="has lost"),
+        MirrorDivergenceResult(0, 4),
+    ):
+        stream = apply(state, CheckMirrorOperation("orders", STREAM, check))
+    assert stream.mirror.checks == (MirrorDivergenceResult(0, 9, "has lost"),)
 
 
 def test_no_mirror_is_created_while_an_older_server_is_registered():
     state = ClusterState()
-    apply(state, RegisterBroker("old", uuid.UUID(int=2), feature_level=3))
+    apply(state, RegisterBrokerOperation("old", uuid.UUID(int=2), feature_level=3))
     with pytest.raises(MetadataError, match=r"'old'.*needed is 4"):
         apply(state, CREATE)
 
@@ -62,13 +77,18 @@ def test_edit_of_a_mirror_wins_over_a_change_of_its_source_that_was_read_before(
     first = apply(state, CREATE).subject
 
     def follow(settings, *subjects):
-        followed = Followed((first, *subjects), state_ns=5, erasures=(0, 3))
-        return apply(state, FollowSource("orders", STREAM, settings, DEFAULT_GUARANTEES, followed))
+        followed = MirrorSyncState((first, *subjects), state_ns=5, erasures=(0, 3))
+        return apply(
+            state, SyncMirrorSettingsOperation("orders", STREAM, settings, DEFAULT_GUARANTEES, followed)
+        )
 
     follow(StreamSettings(compression="lz4", retention_max_bytes=1), "a", "b")
-    apply(state, EditStream("orders", STREAM, StreamSettings(compression="lz4"), remove_subjects=("a",)))
+    apply(
+        state,
+        EditStreamOperation("orders", STREAM, StreamSettings(compression="lz4"), remove_subjects=("a",)),
+    )
     stream = follow(StreamSettings(compression="zstd", encryption=True), "a", "c")
     assert (stream.settings, stream.more_subjects) == (StreamSettings(compression="lz4"), ("c",))
-    apply(state, EditStream("orders", STREAM, StreamSettings(), ("compression",)))
+    apply(state, EditStreamOperation("orders", STREAM, StreamSettings(), ("compression",)))
     assert follow(StreamSettings(compression="zstd")).settings == StreamSettings(compression="zstd")
     assert state.feature_level == 5

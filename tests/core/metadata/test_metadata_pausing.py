@@ -8,34 +8,36 @@ import pytest
 from hypothesis import given
 from metadata_cases import copy_of, create, histories, run
 
-from liftbridge.core.metadata.model import NEVER, ChangeTimes, Partition
+from liftbridge.core.metadata.model import NEVER, ChangeTimestamps, PartitionRecord
 from liftbridge.core.metadata.operations import (
-    DeleteStream,
-    PauseStream,
-    ResumeStream,
-    SetStreamReadonly,
+    DeleteStreamOperation,
+    PauseStreamOperation,
+    ResumeStreamOperation,
+    SetStreamReadonlyOperation,
     decode,
 )
-from liftbridge.core.metadata.placement import BrokerLoad, Placement
+from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 ID = uuid.UUID(int=1)
-THREE = (Placement(("alpha",), "alpha"),) * 3
+THREE = (ReplicaPlacement(("alpha",), "alpha"),) * 3
 
 
-def pause(*partitions: int, resume_all: bool = False, at: int = 10, stream_id: uuid.UUID = ID) -> PauseStream:
-    return PauseStream("orders", stream_id, partitions, resume_all, at)
+def pause(
+    *partitions: int, resume_all: bool = False, at: int = 10, stream_id: uuid.UUID = ID
+) -> PauseStreamOperation:
+    return PauseStreamOperation("orders", stream_id, partitions, resume_all, at)
 
 
-def resume(*partitions: int, at: int = 10, stream_id: uuid.UUID = ID) -> ResumeStream:
-    return ResumeStream("orders", stream_id, partitions, at)
+def resume(*partitions: int, at: int = 10, stream_id: uuid.UUID = ID) -> ResumeStreamOperation:
+    return ResumeStreamOperation("orders", stream_id, partitions, at)
 
 
 def readonly(
     *partitions: int, value: bool = True, at: int = 10, stream_id: uuid.UUID = ID
-) -> SetStreamReadonly:
-    return SetStreamReadonly("orders", stream_id, partitions, value, at)
+) -> SetStreamReadonlyOperation:
+    return SetStreamReadonlyOperation("orders", stream_id, partitions, value, at)
 
 
 def after(*operations) -> ClusterState:
@@ -70,7 +72,7 @@ def test_paused_partitions_do_not_count_as_load():
     state.apply(4, resume())
     assert state.load("alpha") == BrokerLoad("alpha", 3, 3)
     state.apply(5, pause())
-    state.apply(6, DeleteStream("orders", ID))
+    state.apply(6, DeleteStreamOperation("orders", ID))
     assert state.load("alpha") == BrokerLoad("alpha", 0, 0)
 
 
@@ -91,13 +93,16 @@ def test_pause_sets_resume_all_and_resume_clears_it():
 def test_first_and_latest_time_of_changes_are_kept():
     state = after(pause(0, at=10), pause(0, at=20), readonly(0, at=25))
     first, second, _ = state.stream("orders").partitions
-    assert (first.pause_times, first.readonly_times) == (ChangeTimes(10, 10), ChangeTimes(25, 25))
+    assert (first.pause_times, first.readonly_times) == (ChangeTimestamps(10, 10), ChangeTimestamps(25, 25))
     assert (second.pause_times, second.readonly_times) == (NEVER, NEVER)
     for operation in (resume(at=30), readonly(0, value=False, at=40), readonly(value=False, at=50)):
         state.apply(state.applied_index + 1, operation)
     for restored in (state, copy_of(state)):
         first, second, _ = restored.stream("orders").partitions
-        assert (first.pause_times, first.readonly_times) == (ChangeTimes(10, 30), ChangeTimes(25, 40))
+        assert (first.pause_times, first.readonly_times) == (
+            ChangeTimestamps(10, 30),
+            ChangeTimestamps(25, 40),
+        )
         assert (second.pause_times, second.readonly_times) == (NEVER, NEVER)
 
 
@@ -116,16 +121,16 @@ def test_one_unknown_partition_refuses_the_whole_operation(make, partitions):
     before = state.snapshot()
     with pytest.raises(MetadataError, match=f"No such partition: {partitions[-1]} of") as caught:
         state.apply(2, make(*partitions))
-    assert caught.value.code is MetadataCode.NOT_FOUND
+    assert caught.value.code is MetadataErrorCode.NOT_FOUND
     assert state.snapshot() == before
 
 
 @pytest.mark.parametrize("make", [pause, resume, readonly])
 def test_late_operation_does_not_affect_a_recreated_stream(make):
-    state = after(DeleteStream("orders", ID), create("orders", 2))
+    state = after(DeleteStreamOperation("orders", ID), create("orders", 2))
     with pytest.raises(MetadataError, match="No such stream: 'orders'") as caught:
         state.apply(4, make(0))
-    assert caught.value.code is MetadataCode.NOT_FOUND
+    assert caught.value.code is MetadataErrorCode.NOT_FOUND
     state.apply(4, make(0, stream_id=uuid.UUID(int=2)))
 
 
@@ -138,7 +143,9 @@ def test_other_operations_do_not_pause_partitions(history):
             old, new = before.stream(name), after_it.stream(name)
             if old.stream_id != new.stream_id:
                 continue
-            touched = isinstance(operation, PauseStream | ResumeStream | SetStreamReadonly)
+            touched = isinstance(
+                operation, PauseStreamOperation | ResumeStreamOperation | SetStreamReadonlyOperation
+            )
             if not touched or operation.name != name:
                 assert new.resume_all == old.resume_all
                 # There may be more of them now.
@@ -151,16 +158,16 @@ def test_other_operations_do_not_pause_partitions(history):
                     assert now == then
                 assert but_for_what_was_set(now) == but_for_what_was_set(then)
                 if now.paused != then.paused:
-                    assert isinstance(operation, PauseStream) == now.paused
+                    assert isinstance(operation, PauseStreamOperation) == now.paused
                 if now.readonly != then.readonly:
-                    assert isinstance(operation, SetStreamReadonly)
+                    assert isinstance(operation, SetStreamReadonlyOperation)
 
 
-def what_was_set(partition: Partition) -> tuple[bool, bool, ChangeTimes, ChangeTimes]:
+def what_was_set(partition: PartitionRecord) -> tuple[bool, bool, ChangeTimestamps, ChangeTimestamps]:
     return partition.paused, partition.readonly, partition.pause_times, partition.readonly_times
 
 
-def but_for_what_was_set(partition: Partition) -> Partition:
+def but_for_what_was_set(partition: PartitionRecord) -> PartitionRecord:
     return partition._replace(epoch=0, paused=False, readonly=False, pause_times=NEVER, readonly_times=NEVER)
 
 

@@ -7,7 +7,7 @@ from collections import Counter
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.core.metadata.placement import BrokerLoad, Placement, place
+from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement, place
 
 broker_loads = st.lists(
     st.builds(BrokerLoad, st.text(min_size=1, max_size=3), st.integers(0, 50), st.integers(0, 50)),
@@ -20,15 +20,15 @@ broker_loads = st.lists(
 def test_partitions_of_one_request_go_to_different_brokers():
     idle = [BrokerLoad(broker, 0, 0) for broker in ("c", "a", "b")]
     assert place(3, 1, idle) == (
-        Placement(("a",), "a"),
-        Placement(("b",), "b"),
-        Placement(("c",), "c"),
+        ReplicaPlacement(("a",), "a"),
+        ReplicaPlacement(("b",), "b"),
+        ReplicaPlacement(("c",), "c"),
     )
 
 
 def test_least_loaded_brokers_get_new_partitions():
     loads = [BrokerLoad("a", 5, 0), BrokerLoad("b", 1, 4), BrokerLoad("c", 2, 3)]
-    assert place(1, 2, loads) == (Placement(("c", "b"), "c"),)
+    assert place(1, 2, loads) == (ReplicaPlacement(("c", "b"), "c"),)
 
 
 @given(broker_loads, st.integers(1, 40), st.data())

@@ -11,34 +11,34 @@ import pytest
 from metadata_cases import create
 
 from liftbridge.core.metadata.broker_operations import (
-    DrainBroker,
-    FenceBroker,
-    MarkBroker,
-    OperatorMark,
-    RegisterBroker,
+    BrokerMaintenanceFlag,
+    DrainBrokerOperation,
+    FenceBrokerOperation,
+    MarkBrokerOperation,
+    RegisterBrokerOperation,
     ShutdownKind,
-    UnfenceBroker,
-    UnregisterBroker,
-    WithdrawReplicas,
+    UnfenceBrokerOperation,
+    UnregisterBrokerOperation,
+    WithdrawReplicasOperation,
 )
 from liftbridge.core.metadata.brokers import REMOVED_KEPT, BrokerState
 from liftbridge.core.metadata.elections import most_complete
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import Guarantees
-from liftbridge.core.metadata.pending_work import PendingWork
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.model import DurabilitySettings
+from liftbridge.core.metadata.pending_work import LeaderChangeBacklog
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.replica_operations import (
-    AlterIsr,
-    ChangeLeaders,
+    AlterIsrOperation,
+    ChangeLeadersOperation,
     ElectionMode,
     IsrChange,
     LeaderChange,
-    Reassignment,
-    ReassignPartitions,
+    ReassignPartitionsOperation,
+    ReplicaReassignment,
 )
 from liftbridge.core.metadata.replicas import PartitionChangeRefusal, preferred_leaders
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 STREAM = uuid.UUID(int=1)
 
@@ -51,8 +51,8 @@ class Cluster:
         for name in brokers:
             self.register(name, rack=(racks or {}).get(name, ""))
             self.unfence(name)
-        placed = (Placement(("a", "b", "c"), "a"),) * partitions
-        self.apply(create(partitions=placed, guarantees=Guarantees(**guarantees)))
+        placed = (ReplicaPlacement(("a", "b", "c"), "a"),) * partitions
+        self.apply(create(partitions=placed, guarantees=DurabilitySettings(**guarantees)))
 
     @property
     def index(self) -> int:
@@ -70,14 +70,16 @@ class Cluster:
 
     def register(self, name, ended=ShutdownKind.CLEAN, feature_level=FEATURE_LEVEL, **changes):
         run = uuid.UUID(int=1000 + self.index)
-        return self.apply(RegisterBroker(name, run, feature_level=feature_level, ended=ended, **changes))
+        return self.apply(
+            RegisterBrokerOperation(name, run, feature_level=feature_level, ended=ended, **changes)
+        )
 
     def unfence(self, name):
-        return self.apply(UnfenceBroker(name, self.epoch(name)))
+        return self.apply(UnfenceBrokerOperation(name, self.epoch(name)))
 
     def fence(self, *names, suggested=()):
         for name in names:
-            self.apply(FenceBroker(name, self.epoch(name), suggested))
+            self.apply(FenceBrokerOperation(name, self.epoch(name), suggested))
 
     def isr(self, *members, **changes):
         partition = self.partition
@@ -89,15 +91,15 @@ class Cluster:
             "leader_epoch": partition.leader_epoch,
             "isr": tuple((name, self.epoch(name)) for name in members),
         }
-        return self.apply(AlterIsr((IsrChange(**{**values, **changes}),))).results[0]
+        return self.apply(AlterIsrOperation((IsrChange(**{**values, **changes}),))).results[0]
 
     def lead(self, name, mode=ElectionMode.CLEAN, **changes):
         change = LeaderChange(STREAM, 0, self.partition.epoch, name, mode)
-        return self.apply(ChangeLeaders((dataclasses.replace(change, **changes),))).results[0]
+        return self.apply(ChangeLeadersOperation((dataclasses.replace(change, **changes),))).results[0]
 
     def move(self, *replicas, **changes):
-        change = Reassignment(STREAM, 0, self.partition.epoch, replicas)
-        return self.apply(ReassignPartitions((dataclasses.replace(change, **changes),))).results[0]
+        change = ReplicaReassignment(STREAM, 0, self.partition.epoch, replicas)
+        return self.apply(ReassignPartitionsOperation((dataclasses.replace(change, **changes),))).results[0]
 
 
 # -- in-sync replicas
@@ -140,7 +142,7 @@ def test_refused_change_does_not_affect_the_rest_of_a_batch():
     cluster = Cluster(partitions=2)
     good = IsrChange(STREAM, 1, cluster.partition.epoch, "a", cluster.partition.epoch, (("a", 1),))
     bad = dataclasses.replace(good, partition=0, epoch=1)
-    results = cluster.apply(AlterIsr((bad, good))).results
+    results = cluster.apply(AlterIsrOperation((bad, good))).results
     assert [result.refusal for result in results] == [PartitionChangeRefusal.PARTITION_EPOCH, None]
     assert cluster.state.partition("orders", 1).isr == ("a",)
 
@@ -254,10 +256,10 @@ def test_fence_of_an_earlier_run_has_no_effect():
     old = cluster.epoch("a")
     cluster.register("a")
     with pytest.raises(MetadataError, match="has a newer registration") as caught:
-        cluster.apply(FenceBroker("a", old))
-    assert caught.value.code is MetadataCode.FAILED_PRECONDITION
+        cluster.apply(FenceBrokerOperation("a", old))
+    assert caught.value.code is MetadataErrorCode.FAILED_PRECONDITION
     with pytest.raises(MetadataError, match="No such broker"):
-        cluster.apply(FenceBroker("z", 1))
+        cluster.apply(FenceBrokerOperation("z", 1))
 
 
 # -- registration
@@ -277,7 +279,7 @@ def test_registration_fences_the_broker_and_moves_its_leaderships():
 
 def test_registering_twice_in_one_run_does_nothing():
     cluster = Cluster()
-    operation = RegisterBroker("a", uuid.UUID(int=5))
+    operation = RegisterBrokerOperation("a", uuid.UUID(int=5))
     cluster.apply(operation)
     cluster.unfence("a")
     before = cluster.state.brokers["a"], cluster.partition
@@ -426,7 +428,7 @@ def test_preferred_leader_is_the_first_replica_if_in_sync():
     cluster = Cluster()
 
     def preferred():
-        pending_work = PendingWork(cluster.state)
+        pending_work = LeaderChangeBacklog(cluster.state)
         pending_work.update()
         return tuple(preferred_leaders(pending_work.displaced.values(), cluster.state.registry))
 
@@ -437,7 +439,7 @@ def test_preferred_leader_is_the_first_replica_if_in_sync():
     cluster.isr("a", "b", "c")
     changes = preferred()
     assert [(change.leader, change.epoch) for change in changes] == [("a", cluster.index)]
-    cluster.apply(ChangeLeaders(changes))
+    cluster.apply(ChangeLeadersOperation(changes))
     assert cluster.partition.leader == "a"
 
 
@@ -446,7 +448,7 @@ def test_preferred_leader_is_the_first_replica_if_in_sync():
 
 def test_drained_broker_loses_leaderships_and_stays_in_sync():
     cluster = Cluster()
-    changed = cluster.apply(DrainBroker("a", cluster.epoch("a")))
+    changed = cluster.apply(DrainBrokerOperation("a", cluster.epoch("a")))
     assert changed.broker.state is BrokerState.DRAINING
     assert cluster.partition.leader == "b"
     assert cluster.partition.isr == ("a", "b", "c")
@@ -461,8 +463,8 @@ def test_drained_broker_loses_leaderships_and_stays_in_sync():
 def test_removed_broker_has_no_replicas_and_cannot_return():
     cluster = Cluster("abcd")
     with pytest.raises(MetadataError, match="holds replicas"):
-        cluster.apply(UnregisterBroker("a", cluster.epoch("a")))
-    cluster.apply(UnregisterBroker("d", cluster.epoch("d")))
+        cluster.apply(UnregisterBrokerOperation("a", cluster.epoch("a")))
+    cluster.apply(UnregisterBrokerOperation("d", cluster.epoch("d")))
     with pytest.raises(MetadataError, match="was removed"):
         cluster.register("d")
     with pytest.raises(MetadataError, match="was removed"):
@@ -471,9 +473,11 @@ def test_removed_broker_has_no_replicas_and_cannot_return():
 
 def test_removed_broker_that_begins_anew_returns_without_its_marks():
     cluster = Cluster("abcd")
-    cluster.apply(MarkBroker("d", OperatorMark.REMOVED))
-    cluster.apply(UnregisterBroker("d", cluster.epoch("d")))
-    cluster.apply(RegisterBroker("d", uuid.uuid4(), feature_level=FEATURE_LEVEL, node_id=7, returns=True))
+    cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.REMOVED))
+    cluster.apply(UnregisterBrokerOperation("d", cluster.epoch("d")))
+    cluster.apply(
+        RegisterBrokerOperation("d", uuid.uuid4(), feature_level=FEATURE_LEVEL, node_id=7, returns=True)
+    )
     record = cluster.state.brokers["d"]
     assert (record.state, record.node_id, record.marked) == (BrokerState.FENCED, 7, False)
     cluster.unfence("d")
@@ -484,18 +488,20 @@ def test_only_the_last_removed_brokers_are_remembered():
     cluster = Cluster()
     for number in range(REMOVED_KEPT + 1):
         cluster.register(f"x{number}")
-        cluster.apply(UnregisterBroker(f"x{number}", cluster.epoch(f"x{number}")))
+        cluster.apply(UnregisterBrokerOperation(f"x{number}", cluster.epoch(f"x{number}")))
     assert "x0" not in cluster.state.brokers
     assert len(cluster.state.brokers) == REMOVED_KEPT + 3
 
 
 def test_withdrawn_replica_does_not_lead():
     cluster = Cluster(min_isr=3, partitions=2)
-    changed = cluster.apply(WithdrawReplicas("a", cluster.epoch("a"), ((STREAM, 0), (STREAM, 7)), lost=False))
+    changed = cluster.apply(
+        WithdrawReplicasOperation("a", cluster.epoch("a"), ((STREAM, 0), (STREAM, 7)), lost=False)
+    )
     assert [result.partition_id for result in changed.results] == [0]
     assert (cluster.partition.leader, cluster.partition.elr) == ("b", ("a",))
     assert cluster.state.partition("orders", 1).leader == "a"
-    cluster.apply(WithdrawReplicas("a", cluster.epoch("a"), ((STREAM, 0),), lost=True))
+    cluster.apply(WithdrawReplicasOperation("a", cluster.epoch("a"), ((STREAM, 0),), lost=True))
     assert cluster.partition.elr == ()
 
 
@@ -557,10 +563,10 @@ def test_reassignment_to_unknown_brokers_is_refused(replicas):
 def test_new_stream_has_only_live_replicas_in_its_isr():
     cluster = Cluster()
     cluster.fence("c")
-    stream = cluster.apply(create("other", 2, partitions=(Placement(("a", "b", "c"), "a"),)))
+    stream = cluster.apply(create("other", 2, partitions=(ReplicaPlacement(("a", "b", "c"), "a"),)))
     assert stream.partitions[0].isr == ("a", "b")
     with pytest.raises(MetadataError, match="is fenced"):
-        cluster.apply(create("third", 3, partitions=(Placement(("a", "c"), "c"),)))
+        cluster.apply(create("third", 3, partitions=(ReplicaPlacement(("a", "c"), "c"),)))
 
 
 def test_partition_without_leader_does_not_count_as_load():

@@ -9,11 +9,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 from metadata_cases import BROKERS, cluster_histories, copy_of, create, histories, run
 
-from liftbridge.core.metadata.operations import DeleteStream, decode
-from liftbridge.core.metadata.placement import BrokerLoad, Placement
+from liftbridge.core.metadata.operations import DeleteStreamOperation, decode
+from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement
 from liftbridge.core.metadata.state import DELETED_IDS_KEPT, DELETIONS_KEPT, ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 
 def replayed(operations, state=None):
@@ -59,10 +59,10 @@ def test_a_refused_operation_changes_nothing(history, data):
     accepted = run(history)
     state = replayed([operation for _, operation in accepted])
     before = state.snapshot()
-    refused = [DeleteStream("unknown", uuid.UUID(int=1))]
+    refused = [DeleteStreamOperation("unknown", uuid.UUID(int=1))]
     refused += [create(stream.name, 1000) for stream in state.streams.values()]
     refused += [create("fresh", stream_id=used) for used in state.deleted_ids]
-    refused += [DeleteStream(stream.name, uuid.UUID(int=1000)) for stream in state.streams.values()]
+    refused += [DeleteStreamOperation(stream.name, uuid.UUID(int=1000)) for stream in state.streams.values()]
     operation = data.draw(st.sampled_from(refused))
     for attempt in (lambda: state.check(operation), lambda: state.apply(1000, operation)):
         with pytest.raises(MetadataError):
@@ -72,7 +72,7 @@ def test_a_refused_operation_changes_nothing(history, data):
 
 def test_create_sets_epochs_and_puts_all_replicas_in_sync():
     state = ClusterState()
-    placed = (Placement(("alpha", "beta"), "beta"), Placement(("beta",), "beta"))
+    placed = (ReplicaPlacement(("alpha", "beta"), "beta"), ReplicaPlacement(("beta",), "beta"))
     stream = state.apply(7, create(partitions=placed))
     assert state.applied_index == 7
     assert state.stream("orders") is stream
@@ -89,15 +89,18 @@ def test_create_sets_epochs_and_puts_all_replicas_in_sync():
 @pytest.mark.parametrize(
     ("operation", "code"),
     [
-        (create("orders", 2), MetadataCode.ALREADY_EXISTS),
-        (create("other", 1), MetadataCode.INVALID_ARGUMENT),
-        (create("other", 2, partitions=()), MetadataCode.INVALID_ARGUMENT),
-        (create("other", 2, partitions=(Placement(("a",), "b"),)), MetadataCode.INVALID_ARGUMENT),
-        (create("other", 2, partitions=(Placement(("a", "a"), "a"),)), MetadataCode.INVALID_ARGUMENT),
-        (create("", 2, subject="x"), MetadataCode.INVALID_ARGUMENT),
-        (create("other", 2, subject=""), MetadataCode.INVALID_ARGUMENT),
-        (DeleteStream("other", uuid.UUID(int=1)), MetadataCode.NOT_FOUND),
-        (DeleteStream("orders", uuid.UUID(int=2)), MetadataCode.NOT_FOUND),
+        (create("orders", 2), MetadataErrorCode.ALREADY_EXISTS),
+        (create("other", 1), MetadataErrorCode.INVALID_ARGUMENT),
+        (create("other", 2, partitions=()), MetadataErrorCode.INVALID_ARGUMENT),
+        (create("other", 2, partitions=(ReplicaPlacement(("a",), "b"),)), MetadataErrorCode.INVALID_ARGUMENT),
+        (
+            create("other", 2, partitions=(ReplicaPlacement(("a", "a"), "a"),)),
+            MetadataErrorCode.INVALID_ARGUMENT,
+        ),
+        (create("", 2, subject="x"), MetadataErrorCode.INVALID_ARGUMENT),
+        (create("other", 2, subject=""), MetadataErrorCode.INVALID_ARGUMENT),
+        (DeleteStreamOperation("other", uuid.UUID(int=1)), MetadataErrorCode.NOT_FOUND),
+        (DeleteStreamOperation("orders", uuid.UUID(int=2)), MetadataErrorCode.NOT_FOUND),
     ],
 )
 def test_invalid_operations_are_refused(operation, code):
@@ -112,14 +115,14 @@ def test_invalid_operations_are_refused(operation, code):
 def test_recreated_stream_has_another_id():
     state = ClusterState()
     first = state.apply(1, create("orders", 1))
-    assert state.apply(2, DeleteStream("orders", first.stream_id)) == first
+    assert state.apply(2, DeleteStreamOperation("orders", first.stream_id)) == first
     assert state.stream_by_id(first.stream_id) is None
     assert list(state.deleted_ids) == [first.stream_id]
     second = state.apply(3, create("orders", 2))
     assert second.partitions[0].leader_epoch == 3
     with pytest.raises(MetadataError) as caught:
-        state.apply(4, DeleteStream("orders", first.stream_id))
-    assert caught.value.code is MetadataCode.NOT_FOUND
+        state.apply(4, DeleteStreamOperation("orders", first.stream_id))
+    assert caught.value.code is MetadataErrorCode.NOT_FOUND
     assert state.stream("orders") is second
 
 
@@ -136,12 +139,12 @@ def test_lookup_of_unknown_names_returns_none(name, partition, text):
     state.apply(1, create())
     with pytest.raises(MetadataError, match=text) as caught:
         state.partition(name, partition)
-    assert caught.value.code is MetadataCode.NOT_FOUND
+    assert caught.value.code is MetadataErrorCode.NOT_FOUND
 
 
 def test_paused_and_readonly_survive_a_snapshot_and_paused_does_not_count():
     state = ClusterState()
-    stream = state.apply(1, create(partitions=(Placement(("alpha",), "alpha"),) * 2))
+    stream = state.apply(1, create(partitions=(ReplicaPlacement(("alpha",), "alpha"),) * 2))
     paused = stream.partitions[0]._replace(paused=True, readonly=True, isr=("alpha",), epoch=9)
     message = internal_pb2.ClusterSnapshot.FromString(state.snapshot())
     message.streams[0].resume_all = True
@@ -159,7 +162,7 @@ def test_only_the_most_recently_deleted_ids_are_kept():
     index = 0
     for number in range(DELETED_IDS_KEPT + 2):
         state.apply(index + 1, create("orders", number))
-        state.apply(index + 2, DeleteStream("orders", uuid.UUID(int=number)))
+        state.apply(index + 2, DeleteStreamOperation("orders", uuid.UUID(int=number)))
         index += 2
     kept = list(state.deleted_ids)
     assert len(kept) == DELETED_IDS_KEPT
@@ -197,21 +200,23 @@ def test_index_of_the_last_deletion_is_kept_per_name():
     for number in range(3):
         state = replayed([create("s", number)], state)
         assert copy_of(state).deletion_of("s") == state.deletion_of("s") == deleted
-        state = replayed([DeleteStream("s", uuid.UUID(int=number), noted=True)], state)
+        state = replayed([DeleteStreamOperation("s", uuid.UUID(int=number), noted=True)], state)
         deleted = state.applied_index
         assert copy_of(state).deletion_of("s") == state.deletion_of("s") == deleted
-    state = replayed([create("s", 3), DeleteStream("s", uuid.UUID(int=3))], state)
+    state = replayed([create("s", 3), DeleteStreamOperation("s", uuid.UUID(int=3))], state)
     assert state.deletion_of("s") == deleted  # an older broker has deleted it, and noted nothing
 
 
 @pytest.mark.slow
 def test_only_the_latest_deleted_names_are_kept():
-    state = replayed([create("here", 0), DeleteStream("here", uuid.UUID(int=0), noted=True)])
+    state = replayed([create("here", 0), DeleteStreamOperation("here", uuid.UUID(int=0), noted=True)])
     state = replayed([create("here", 1)], state)
     since = state.deletion_of("here")
     for number in range(2, DELETIONS_KEPT + 4):
         name = f"s{number}"
-        state = replayed([create(name, number), DeleteStream(name, uuid.UUID(int=number), noted=True)], state)
+        state = replayed(
+            [create(name, number), DeleteStreamOperation(name, uuid.UUID(int=number), noted=True)], state
+        )
     assert len(internal_pb2.ClusterSnapshot.FromString(state.snapshot()).deletions) == DELETIONS_KEPT
     assert state.deletion_of("s2") == state.deletion_of("s3") == 0 < state.deletion_of("s4")
     assert state.deletion_of("here") == since > 0  # a stream that exists knows it by itself

@@ -10,39 +10,47 @@ import pytest
 from controller_cases import STREAM, TICK, WHERE, Controlled
 from metadata_cases import copy_of, create
 
-from liftbridge.core.metadata.broker_operations import MarkBroker, OperatorMark, UnregisterBroker
+from liftbridge.core.metadata.broker_operations import (
+    BrokerMaintenanceFlag,
+    MarkBrokerOperation,
+    UnregisterBrokerOperation,
+)
 from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
-from liftbridge.core.metadata.model import Guarantees, StreamSettings
+from liftbridge.core.metadata.model import DurabilitySettings, StreamSettings
 from liftbridge.core.metadata.moves import (
     MOVES_PER_BROKER,
-    Move,
+    PlannedReplicaMove,
     is_anything_wanted,
     next_moves,
     placed_by_hand,
     resized,
 )
 from liftbridge.core.metadata.operations import (
-    AddPartitions,
-    DeleteStream,
-    JoinGroup,
-    PauseStream,
-    ResumeStream,
-    SetStreamReadonly,
+    AddPartitionsOperation,
+    DeleteStreamOperation,
+    JoinGroupOperation,
+    PauseStreamOperation,
+    ResumeStreamOperation,
+    SetStreamReadonlyOperation,
 )
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.removal import check_removal, hindrance, stranded
-from liftbridge.core.metadata.replica_operations import Balance, Reassignment, ReassignPartitions
-from liftbridge.core.metadata.stream_operations import EditStream
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.core.metadata.replica_operations import (
+    ReassignPartitionsOperation,
+    RebalanceOperation,
+    ReplicaReassignment,
+)
+from liftbridge.core.metadata.stream_operations import EditStreamOperation
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 
 def move(cluster: Controlled, *replicas: str, partition: int = 0) -> None:
     found = cluster.state.partition("orders", partition)
-    change = Reassignment(STREAM, partition, found.epoch, replicas)
-    assert cluster.apply(ReassignPartitions((change,))).results[0].refusal is None
+    change = ReplicaReassignment(STREAM, partition, found.epoch, replicas)
+    assert cluster.apply(ReassignPartitionsOperation((change,))).results[0].refusal is None
 
 
-def refused(code: MetadataCode, text: str):
+def refused(code: MetadataErrorCode, text: str):
     return pytest.raises(MetadataError, match=f"{code.name}.*{text}")
 
 
@@ -77,9 +85,9 @@ def test_dead_leader_does_not_delay_its_move():
 
 def pause(cluster: Controlled, *partitions: int, paused: bool = True) -> None:
     if paused:
-        cluster.apply(PauseStream("orders", STREAM, partitions, False, 1))
+        cluster.apply(PauseStreamOperation("orders", STREAM, partitions, False, 1))
     else:
-        cluster.apply(ResumeStream("orders", STREAM, partitions, 1))
+        cluster.apply(ResumeStreamOperation("orders", STREAM, partitions, 1))
 
 
 def test_paused_partition_runs_during_its_move():
@@ -128,43 +136,50 @@ def test_partition_resumed_during_a_move_stays_open():
 def require_two(cluster: Controlled) -> None:
     """Set the minimum ISR of the stream itself, which otherwise follows the servers' configuration."""
     settings = StreamSettings(min_isr=2)
-    cluster.apply(EditStream("orders", STREAM, settings, guarantees=Guarantees(2)))
+    cluster.apply(EditStreamOperation("orders", STREAM, settings, guarantees=DurabilitySettings(2)))
 
 
 def test_reassignment_to_current_replicas_does_nothing():
     cluster = Controlled("abcd", partitions=2)
-    moves = [Move("orders", 0, ("a", "b", "c")), Move("orders", 1, ("d", "b", "c"))]
+    moves = [
+        PlannedReplicaMove("orders", 0, ("a", "b", "c")),
+        PlannedReplicaMove("orders", 1, ("d", "b", "c")),
+    ]
     ((found, change),) = placed_by_hand(cluster.state, moves)
-    assert found == Move("orders", 1, ("d", "b", "c"), ("a", "b", "c"))
+    assert found == PlannedReplicaMove("orders", 1, ("d", "b", "c"), ("a", "b", "c"))
     assert change.replicas == ("d", "b", "c")
 
 
 @pytest.mark.parametrize(
     ("stream", "partition", "replicas", "code", "text"),
     [
-        ("other", 0, "a", MetadataCode.NOT_FOUND, "No such stream"),
-        ("orders", 7, "a", MetadataCode.NOT_FOUND, "No such partition"),
-        ("orders", 0, "abz", MetadataCode.NOT_FOUND, "No such broker: 'z'"),
-        ("orders", 0, "", MetadataCode.INVALID_ARGUMENT, "at least one replica"),
-        ("orders", 0, "abb", MetadataCode.INVALID_ARGUMENT, "one replica on each broker"),
-        ("orders", 0, "a", MetadataCode.INVALID_ARGUMENT, "2 in-sync ones"),
-        ("orders", 0, "ad", MetadataCode.FAILED_PRECONDITION, "'d' gets no replica"),
+        ("other", 0, "a", MetadataErrorCode.NOT_FOUND, "No such stream"),
+        ("orders", 7, "a", MetadataErrorCode.NOT_FOUND, "No such partition"),
+        ("orders", 0, "abz", MetadataErrorCode.NOT_FOUND, "No such broker: 'z'"),
+        ("orders", 0, "", MetadataErrorCode.INVALID_ARGUMENT, "at least one replica"),
+        ("orders", 0, "abb", MetadataErrorCode.INVALID_ARGUMENT, "one replica on each broker"),
+        ("orders", 0, "a", MetadataErrorCode.INVALID_ARGUMENT, "2 in-sync ones"),
+        ("orders", 0, "ad", MetadataErrorCode.FAILED_PRECONDITION, "'d' gets no replica"),
     ],
 )
 def test_impossible_reassignment_is_refused(stream, partition, replicas, code, text):
     cluster = Controlled("abcde", min_isr=2)
-    cluster.apply(MarkBroker("d", OperatorMark.DRAINED))
+    cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.DRAINED))
     require_two(cluster)
     with refused(code, text):
-        placed_by_hand(cluster.state, [Move(stream, partition, tuple(replicas))])
+        placed_by_hand(cluster.state, [PlannedReplicaMove(stream, partition, tuple(replicas))])
 
 
 def test_reassignment_is_refused_as_a_whole():
     cluster = Controlled("abcd", partitions=2)
-    with refused(MetadataCode.NOT_FOUND, "'z'"):
-        placed_by_hand(cluster.state, [Move("orders", 0, ("d",)), Move("orders", 1, ("z",))])
-    with refused(MetadataCode.INVALID_ARGUMENT, "twice"):
-        placed_by_hand(cluster.state, [Move("orders", 0, ("d",)), Move("orders", 0, ("c",))])
+    with refused(MetadataErrorCode.NOT_FOUND, "'z'"):
+        placed_by_hand(
+            cluster.state, [PlannedReplicaMove("orders", 0, ("d",)), PlannedReplicaMove("orders", 1, ("z",))]
+        )
+    with refused(MetadataErrorCode.INVALID_ARGUMENT, "twice"):
+        placed_by_hand(
+            cluster.state, [PlannedReplicaMove("orders", 0, ("d",)), PlannedReplicaMove("orders", 0, ("c",))]
+        )
 
 
 # -- more replicas, and fewer
@@ -178,23 +193,23 @@ def test_additional_replicas_go_to_the_least_loaded_brokers():
     cluster = Controlled("abcdef", partitions=3)
     found = resized(cluster.state, "orders", 4)
     assert replicas_of(found) == ["abcd", "abce", "abcf"]
-    with refused(MetadataCode.INVALID_ARGUMENT, "cannot have 7 replicas: 6 brokers"):
+    with refused(MetadataErrorCode.INVALID_ARGUMENT, "cannot have 7 replicas: 6 brokers"):
         resized(cluster.state, "orders", 7)
 
 
 def test_lower_replication_factor_removes_the_least_needed_replicas():
     cluster = Controlled("abcd", partitions=3)
     cluster.isr("a", "c")  # b lags
-    cluster.apply(MarkBroker("c", OperatorMark.DRAINED))
+    cluster.apply(MarkBrokerOperation("c", BrokerMaintenanceFlag.DRAINED))
     assert replicas_of(resized(cluster.state, "orders", 2)) == ["ab", "ab", "ab"]
-    cluster.apply(MarkBroker("c", OperatorMark.DRAINED, end=True))
+    cluster.apply(MarkBrokerOperation("c", BrokerMaintenanceFlag.DRAINED, end=True))
     assert replicas_of(resized(cluster.state, "orders", 2))[0] == "ac"
 
 
 def test_lower_replication_factor_keeps_the_leader_and_a_complete_replica():
     cluster = Controlled()
     cluster.isr("a", "c")
-    cluster.apply(MarkBroker("a", OperatorMark.DRAINED))
+    cluster.apply(MarkBrokerOperation("a", BrokerMaintenanceFlag.DRAINED))
     cluster.run(TICK)
     assert cluster.partition.leader == "c"
     assert replicas_of(resized(cluster.state, "orders", 1)) == ["c"]
@@ -209,9 +224,9 @@ def test_replication_factor_below_min_isr_is_refused():
     cluster = Controlled(min_isr=2)
     assert resized(cluster.state, "orders", 1), "the default of the servers is not a requirement"
     require_two(cluster)
-    with refused(MetadataCode.INVALID_ARGUMENT, "minIsr requires 2 in-sync ones; lower minIsr first"):
+    with refused(MetadataErrorCode.INVALID_ARGUMENT, "minIsr requires 2 in-sync ones; lower minIsr first"):
         resized(cluster.state, "orders", 1)
-    with refused(MetadataCode.INVALID_ARGUMENT, "at least one replica"):
+    with refused(MetadataErrorCode.INVALID_ARGUMENT, "at least one replica"):
         resized(cluster.state, "orders", 0)
 
 
@@ -220,10 +235,12 @@ def test_replication_factor_below_min_isr_is_refused():
 
 def test_added_partitions_are_assigned_to_groups():
     cluster = Controlled(partitions=2)
-    cluster.apply(JoinGroup("g", "one", ("orders",), "a"))
-    cluster.apply(JoinGroup("g", "two", ("orders",), "a"))
+    cluster.apply(JoinGroupOperation("g", "one", ("orders",), "a"))
+    cluster.apply(JoinGroupOperation("g", "two", ("orders",), "a"))
     index = cluster.state.applied_index + 1
-    stream = cluster.apply(AddPartitions("orders", STREAM, 2, (Placement(("b", "c"), "b"),) * 2))
+    stream = cluster.apply(
+        AddPartitionsOperation("orders", STREAM, 2, (ReplicaPlacement(("b", "c"), "b"),) * 2)
+    )
     assert [partition.id for partition in stream.partitions] == [0, 1, 2, 3]
     assert (stream.partitions[3].leader, stream.partitions[3].leader_epoch) == ("b", index)
     assert stream.partition_subject(3) == "orders.3"
@@ -234,30 +251,30 @@ def test_added_partitions_are_assigned_to_groups():
 
 def test_partitions_are_added_once():
     cluster = Controlled()
-    operation = AddPartitions("orders", STREAM, 1, (Placement(("b",), "b"),))
+    operation = AddPartitionsOperation("orders", STREAM, 1, (ReplicaPlacement(("b",), "b"),))
     cluster.apply(operation)
-    with refused(MetadataCode.FAILED_PRECONDITION, "has 2 partitions by now, not 1"):
+    with refused(MetadataErrorCode.FAILED_PRECONDITION, "has 2 partitions by now, not 1"):
         cluster.apply(operation)
-    with refused(MetadataCode.NOT_FOUND, "No such stream"):
-        cluster.apply(AddPartitions("orders", uuid.UUID(int=9), 2, operation.partitions))
-    with refused(MetadataCode.INVALID_ARGUMENT, "not among its replicas"):
-        cluster.apply(AddPartitions("orders", STREAM, 2, (Placement(("b",), "c"),)))
+    with refused(MetadataErrorCode.NOT_FOUND, "No such stream"):
+        cluster.apply(AddPartitionsOperation("orders", uuid.UUID(int=9), 2, operation.partitions))
+    with refused(MetadataErrorCode.INVALID_ARGUMENT, "not among its replicas"):
+        cluster.apply(AddPartitionsOperation("orders", STREAM, 2, (ReplicaPlacement(("b",), "c"),)))
 
 
 def test_a_readonly_stream_stays_readonly_with_more_partitions():
     cluster = Controlled()
-    add = (Placement(("b",), "b"),)
-    cluster.apply(SetStreamReadonly("orders", STREAM, (), True, 5))
-    assert cluster.apply(AddPartitions("orders", STREAM, 1, add)).partitions[1].readonly
-    cluster.apply(SetStreamReadonly("orders", STREAM, (0,), False, 6))
-    assert not cluster.apply(AddPartitions("orders", STREAM, 2, add)).partitions[2].readonly
+    add = (ReplicaPlacement(("b",), "b"),)
+    cluster.apply(SetStreamReadonlyOperation("orders", STREAM, (), True, 5))
+    assert cluster.apply(AddPartitionsOperation("orders", STREAM, 1, add)).partitions[1].readonly
+    cluster.apply(SetStreamReadonlyOperation("orders", STREAM, (0,), False, 6))
+    assert not cluster.apply(AddPartitionsOperation("orders", STREAM, 2, add)).partitions[2].readonly
 
 
 def test_adding_partitions_leaves_other_streams():
     cluster = Controlled()
     cluster.apply(create("other", 2))
     before = cluster.state.stream("other")
-    cluster.apply(AddPartitions("orders", STREAM, 1, (Placement(("b",), "b"),)))
+    cluster.apply(AddPartitionsOperation("orders", STREAM, 1, (ReplicaPlacement(("b",), "b"),)))
     assert cluster.state.stream("other") is before
 
 
@@ -304,7 +321,7 @@ def go_on(cluster: Controlled) -> list[object]:
     raise AssertionError(f"there is no end to it: {done}")
 
 
-REMOVE = MarkBroker("a", OperatorMark.REMOVED)
+REMOVE = MarkBrokerOperation("a", BrokerMaintenanceFlag.REMOVED)
 
 
 def test_no_replica_moves_without_a_request():
@@ -316,7 +333,7 @@ def test_removed_broker_gives_up_its_replicas_a_few_at_a_time():
     cluster.apply(REMOVE)
     cluster.run(TICK)
     done = go_on(cluster)
-    assert isinstance(done[-1], UnregisterBroker)
+    assert isinstance(done[-1], UnregisterBrokerOperation)
     assert max(len(each.changes) for each in done[:-1]) <= 2 * MOVES_PER_BROKER
     assert cluster.is_("a", BrokerState.REMOVED)
     partitions = cluster.state.stream("orders").partitions
@@ -326,8 +343,8 @@ def test_removed_broker_gives_up_its_replicas_a_few_at_a_time():
 
 def test_removal_continues_after_a_change_of_controller():
     cluster = Controlled("abcde")
-    cluster.apply(MarkBroker("e", OperatorMark.REMOVED))
-    assert next_one(cluster) == UnregisterBroker("e", cluster.epoch("e"))
+    cluster.apply(MarkBrokerOperation("e", BrokerMaintenanceFlag.REMOVED))
+    assert next_one(cluster) == UnregisterBrokerOperation("e", cluster.epoch("e"))
     cluster.apply(REMOVE)
     cluster.begin()
     go_on(cluster)
@@ -338,7 +355,7 @@ def test_cancelled_removal_keeps_the_remaining_replicas():
     cluster = Controlled("abcde", partitions=9)
     cluster.apply(REMOVE)
     cluster.apply(next_one(cluster))
-    cluster.apply(MarkBroker("a", OperatorMark.REMOVED, end=True))
+    cluster.apply(MarkBrokerOperation("a", BrokerMaintenanceFlag.REMOVED, end=True))
     assert next_one(cluster) is None
     arrive(cluster)
     assert 0 < cluster.state.load("a").partitions < 9
@@ -368,10 +385,10 @@ def test_move_to_a_dead_broker_gets_another_target():
 
 def test_rebalance_spreads_replicas_until_they_are_even():
     cluster = Controlled("abcdef", partitions=12)
-    cluster.apply(Balance())
+    cluster.apply(RebalanceOperation())
     assert copy_of(cluster.state).balancing
     done = go_on(cluster)
-    assert done[-1] == Balance(end=True)
+    assert done[-1] == RebalanceOperation(end=True)
     assert not cluster.state.balancing
     assert {cluster.state.load(name).partitions for name in "abcdef"} == {6}
     assert {each.replicas[0] for each in cluster.state.stream("orders").partitions} == set("abcdef")
@@ -379,9 +396,9 @@ def test_rebalance_spreads_replicas_until_they_are_even():
 
 def test_cancelled_rebalance_begins_no_more_moves():
     cluster = Controlled("abcdef", partitions=12)
-    cluster.apply(Balance())
+    cluster.apply(RebalanceOperation())
     cluster.apply(next_one(cluster))
-    cluster.apply(Balance(end=True))
+    cluster.apply(RebalanceOperation(end=True))
     assert next_one(cluster) is None
 
 
@@ -390,16 +407,18 @@ def test_cancelled_rebalance_begins_no_more_moves():
 
 def test_broker_needed_for_replicas_is_not_removed():
     cluster = Controlled("abcd")
-    cluster.apply(MarkBroker("d", OperatorMark.DRAINED))
-    with refused(MetadataCode.FAILED_PRECONDITION, "'a' cannot be removed: partition 0 .* has 3 replicas"):
+    cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.DRAINED))
+    with refused(
+        MetadataErrorCode.FAILED_PRECONDITION, "'a' cannot be removed: partition 0 .* has 3 replicas"
+    ):
         cluster.apply(REMOVE)
-    cluster.apply(MarkBroker("d", OperatorMark.DRAINED, end=True))
+    cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.DRAINED, end=True))
     cluster.apply(REMOVE)
     with refused(
-        MetadataCode.FAILED_PRECONDITION, "'b' cannot be removed"
+        MetadataErrorCode.FAILED_PRECONDITION, "'b' cannot be removed"
     ):  # one place is not enough for two
-        cluster.apply(MarkBroker("b", OperatorMark.REMOVED))
-    cluster.apply(MarkBroker("d", OperatorMark.REMOVED, end=True))
+        cluster.apply(MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED))
+    cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.REMOVED, end=True))
 
 
 def test_dead_broker_with_the_only_complete_replica_is_not_removed():
@@ -408,7 +427,7 @@ def test_dead_broker_with_the_only_complete_replica_is_not_removed():
     cluster.up = {"b", "c", "d"}
     cluster.run(4)
     with refused(
-        MetadataCode.FAILED_PRECONDITION,
+        MetadataErrorCode.FAILED_PRECONDITION,
         "complete replica of stream 'orders' .partition 0.; start a, .*--accept-loss",
     ):
         cluster.apply(REMOVE)
@@ -420,9 +439,9 @@ def test_dead_broker_with_the_only_complete_replica_is_not_removed():
 
 def test_removed_broker_is_unknown():
     cluster = Controlled("abcd")
-    cluster.apply(UnregisterBroker("d", cluster.epoch("d")))
-    with refused(MetadataCode.NOT_FOUND, "'d' was removed"):
-        cluster.apply(MarkBroker("d", OperatorMark.REMOVED))
+    cluster.apply(UnregisterBrokerOperation("d", cluster.epoch("d")))
+    with refused(MetadataErrorCode.NOT_FOUND, "'d' was removed"):
+        cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.REMOVED))
 
 
 # -- the servers' own streams
@@ -432,9 +451,9 @@ def grown(*brokers: str, min_isr: int = 1) -> Controlled:
     """The first of them has made the stream of cursors, alone."""
     cluster = Controlled("abcde")
     for name in set("abcde") - {*brokers}:
-        cluster.apply(MarkBroker(name, OperatorMark.DRAINED))
-    placed = (Placement(("a",), "a"),) * 2
-    cluster.apply(create("__cursors", 7, partitions=placed, guarantees=Guarantees(min_isr)))
+        cluster.apply(MarkBrokerOperation(name, BrokerMaintenanceFlag.DRAINED))
+    placed = (ReplicaPlacement(("a",), "a"),) * 2
+    cluster.apply(create("__cursors", 7, partitions=placed, guarantees=DurabilitySettings(min_isr)))
     return cluster
 
 
@@ -452,7 +471,7 @@ def test_internal_streams_get_replicas_on_new_brokers():
     cluster = grown("a")
     assert follow(cluster, 3) == [("a",)] * 2
     for name, count in ("b", 2), ("c", 3), ("d", 3):
-        cluster.apply(MarkBroker(name, OperatorMark.DRAINED, end=True))
+        cluster.apply(MarkBrokerOperation(name, BrokerMaintenanceFlag.DRAINED, end=True))
         assert [len(each) for each in follow(cluster, 3)] == [count] * 2
     assert next_one(cluster) is None, "streams that are not named are left alone"
     assert [len(each) for each in follow(cluster, 2)] == [3] * 2, "nor do they get fewer"
@@ -462,16 +481,22 @@ def test_internal_streams_get_replicas_on_new_brokers():
 def test_internal_streams_leave_a_removed_broker():
     """Earlier releases refuse fewer replicas than the minimum ISR, so all brokers have to be upgraded."""
     cluster = grown("a", "b", "c", min_isr=2)
-    cluster.apply(DeleteStream("orders", STREAM))
+    cluster.apply(DeleteStreamOperation("orders", STREAM))
     follow(cluster, 3)
-    cluster.apply(MarkBroker("a", OperatorMark.REMOVED))
+    cluster.apply(MarkBrokerOperation("a", BrokerMaintenanceFlag.REMOVED))
     assert {frozenset(each) for each in follow(cluster, 3)} == {frozenset("bc")}
     assert cluster.is_("a", BrokerState.REMOVED)
-    with refused(MetadataCode.FAILED_PRECONDITION, "stream '__cursors' has 2 replicas.*upgrade all"):
+    with refused(MetadataErrorCode.FAILED_PRECONDITION, "stream '__cursors' has 2 replicas.*upgrade all"):
         check_removal(
-            MarkBroker("b", OperatorMark.REMOVED), cluster.state.streams.values(), at_level(cluster, 4)
+            MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED),
+            cluster.state.streams.values(),
+            at_level(cluster, 4),
         )
-    check_removal(MarkBroker("b", OperatorMark.REMOVED), cluster.state.streams.values(), at_level(cluster, 5))
+    check_removal(
+        MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED),
+        cluster.state.streams.values(),
+        at_level(cluster, 5),
+    )
 
 
 def at_level(cluster: Controlled, level: int) -> BrokerRegistry:
@@ -482,20 +507,20 @@ def test_internal_stream_keeps_the_replicas_that_it_would_get_again():
     cluster = grown("a", "b", "c")
     follow(cluster, 3)
     own = {"__cursors": 3}
-    with refused(MetadataCode.FAILED_PRECONDITION, "cursors.stream.replication.factor"):
+    with refused(MetadataErrorCode.FAILED_PRECONDITION, "cursors.stream.replication.factor"):
         resized(cluster.state, "__cursors", 2, own)
-    with refused(MetadataCode.FAILED_PRECONDITION, "would add them again"):
-        placed_by_hand(cluster.state, [Move("__cursors", 0, ("a",))], own)
+    with refused(MetadataErrorCode.FAILED_PRECONDITION, "would add them again"):
+        placed_by_hand(cluster.state, [PlannedReplicaMove("__cursors", 0, ("a",))], own)
     assert resized(cluster.state, "__cursors", 2, {"__cursors": 2})
 
 
 def test_reassignment_is_refused_while_rebalancing_would_undo_it():
     cluster = Controlled("abcd")
-    cluster.apply(Balance())
-    with refused(MetadataCode.FAILED_PRECONDITION, "rebalance --end"):
-        placed_by_hand(cluster.state, [Move("orders", 0, ("d",))])
-    cluster.apply(Balance(end=True))
-    assert placed_by_hand(cluster.state, [Move("orders", 0, ("d",))])
+    cluster.apply(RebalanceOperation())
+    with refused(MetadataErrorCode.FAILED_PRECONDITION, "rebalance --end"):
+        placed_by_hand(cluster.state, [PlannedReplicaMove("orders", 0, ("d",))])
+    cluster.apply(RebalanceOperation(end=True))
+    assert placed_by_hand(cluster.state, [PlannedReplicaMove("orders", 0, ("d",))])
 
 
 # -- brokers that are down
@@ -513,13 +538,13 @@ def hindered(cluster: Controlled, broker: str) -> str:
 def test_rebalance_leaves_partitions_with_a_dead_replica():
     cluster = Controlled("abcdef", partitions=12)
     kill(cluster, "c")
-    cluster.apply(Balance())
-    assert next_one(cluster) == Balance(end=True)
+    cluster.apply(RebalanceOperation())
+    assert next_one(cluster) == RebalanceOperation(end=True)
 
 
 def test_dead_replica_is_dropped_before_a_drained_one():
     cluster = Controlled()
-    cluster.apply(MarkBroker("b", OperatorMark.DRAINED))
+    cluster.apply(MarkBrokerOperation("b", BrokerMaintenanceFlag.DRAINED))
     kill(cluster, "c")
     assert replicas_of(resized(cluster.state, "orders", 2)) == ["ab"]
 
@@ -527,10 +552,10 @@ def test_dead_replica_is_dropped_before_a_drained_one():
 def test_moves_that_need_a_dead_broker_name_it():
     cluster = Controlled("abcd", min_isr=2)
     kill(cluster, "c")
-    with refused(MetadataCode.FAILED_PRECONDITION, "c is down; start it, or .* remove c"):
-        placed_by_hand(cluster.state, [Move("orders", 0, ("a", "c"))])
+    with refused(MetadataErrorCode.FAILED_PRECONDITION, "c is down; start it, or .* remove c"):
+        placed_by_hand(cluster.state, [PlannedReplicaMove("orders", 0, ("a", "c"))])
     kill(cluster, "d")
-    with refused(MetadataCode.INVALID_ARGUMENT, "d is down"):
+    with refused(MetadataErrorCode.INVALID_ARGUMENT, "d is down"):
         resized(cluster.state, "orders", 4)
 
 
@@ -541,7 +566,7 @@ def test_removal_ends_a_move_that_waits_for_the_dead_broker():
     arrive(cluster)
     assert cluster.partition.moving
     assert "while c is down; start c" in hindered(cluster, "a")
-    cluster.apply(MarkBroker("c", OperatorMark.REMOVED))
+    cluster.apply(MarkBrokerOperation("c", BrokerMaintenanceFlag.REMOVED))
     go_on(cluster)
     assert cluster.is_("c", BrokerState.REMOVED)
     assert not cluster.partition.moving
@@ -557,10 +582,10 @@ def test_loss_is_offered_only_for_the_broker_that_has_the_messages():
 
 def test_move_of_an_internal_stream_to_a_dead_broker_is_cancelled():
     cluster = grown("a", "b")
-    cluster.apply(DeleteStream("orders", STREAM))
+    cluster.apply(DeleteStreamOperation("orders", STREAM))
     cluster.apply(next_one(cluster, __cursors=3))
     cluster.up.discard("b")
     cluster.run(4)
-    cluster.apply(MarkBroker("b", OperatorMark.REMOVED))
+    cluster.apply(MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED))
     assert follow(cluster, 3) == [("a",)] * 2
     assert cluster.is_("b", BrokerState.REMOVED)

@@ -6,7 +6,7 @@ import uuid
 
 import pytest
 
-from liftbridge.core.metadata.model import Guarantees, Partition, Stream, StreamSettings
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord, StreamRecord, StreamSettings
 from liftbridge.core.metadata.partition_problems import (
     PartitionProblem,
     count_problems,
@@ -14,12 +14,12 @@ from liftbridge.core.metadata.partition_problems import (
     with_problems,
 )
 
-WELL = Partition(0, ("a", "b", "c"), ("a", "b", "c"), "a", 1, 1)
+WELL = PartitionRecord(0, ("a", "b", "c"), ("a", "b", "c"), "a", 1, 1)
 
 
-def stream(*partitions: Partition) -> Stream:
-    guarantees = Guarantees(min_isr=2)
-    return Stream(
+def stream(*partitions: PartitionRecord) -> StreamRecord:
+    guarantees = DurabilitySettings(min_isr=2)
+    return StreamRecord(
         "orders", "orders", "", uuid.UUID(int=1), 0, StreamSettings(), partitions, False, guarantees
     )
 
@@ -77,6 +77,6 @@ def test_healthy_partitions_are_not_listed():
 )
 def test_no_more_in_sync_replicas_are_required_than_exist(changes, required):
     partition = WELL._replace(**changes)
-    assert partition.required_isr(Guarantees(min_isr=2)) == required
+    assert partition.required_isr(DurabilitySettings(min_isr=2)) == required
     commits = PartitionProblem.UNDER_MIN_ISR not in problems_of(stream(partition), partition)
     assert commits == (len(partition.isr) >= required)

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from liftbridge.core.metadata.recorded_subjects import RecordedSubjects
+from liftbridge.core.metadata.recorded_subjects import RecordedSubjectSet
 
 
 def stream(subject, partitions=1):
@@ -46,9 +46,9 @@ def stream(subject, partitions=1):
 )
 def test_subjects_of_streams_and_partitions_are_recorded(subject, recorded):
     streams = [stream("orders"), stream("orders", 3), stream("a.*", 2), stream("b.>"), stream("c")]
-    assert (subject in RecordedSubjects(streams)) == recorded
+    assert (subject in RecordedSubjectSet(streams)) == recorded
 
 
 def test_wildcard_stream_covers_all_subjects():
-    assert "a.b" in RecordedSubjects([stream(">")])
-    assert "a" not in RecordedSubjects([])
+    assert "a.b" in RecordedSubjectSet([stream(">")])
+    assert "a" not in RecordedSubjectSet([])

@@ -4,8 +4,12 @@ from __future__ import annotations
 
 from controller_cases import STREAM, WHERE, Controlled
 
-from liftbridge.core.metadata.broker_operations import FenceBroker, UnfenceBroker, WithdrawReplicas
-from liftbridge.core.metadata.stalled import StalledLeaderReports
+from liftbridge.core.metadata.broker_operations import (
+    FenceBrokerOperation,
+    UnfenceBrokerOperation,
+    WithdrawReplicasOperation,
+)
+from liftbridge.core.metadata.stalled import StalledLeaderTracker
 
 SESSION = 3.0
 
@@ -15,7 +19,7 @@ class Reported(Controlled):
 
     def __init__(self, brokers: str = "abc") -> None:
         super().__init__(brokers, replicas=len(brokers))
-        self.stalled = StalledLeaderReports(self.state, session=SESSION)
+        self.stalled = StalledLeaderTracker(self.state, session=SESSION)
 
     def says(self, *names: str, epoch: int | None = None) -> None:
         """These get nothing from the leader, all others of whom this is asked do."""
@@ -23,7 +27,7 @@ class Reported(Controlled):
         for name in self.state.brokers:
             self.stalled.reported(name, self.epoch(name), named if name in names else {}, self.now)
 
-    def decided(self) -> list[WithdrawReplicas]:
+    def decided(self) -> list[WithdrawReplicasOperation]:
         return self.stalled.due(self.now)
 
 
@@ -53,7 +57,7 @@ def test_new_leader_is_one_of_the_reporting_followers():
 
 def test_fenced_follower_does_not_delay_the_decision():
     cluster = Reported()
-    cluster.apply(FenceBroker("b", cluster.epoch("b")))
+    cluster.apply(FenceBrokerOperation("b", cluster.epoch("b")))
     cluster.says("c")
     assert len(cluster.decided()) == 1
 
@@ -64,7 +68,7 @@ def test_reports_end_with_the_leader_epoch_with_the_run_and_with_the_session():
     assert cluster.decided() == []
     cluster.says("b", "c")
     cluster.register("b")
-    cluster.apply(UnfenceBroker("b", cluster.epoch("b")))
+    cluster.apply(UnfenceBrokerOperation("b", cluster.epoch("b")))
     assert cluster.decided() == []
     cluster = Reported()
     cluster.says("b", "c")
@@ -96,7 +100,7 @@ def test_operation_against_an_earlier_leader_has_no_effect():
     cluster = Reported()
     cluster.says("b", "c")
     (operation,) = cluster.decided()
-    cluster.apply(FenceBroker("a", cluster.epoch("a")))
+    cluster.apply(FenceBrokerOperation("a", cluster.epoch("a")))
     before = cluster.partition
     cluster.apply(operation)
     assert cluster.partition == before

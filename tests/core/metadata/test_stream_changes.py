@@ -9,18 +9,22 @@ from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import (
-    FenceBroker,
-    RegisterBroker,
+    FenceBrokerOperation,
+    RegisterBrokerOperation,
     ShutdownKind,
-    UnfenceBroker,
+    UnfenceBrokerOperation,
 )
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, Guarantees, StreamSettings
-from liftbridge.core.metadata.placement import Placement
-from liftbridge.core.metadata.replica_operations import AlterIsr, IsrChange
+from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, DurabilitySettings, StreamSettings
+from liftbridge.core.metadata.placement import ReplicaPlacement
+from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.stream_operations import EditStream, Purge, PurgeStream
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.core.metadata.stream_operations import (
+    EditStreamOperation,
+    PartitionPurgePoint,
+    PurgeStreamOperation,
+)
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 STREAM = uuid.UUID(int=1)
 
@@ -33,16 +37,16 @@ def cluster(guarantees=DEFAULT_GUARANTEES, **settings):
     """Two brokers that have a partition each, with a replica on both."""
     state = ClusterState()
     for number, name in enumerate(("a", "b")):
-        apply(state, RegisterBroker(name, uuid.UUID(int=number), feature_level=FEATURE_LEVEL))
-        apply(state, UnfenceBroker(name, state.brokers[name].epoch))
-    placed = (Placement(("a", "b"), "a"), Placement(("a", "b"), "b"))
+        apply(state, RegisterBrokerOperation(name, uuid.UUID(int=number), feature_level=FEATURE_LEVEL))
+        apply(state, UnfenceBrokerOperation(name, state.brokers[name].epoch))
+    placed = (ReplicaPlacement(("a", "b"), "a"), ReplicaPlacement(("a", "b"), "b"))
     own = StreamSettings(**settings)
     apply(state, create(partitions=placed, settings=own, guarantees=guarantees))
     return state
 
 
 def edit(reset=(), guarantees=DEFAULT_GUARANTEES, **settings):
-    return EditStream("orders", STREAM, StreamSettings(**settings), reset, guarantees)
+    return EditStreamOperation("orders", STREAM, StreamSettings(**settings), reset, guarantees)
 
 
 def test_edit_changes_only_the_named_settings():
@@ -56,26 +60,26 @@ def test_edit_changes_only_the_named_settings():
 
 def test_concurrent_edits_keep_only_guarantees_common_to_both():
     """Each edit was computed without the other one."""
-    state = cluster(Guarantees(synced=True))
-    apply(state, edit(min_isr=2, guarantees=Guarantees(2, synced=True)))
-    apply(state, edit(sync_policy="never", guarantees=Guarantees(1)))
-    assert state.streams["orders"].guarantees == Guarantees(2)
-    apply(state, edit(retention_max_bytes=1, guarantees=Guarantees(1, synced=True)))
-    assert state.streams["orders"].guarantees == Guarantees(2)
+    state = cluster(DurabilitySettings(synced=True))
+    apply(state, edit(min_isr=2, guarantees=DurabilitySettings(2, synced=True)))
+    apply(state, edit(sync_policy="never", guarantees=DurabilitySettings(1)))
+    assert state.streams["orders"].guarantees == DurabilitySettings(2)
+    apply(state, edit(retention_max_bytes=1, guarantees=DurabilitySettings(1, synced=True)))
+    assert state.streams["orders"].guarantees == DurabilitySettings(2)
 
 
 def test_lowered_min_isr_makes_absent_replicas_ineligible():
-    state = cluster(Guarantees(2), min_isr=2)
+    state = cluster(DurabilitySettings(2), min_isr=2)
     partition = state.streams["orders"].partitions[0]
     epoch = state.brokers["a"].epoch
     change = IsrChange(STREAM, 0, partition.epoch, "a", partition.leader_epoch, (("a", epoch),))
-    apply(state, AlterIsr((change,)))
+    apply(state, AlterIsrOperation((change,)))
     assert state.streams["orders"].partitions[0].elr == ("b",)
-    apply(state, edit(min_isr=1, guarantees=Guarantees(1)))
+    apply(state, edit(min_isr=1, guarantees=DurabilitySettings(1)))
     partition, other = state.streams["orders"].partitions
     assert (partition.isr, partition.elr, partition.epoch) == (("a",), (), state.applied_index)
     assert other.epoch < state.applied_index, "nothing has changed for it"
-    apply(state, FenceBroker("a", epoch))
+    apply(state, FenceBrokerOperation("a", epoch))
     assert state.streams["orders"].partitions[0].leader == "", "b lacks what a has committed alone"
 
 
@@ -85,7 +89,7 @@ def test_an_unknown_setting_is_refused():
 
 
 def purge(*purges):
-    return PurgeStream("orders", STREAM, tuple(Purge(*each) for each in purges))
+    return PurgeStreamOperation("orders", STREAM, tuple(PartitionPurgePoint(*each) for each in purges))
 
 
 def test_a_purge_only_moves_forward():
@@ -100,32 +104,35 @@ def test_a_purge_only_moves_forward():
 def test_purge_is_refused_after_an_unclean_leader_change():
     """The only in-sync replica lost its disk, so its new messages may reuse offsets."""
     state = ClusterState()
-    apply(state, RegisterBroker("a", uuid.UUID(int=0), feature_level=FEATURE_LEVEL))
-    apply(state, UnfenceBroker("a", state.brokers["a"].epoch))
-    apply(state, create(partitions=(Placement(("a",), "a"),)))
+    apply(state, RegisterBrokerOperation("a", uuid.UUID(int=0), feature_level=FEATURE_LEVEL))
+    apply(state, UnfenceBrokerOperation("a", state.brokers["a"].epoch))
+    apply(state, create(partitions=(ReplicaPlacement(("a",), "a"),)))
     asked = state.streams["orders"].partitions[0].leader_epoch
     apply(
-        state, RegisterBroker("a", uuid.UUID(int=9), feature_level=FEATURE_LEVEL, ended=ShutdownKind.UNCLEAN)
+        state,
+        RegisterBrokerOperation(
+            "a", uuid.UUID(int=9), feature_level=FEATURE_LEVEL, ended=ShutdownKind.UNCLEAN
+        ),
     )
-    apply(state, UnfenceBroker("a", state.brokers["a"].epoch))
+    apply(state, UnfenceBrokerOperation("a", state.brokers["a"].epoch))
     now = state.streams["orders"].partitions[0]
     assert (now.leader, now.unclean_epoch) == ("a", now.leader_epoch)
     with pytest.raises(MetadataError, match="ask again") as refusal:
         apply(state, purge((0, 10, asked)))
-    assert refusal.value.code is MetadataCode.FAILED_PRECONDITION
+    assert refusal.value.code is MetadataErrorCode.FAILED_PRECONDITION
     apply(state, purge((0, 10, now.leader_epoch)))
 
 
 def test_purge_of_an_unknown_stream_or_partition_is_refused():
-    for operation in (purge((2, 1, 99)), PurgeStream("orders", uuid.UUID(int=5), ())):
+    for operation in (purge((2, 1, 99)), PurgeStreamOperation("orders", uuid.UUID(int=5), ())):
         with pytest.raises(MetadataError) as refusal:
             apply(cluster(), operation)
-        assert refusal.value.code is MetadataCode.NOT_FOUND
+        assert refusal.value.code is MetadataErrorCode.NOT_FOUND
 
 
 def test_operations_are_decoded_unchanged():
     for operation in (
-        edit(("compression", "min_isr"), Guarantees(2, synced=True), sync_policy="always"),
+        edit(("compression", "min_isr"), DurabilitySettings(2, synced=True), sync_policy="always"),
         purge((0, 10, 3), (1, 1 << 60, 1 << 63)),
     ):
         assert operations.decode(operation.encode()) == operation

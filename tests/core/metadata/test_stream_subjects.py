@@ -10,9 +10,9 @@ from metadata_cases import copy_of, create
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.features import level_of
 from liftbridge.core.metadata.model import StreamSettings
-from liftbridge.core.metadata.recorded_subjects import RecordedSubjects
+from liftbridge.core.metadata.recorded_subjects import RecordedSubjectSet
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.stream_operations import EditStream
+from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.subjects import matches
@@ -45,7 +45,7 @@ def test_subscriptions_of_a_stream_are_limited():
 
 def test_subjects_survive_the_journal_and_snapshots_and_edits_can_be_repeated():
     state, creation = ClusterState(), create(subject="a", more_subjects=("b", "c.*"))
-    edit = EditStream(
+    edit = EditStreamOperation(
         "orders", creation.stream_id, StreamSettings(), add_subjects=("d",), remove_subjects=("b",)
     )
     for index, operation in enumerate((creation, edit, edit), 1):
@@ -53,5 +53,5 @@ def test_subjects_survive_the_journal_and_snapshots_and_edits_can_be_repeated():
         state.apply(index, operations.decode(operation.encode()))
     stream = copy_of(state).stream("orders")
     assert stream.subjects == ("a", "c.*", "d")
-    recorded = RecordedSubjects([stream])
+    recorded = RecordedSubjectSet([stream])
     assert [each in recorded for each in ("a", "b", "c.x", "d")] == [True, False, True, True]

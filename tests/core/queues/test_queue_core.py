@@ -12,7 +12,7 @@ from liftbridge.core.queues.delays import SECOND
 from liftbridge.core.queues.leases import LOST_REPORT_TIME, MAX_UNHURRIED
 from liftbridge.core.queues.state import ClockReading
 from liftbridge.core.queues.stored import offsets_of, ranges_of
-from liftbridge.core.queues.table import Answer, QueueTable, Request
+from liftbridge.core.queues.table import Answer, QueueStateTable, Request
 from liftbridge.native._wire import jobs_in
 from liftbridge.proto import api_pb2, queue_state_pb2
 from liftbridge.proto import queue_pb2 as pb
@@ -191,7 +191,7 @@ def test_queue_goes_back_if_the_log_has_lost_messages(epochs, end, first):
 
 
 def test_table_refuses_earlier_leaders_and_applies_a_write_once():
-    table = QueueTable()
+    table = QueueStateTable()
 
     def ask(kind, epoch, run, number=0, stream_id=b"1", **parts):
         name = queue_state_pb2.Name(stream="s", group="a,b")

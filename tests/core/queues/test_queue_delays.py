@@ -10,7 +10,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from queue_leader import Leader
 
-from liftbridge.core.queues.delays import SECOND, LongestDelays, due_time
+from liftbridge.core.queues.delays import SECOND, LongestJobDelayTracker, due_time
 from liftbridge.core.queues.spans import BLOCK_OFFSETS, READ_AHEAD
 from liftbridge.proto import queue_pb2 as pb
 
@@ -141,7 +141,7 @@ def test_jobs_of_spans_that_retention_removes_are_counted():
 @settings(derandomize=True, deadline=None)
 @given(st.lists(st.tuples(st.integers(1, 99), st.integers(1, 99)), max_size=60), st.integers(0, 99))
 def test_longest_delay_is_never_understated(pairs, wall):
-    delays = LongestDelays()
+    delays = LongestJobDelayTracker()
     for pair in pairs:
         delays.add([pair], 0)
     exact = max((delay for delay, due in pairs if due > wall), default=0)

@@ -7,13 +7,13 @@ import zlib
 from raft_nodes import SMALL
 
 from liftbridge.core.raft import (
-    Append,
-    AppendReply,
-    Entry,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     EntryKind,
-    HardState,
-    Members,
-    Raft,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMembership,
+    RaftStateMachine,
     SnapshotChunk,
     StoredRaftState,
     VoteReply,
@@ -21,19 +21,19 @@ from liftbridge.core.raft import (
     encode_members,
 )
 
-THREE = Members(frozenset({1, 2, 3}))
-FIRST = Entry(1, 1, EntryKind.MEMBERS, encode_members(THREE))
+THREE = RaftMembership(frozenset({1, 2, 3}))
+FIRST = RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(THREE))
 
 
 def command(index, term, data=b"x"):
-    return Entry(index, term, EntryKind.COMMAND, data)
+    return RaftLogEntry(index, term, EntryKind.COMMAND, data)
 
 
 def node(*terms, term=None, vote=None, options=SMALL, name=1, applied=0):
     """One of three nodes, with entries of these terms behind the first."""
     entries = [FIRST, *(command(index, each) for index, each in enumerate(terms, 2))]
-    hard = HardState(entries[-1].term if term is None else term, vote)
-    return Raft(name, 77, StoredRaftState(hard, None, entries), options, 0, applied)
+    hard = RaftHardState(entries[-1].term if term is None else term, vote)
+    return RaftStateMachine(name, 77, StoredRaftState(hard, None, entries), options, 0, applied)
 
 
 def store(core):
@@ -48,7 +48,7 @@ def store(core):
 
 
 def append(core, prev, entries=(), *, commit=0, term=None, source=2, sequence=1):
-    return Append(
+    return AppendEntriesRequest(
         source, core.node_id, core.term if term is None else term, 5, sequence, *prev, tuple(entries), commit
     )
 
@@ -74,7 +74,7 @@ def accept(core, source, match, *, sequence=None, term=None, last=None, incarnat
     number = core.sequence if sequence is None else sequence
     last = match if last is None else last
     core.step(
-        AppendReply(
+        AppendEntriesReply(
             source, 1, core.term if term is None else term, 6, incarnation, number, True, match, 0, 0, 0, last
         )
     )

@@ -9,19 +9,19 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 
 from liftbridge.core.raft import (
-    Append,
-    AppendReply,
-    Entry,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     EntryKind,
-    HardState,
-    Members,
-    Message,
-    Options,
-    Raft,
-    Ready,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMembership,
+    RaftMessageBase,
+    RaftNodeOptions,
+    RaftNodeRole,
+    RaftReadyBatch,
+    RaftStateMachine,
+    RaftStateSnapshot,
     RemovalNotice,
-    Role,
-    Snapshot,
     SnapshotChunk,
     SnapshotMeta,
     SnapshotReply,
@@ -33,7 +33,7 @@ from liftbridge.core.raft import (
     encode_members,
 )
 
-SMALL = Options(
+SMALL = RaftNodeOptions(
     election_ticks=10,
     heartbeat_ticks=2,
     max_append_entries=8,
@@ -50,15 +50,15 @@ ENOUGH = 2000
 class Disk:
     """What a node has on its disk, and has again after a crash."""
 
-    hard: HardState = field(default_factory=HardState)
-    snapshot: Snapshot | None = None
-    entries: list[Entry] = field(default_factory=list)
+    hard: RaftHardState = field(default_factory=RaftHardState)
+    snapshot: RaftStateSnapshot | None = None
+    entries: list[RaftLogEntry] = field(default_factory=list)
 
     @property
     def base(self) -> int:
         return 0 if self.snapshot is None else self.snapshot.meta.index
 
-    def store(self, ready: Ready) -> None:
+    def store(self, ready: RaftReadyBatch) -> None:
         if ready.snapshot is not None:
             self.begin_with(ready.snapshot)
         if ready.hard_state is not None:
@@ -67,7 +67,7 @@ class Disk:
             del self.entries[ready.entries[0].index - self.base - 1 :]
             self.entries += ready.entries
 
-    def begin_with(self, snapshot: Snapshot) -> None:
+    def begin_with(self, snapshot: RaftStateSnapshot) -> None:
         behind = [entry for entry in self.entries if entry.index > snapshot.meta.index]
         same = [entry for entry in self.entries if entry.index == snapshot.meta.index]
         self.entries = behind if same and same[0].term == snapshot.meta.term else []
@@ -79,9 +79,9 @@ class Node:
     """A node, its disk, and what it has applied."""
 
     name: int
-    core: Raft
+    core: RaftStateMachine
     disk: Disk
-    waiting: list[Ready] = field(default_factory=list)  # for the disk
+    waiting: list[RaftReadyBatch] = field(default_factory=list)  # for the disk
     applied: list[str] = field(default_factory=list)
     applied_index: int = 0
     checked_commit: int = 0
@@ -98,17 +98,17 @@ class Cluster:
         trace: what has happened since it was last taken.
     """
 
-    def __init__(self, options: Options = SMALL) -> None:
+    def __init__(self, options: RaftNodeOptions = SMALL) -> None:
         self.options = options
         self.nodes: dict[int, Node] = {}
         self.down: dict[int, Disk] = {}
-        self.messages: list[Message] = []
+        self.messages: list[RaftMessageBase] = []
         self.manual = False
         self.cut: set[tuple[int, int]] = set()
         self.trace: list[str] = []
         # Each committed entry, and the term of who had it committed first.
-        self._committed: dict[int, tuple[Entry, int]] = {}
-        self._applied: dict[int, Entry] = {}
+        self._committed: dict[int, tuple[RaftLogEntry, int]] = {}
+        self._applied: dict[int, RaftLogEntry] = {}
         self._leaders: dict[int, int] = {}
         self._votes: dict[tuple[int, int], int] = {}
         self._runs = 0
@@ -126,14 +126,14 @@ class Cluster:
 
         `stored` has the terms of the entries that a node's disk has behind the first.
         """
-        members = encode_members(Members(frozenset(voters), frozenset(learners or ())))
+        members = encode_members(RaftMembership(frozenset(voters), frozenset(learners or ())))
         terms = stored or {}
         newest = max((max(each) for each in terms.values()), default=1)
         for name in [*voters, *(learners or ())]:
-            entries = [Entry(1, 1, EntryKind.MEMBERS, members)]
+            entries = [RaftLogEntry(1, 1, EntryKind.MEMBERS, members)]
             for index, term in enumerate(terms.get(name, ()), 2):
-                entries.append(Entry(index, term, EntryKind.COMMAND, f"{index}.{term}".encode()))
-            self._start(name, Disk(HardState(newest), entries=entries))
+                entries.append(RaftLogEntry(index, term, EntryKind.COMMAND, f"{index}.{term}".encode()))
+            self._start(name, Disk(RaftHardState(newest), entries=entries))
         for name in new or ():
             self._start(name, Disk())
 
@@ -214,7 +214,7 @@ class Cluster:
         term = node.core.log.term_at(index)
         assert term is not None
         meta = SnapshotMeta(index, term, node.core.log.members_at(index))
-        snapshot = Snapshot(meta, "|".join(node.applied).encode())
+        snapshot = RaftStateSnapshot(meta, "|".join(node.applied).encode())
         node.disk.begin_with(snapshot)
         node.core.compact(snapshot)
 
@@ -226,7 +226,7 @@ class Cluster:
             self._check_commit(node)
         for name, node in self.nodes.items():
             core = node.core
-            if core.role is Role.LEADER:
+            if core.role is RaftNodeRole.LEADER:
                 known = self._leaders.setdefault(core.term, name)
                 assert known == name, f"election safety: {known} and {name} lead in term {core.term}"
                 for index, (entry, committed_in) in self._committed.items():
@@ -253,7 +253,7 @@ class Cluster:
             assert known == entry, f"{known} and {entry} are committed"
         node.checked_commit = core.commit
 
-    def _check_matching(self, one: Raft, other: Raft) -> None:
+    def _check_matching(self, one: RaftStateMachine, other: RaftStateMachine) -> None:
         first = max(one.log.base_index, other.log.base_index) + 1
         last = min(one.log.last_index, other.log.last_index)
         differs = False
@@ -266,7 +266,7 @@ class Cluster:
                     f"log matching at {index}"
                 )
 
-    def _apply(self, node: Node, entry: Entry) -> None:
+    def _apply(self, node: Node, entry: RaftLogEntry) -> None:
         chosen = self._applied.setdefault(entry.index, entry)
         assert chosen == entry, f"state machine safety at {entry.index}: {chosen} and {entry}"
         on_disk = node.disk.base >= entry.index or entry in node.disk.entries
@@ -286,9 +286,11 @@ class Cluster:
             if isinstance(message, VoteReply) and message.granted and not message.pre:
                 voted = self._votes.setdefault((message.term, message.source), message.target)
                 assert voted == message.target, f"{message.source} votes twice in term {message.term}"
-                known = disk.hard.term > message.term or disk.hard == HardState(message.term, message.target)
+                known = disk.hard.term > message.term or disk.hard == RaftHardState(
+                    message.term, message.target
+                )
                 assert known, f"not on the disk: {describe(message)}"
-            if isinstance(message, AppendReply) and message.accepted:
+            if isinstance(message, AppendEntriesReply) and message.accepted:
                 has = message.match <= disk.base + len(disk.entries)
                 assert has, f"not on the disk: {describe(message)}"
             self.messages.append(message)
@@ -296,7 +298,7 @@ class Cluster:
     def _start(self, name: int, disk: Disk) -> None:
         self._runs += 1
         stored = StoredRaftState(disk.hard, disk.snapshot, tuple(disk.entries))
-        core = Raft(name, 100 * self._runs + name, stored, self.options, name)
+        core = RaftStateMachine(name, 100 * self._runs + name, stored, self.options, name)
         node = Node(name, core, disk)
         if disk.snapshot is not None:
             _restore(node, disk.snapshot)
@@ -304,7 +306,7 @@ class Cluster:
         self.after(name)
 
 
-def describe(message: Message) -> str:
+def describe(message: RaftMessageBase) -> str:
     """A message as a line."""
     head = f"{message.source}>{message.target} t{message.term} "
     if isinstance(message, VoteRequest):
@@ -312,13 +314,13 @@ def describe(message: Message) -> str:
         return head + f"{kind} last {message.last_index}/{message.last_term}"
     if isinstance(message, VoteReply):
         return head + ("pre-vote " if message.pre else "vote ") + ("yes" if message.granted else "no")
-    if isinstance(message, Append):
+    if isinstance(message, AppendEntriesRequest):
         entries = " ".join(f"{entry.index}/{entry.term}" for entry in message.entries)
         return (
             head
             + f"append after {message.prev_index}/{message.prev_term} [{entries}] commit {message.commit}"
         )
-    if isinstance(message, AppendReply):
+    if isinstance(message, AppendEntriesReply):
         if message.accepted:
             return head + f"has {message.match}"
         hint = f"{message.hint_index}/{message.hint_term} last {message.last_index}"
@@ -338,7 +340,7 @@ def describe(message: Message) -> str:
     return head + f"removed by {message.index}"
 
 
-def members(found: Members) -> str:
+def members(found: RaftMembership) -> str:
     """Members as text."""
     learners = f" learning {sorted(found.learners)}" if found.learners else ""
     return f"members {sorted(found.voters)}{learners}"
@@ -354,12 +356,12 @@ def status(node: Node) -> str:
     )
 
 
-def _restore(node: Node, snapshot: Snapshot) -> None:
+def _restore(node: Node, snapshot: RaftStateSnapshot) -> None:
     node.applied = snapshot.state.decode().split("|") if snapshot.state else []
     node.applied_index = snapshot.meta.index
 
 
-def _stored(ready: Ready) -> str:
+def _stored(ready: RaftReadyBatch) -> str:
     parts = []
     if ready.snapshot is not None:
         parts.append(f"snapshot {ready.snapshot.meta.index}")

@@ -38,7 +38,7 @@ from pathlib import Path
 
 from raft_nodes import Cluster, describe, status
 
-from liftbridge.core.raft import Entry, EntryKind
+from liftbridge.core.raft import EntryKind, RaftLogEntry
 
 FOLDER = Path(__file__).parent / "scenarios"
 
@@ -184,7 +184,7 @@ class Scenario:
         ]
 
 
-def _content(entry: Entry) -> str:
+def _content(entry: RaftLogEntry) -> str:
     return entry.data.decode() if entry.kind is EntryKind.COMMAND else entry.kind.name.lower()
 
 

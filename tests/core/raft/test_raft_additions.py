@@ -9,19 +9,19 @@ from one_node import FIRST, accept, append, chunk, command, leading, node, store
 from raft_nodes import SMALL
 
 from liftbridge.core.raft import (
-    Append,
-    AppendReply,
-    Entry,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     EntryKind,
-    HardState,
     InvariantError,
-    Members,
     MembershipRefusal,
-    Options,
-    Raft,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMembership,
+    RaftNodeOptions,
+    RaftNodeRole,
+    RaftStateMachine,
+    RaftStateSnapshot,
     RemovalNotice,
-    Role,
-    Snapshot,
     SnapshotChunk,
     SnapshotMeta,
     SnapshotReply,
@@ -31,11 +31,11 @@ from liftbridge.core.raft import (
     VoteRequest,
     encode_members,
 )
-from liftbridge.core.raft.entries import Log
+from liftbridge.core.raft.entries import InMemoryRaftLog
 from liftbridge.core.raft.progress import ReplicationMode
 
 
-def to(messages, target, kind=Append):
+def to(messages, target, kind=AppendEntriesRequest):
     return [message for message in messages if isinstance(message, kind) and message.target == target]
 
 
@@ -54,7 +54,7 @@ def established(*terms, options=SMALL):
 def with_snapshot(core, state=b"0123456789abcdef"):
     """Compact the log of a leader. Follower 3 still needs it from the second entry on."""
     index = core.commit
-    core.compact(Snapshot(SnapshotMeta(index, core.log.term_at(index), core.members), state))
+    core.compact(RaftStateSnapshot(SnapshotMeta(index, core.log.term_at(index), core.members), state))
     return index
 
 
@@ -89,7 +89,7 @@ def test_stored_entry_newer_than_stored_term_raises_error():
 def test_log_with_gap_or_falling_term_raises_error():
     for entries in ([FIRST, command(3, 1)], [FIRST, command(2, 2), command(3, 1)]):
         with pytest.raises(InvariantError, match="cannot follow"):
-            Log(None, entries)
+            InMemoryRaftLog(None, entries)
 
 
 def test_new_leader_commits_older_entries_with_an_empty_one():
@@ -121,10 +121,10 @@ def test_own_snapshot_older_than_installed_one_is_ignored():
     theirs = SnapshotMeta(9, 2, core.members)
     core.step(chunk(core, theirs, b"theirs"))
     ready = core.ready()
-    core.compact(Snapshot(SnapshotMeta(2, 2, core.members), b"own"))
+    core.compact(RaftStateSnapshot(SnapshotMeta(2, 2, core.members), b"own"))
     core.persisted(ready.token)
-    assert core.snapshot == Snapshot(theirs, b"theirs")
-    core.compact(Snapshot(SnapshotMeta(2, 2, core.members), b"own"))
+    assert core.snapshot == RaftStateSnapshot(theirs, b"theirs")
+    core.compact(RaftStateSnapshot(SnapshotMeta(2, 2, core.members), b"own"))
     assert core.snapshot.meta == theirs
 
 
@@ -149,9 +149,9 @@ def test_snapshot_ack_beyond_leader_log_raises_error():
 def test_snapshot_of_unapplied_entry_raises_error():
     core = established()
     core.propose([b"x"])
-    for meta in (SnapshotMeta(3, 2, Members()), SnapshotMeta(2, 1, Members())):
+    for meta in (SnapshotMeta(3, 2, RaftMembership()), SnapshotMeta(2, 1, RaftMembership())):
         with pytest.raises(InvariantError, match="not an applied entry"):
-            core.compact(Snapshot(meta, b""))
+            core.compact(RaftStateSnapshot(meta, b""))
 
 
 # -- what followers are sent -------------------------------------------------------------------------------
@@ -219,9 +219,9 @@ def test_follower_behind_compacted_log_gets_snapshot():
     store(core)
     accept(core, 2, 6)
     store(core)
-    core.compact(Snapshot(SnapshotMeta(4, 2, core.members), b"state"))
+    core.compact(RaftStateSnapshot(SnapshotMeta(4, 2, core.members), b"state"))
     # Asked about entry 5, it says that it has entries of that term up to 3: the base is of that term too.
-    core.step(AppendReply(3, 1, core.term, 6, 77, core.sequence, False, 0, 5, 2, 2, 3))
+    core.step(AppendEntriesReply(3, 1, core.term, 6, 77, core.sequence, False, 0, 5, 2, 2, 3))
     assert to(store(core), 3, SnapshotChunk)
 
 
@@ -324,7 +324,7 @@ def test_follower_with_installed_snapshot_gets_following_entries():
 
 def test_repeated_last_chunk_is_answered_as_installed():
     core = node()
-    meta = SnapshotMeta(9, 2, Members(frozenset({1, 2, 3})))
+    meta = SnapshotMeta(9, 2, RaftMembership(frozenset({1, 2, 3})))
     core.step(chunk(core, meta, b"state"))
     first = core.ready()
     # The disk still works on it.
@@ -338,7 +338,7 @@ def test_repeated_last_chunk_is_answered_as_installed():
 
 def test_oversized_snapshot_is_reported_to_the_caller():
     core = node(options=replace(SMALL, max_snapshot_bytes=10))
-    meta = SnapshotMeta(9, 2, Members())
+    meta = SnapshotMeta(9, 2, RaftMembership())
     core.step(chunk(core, meta, bytes(11)))
     assert core.snapshot_too_large == 11
     core.step(chunk(core, meta, bytes(10)))
@@ -348,7 +348,7 @@ def test_oversized_snapshot_is_reported_to_the_caller():
 
 def test_partial_snapshot_is_dropped_when_entries_catch_up():
     core = node()
-    meta = SnapshotMeta(2, 2, Members())
+    meta = SnapshotMeta(2, 2, RaftMembership())
     core.step(chunk(core, meta, b"state", data=b"st"))
     assert core._incoming.received == 2
     core.step(append(core, (1, 1), [command(2, 2)], commit=2))
@@ -359,15 +359,15 @@ def test_partial_snapshot_is_dropped_when_entries_catch_up():
 
 
 def test_learner_grants_vote_when_leader_is_silent():
-    members = Members(frozenset({2, 3}), frozenset({1}))
-    first = Entry(1, 1, EntryKind.MEMBERS, encode_members(members))
-    core = Raft(1, 77, StoredRaftState(HardState(1), None, [first]), SMALL, 0)
+    members = RaftMembership(frozenset({2, 3}), frozenset({1}))
+    first = RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(members))
+    core = RaftStateMachine(1, 77, StoredRaftState(RaftHardState(1), None, [first]), SMALL, 0)
     core.step(append(core, (1, 1)))
     store(core)
     assert core.leader == 2
     for _ in range(SMALL.election_ticks):
         core.tick(0)
-    assert core.role is Role.FOLLOWER
+    assert core.role is RaftNodeRole.FOLLOWER
     assert core.leader is None
     core.step(vote_request(core, (1, 1), term=2, source=3))
     assert [reply.granted for reply in store(core)] == [True]
@@ -381,7 +381,7 @@ def test_transfer_target_has_full_time_out_to_win():
     core.step(TimeoutNow(2, 1, core.term, 5))
     for _ in range(SMALL.election_ticks - 1):
         core.tick(0)
-    assert core.role is Role.CANDIDATE
+    assert core.role is RaftNodeRole.CANDIDATE
 
 
 def test_removed_leader_asks_a_successor_to_campaign():
@@ -395,15 +395,15 @@ def test_removed_leader_asks_a_successor_to_campaign():
     told = store(core)
     assert not core.is_leader
     assert [message.target for message in told if isinstance(message, TimeoutNow)] == [2]
-    assert {message.commit for message in told if isinstance(message, Append)} == {3}
+    assert {message.commit for message in told if isinstance(message, AppendEntriesRequest)} == {3}
 
 
 def test_node_may_campaign_until_own_removal_is_committed():
-    without = Entry(2, 2, EntryKind.MEMBERS, encode_members(Members(frozenset({2, 3}))))
-    stored = StoredRaftState(HardState(2), None, [FIRST, without])
-    core = Raft(1, 77, stored, SMALL, 0)
+    without = RaftLogEntry(2, 2, EntryKind.MEMBERS, encode_members(RaftMembership(frozenset({2, 3}))))
+    stored = StoredRaftState(RaftHardState(2), None, [FIRST, without])
+    core = RaftStateMachine(1, 77, stored, SMALL, 0)
     core.campaign()
-    assert core.role is Role.PRE_CANDIDATE
+    assert core.role is RaftNodeRole.PRE_CANDIDATE
     assert not [message for message in store(core) if message.target == 1]
     for other in (2, 3):
         core.step(VoteReply(other, 1, 2, 5, True, True, 77, 1))
@@ -411,9 +411,9 @@ def test_node_may_campaign_until_own_removal_is_committed():
     for other in (2, 3):
         core.step(VoteReply(other, 1, 3, 5, False, True, 77, 2))
     assert core.is_leader
-    done = Raft(1, 77, stored, SMALL, 0, applied=2)
+    done = RaftStateMachine(1, 77, stored, SMALL, 0, applied=2)
     done.campaign()
-    assert done.role is Role.FOLLOWER
+    assert done.role is RaftNodeRole.FOLLOWER
 
 
 # -- who was removed ---------------------------------------------------------------------------------------
@@ -458,15 +458,18 @@ def test_readded_node_may_campaign_again():
     core.step(RemovalNotice(2, 1, 1, 5, 2))
     assert core.removed
     away, back = (
-        Entry(index, 1, EntryKind.MEMBERS, encode_members(members))
-        for index, members in ((2, Members(frozenset({2, 3}))), (3, Members(frozenset({1, 2, 3}))))
+        RaftLogEntry(index, 1, EntryKind.MEMBERS, encode_members(members))
+        for index, members in (
+            (2, RaftMembership(frozenset({2, 3}))),
+            (3, RaftMembership(frozenset({1, 2, 3}))),
+        )
     )
     core.step(append(core, (1, 1), [away]))
     assert core.removed
     core.step(append(core, (2, 1), [back]))
     assert not core.removed
     core.campaign()
-    assert core.role is Role.PRE_CANDIDATE
+    assert core.role is RaftNodeRole.PRE_CANDIDATE
 
 
 def test_silent_learner_is_not_promoted():
@@ -478,7 +481,7 @@ def test_silent_learner_is_not_promoted():
     store(core)
     core.add_learner(4)
     store(core)
-    assert core.members == Members(frozenset({1}), frozenset({4}))
+    assert core.members == RaftMembership(frozenset({1}), frozenset({4}))
     assert core.promote(4) is MembershipRefusal.TOO_FEW, "1 could not even take that back alone"
     accept(core, 4, 4)
     assert core.promote(4) == 6
@@ -513,7 +516,7 @@ def test_deposed_leader_reports_unanswered_reads():
     assert core.read_index("one")
     assert core.read_index("two")
     store(core)
-    core.step(AppendReply(2, 1, 9, 6, 77, 1, False, 0, 0, 0, 0, 0))
+    core.step(AppendEntriesReply(2, 1, 9, 6, 77, 1, False, 0, 0, 0, 0, 0))
     ready = core.ready()
     assert list(ready.unanswered) == ["one", "two"]
     assert not ready.reads
@@ -544,7 +547,7 @@ def test_reads_that_wait_are_bounded():
 )
 def test_invalid_options_are_rejected(wrong):
     with pytest.raises(ValueError, match=r"heartbeat|at least 1"):
-        Options(**wrong)
+        RaftNodeOptions(**wrong)
 
 
 def test_candidate_sends_requests_only_to_others():

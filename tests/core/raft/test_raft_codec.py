@@ -9,13 +9,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from liftbridge.core.raft import (
-    Append,
-    AppendReply,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     CodecError,
-    Entry,
     EntryKind,
-    Members,
-    MembersError,
+    MembershipDecodeError,
+    RaftLogEntry,
+    RaftMembership,
     RemovalNotice,
     SnapshotChunk,
     SnapshotMeta,
@@ -38,7 +38,7 @@ DRAWN = st.integers(0, 2**64 - 1)
 HEADER = (NODE, NODE, NUMBER, DRAWN)
 MEMBERS = st.sets(NODE, max_size=6).flatmap(
     lambda nodes: st.sets(st.sampled_from(sorted(nodes) or [1])).map(
-        lambda some: Members(frozenset(some), frozenset(nodes - some))
+        lambda some: RaftMembership(frozenset(some), frozenset(nodes - some))
     )
 )
 
@@ -52,9 +52,9 @@ def appends(draw):
         term += draw(st.integers(0, 3))
         kind = draw(st.sampled_from(EntryKind))
         data = encode_members(draw(MEMBERS)) if kind is EntryKind.MEMBERS else draw(st.binary(max_size=20))
-        entries.append(Entry(index, term, kind, data))
+        entries.append(RaftLogEntry(index, term, kind, data))
     header = [draw(NODE), draw(NODE), term + draw(TERM), draw(DRAWN)]
-    return Append(*header, draw(NUMBER), prev, first_term, tuple(entries), draw(NUMBER))
+    return AppendEntriesRequest(*header, draw(NUMBER), prev, first_term, tuple(entries), draw(NUMBER))
 
 
 @st.composite
@@ -79,7 +79,7 @@ MESSAGES = st.one_of(
     vote_requests(),
     st.builds(VoteReply, *HEADER, st.booleans(), st.booleans(), DRAWN, NUMBER),
     appends(),
-    st.builds(AppendReply, *HEADER, DRAWN, NUMBER, st.booleans(), *[NUMBER] * 5),
+    st.builds(AppendEntriesReply, *HEADER, DRAWN, NUMBER, st.booleans(), *[NUMBER] * 5),
     chunks(),
     st.builds(SnapshotReply, *HEADER, DRAWN, NUMBER, NUMBER, NUMBER, st.booleans()),
     st.builds(TimeoutNow, *HEADER),
@@ -142,8 +142,8 @@ def test_invalid_message_raises_codec_error(data, text):
 
 
 def test_message_beyond_limits_raises_codec_error():
-    entry = Entry(1, 1, EntryKind.COMMAND, bytes(MAX_MESSAGE_BYTES // 2))
-    message = Append(1, 2, 1, 5, 1, 0, 0, (entry,), 0)
+    entry = RaftLogEntry(1, 1, EntryKind.COMMAND, bytes(MAX_MESSAGE_BYTES // 2))
+    message = AppendEntriesRequest(1, 2, 1, 5, 1, 0, 0, (entry,), 0)
     assert decode_message(encode_message(message)) == message
     with pytest.raises(CodecError, match="more than"):
         decode_message(bytes(MAX_MESSAGE_BYTES + 1))
@@ -151,7 +151,7 @@ def test_message_beyond_limits_raises_codec_error():
 
 @given(data=st.binary(max_size=60))
 def test_random_members_decode_or_raise_members_error(data):
-    with contextlib.suppress(MembersError):
+    with contextlib.suppress(MembershipDecodeError):
         members = decode_members(data)
         assert not members.voters & members.learners
         assert decode_members(encode_members(members)) == members

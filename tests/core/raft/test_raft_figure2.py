@@ -12,19 +12,19 @@ from one_node import THREE, accept, append, chunk, command, leading, node, store
 from raft_nodes import SMALL, Cluster
 
 from liftbridge.core.raft import (
-    Append,
-    AppendReply,
-    Entry,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     EntryKind,
-    HardState,
     InvariantError,
-    Members,
     MembershipRefusal,
-    Options,
-    Raft,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMembership,
+    RaftNodeOptions,
+    RaftNodeRole,
+    RaftStateMachine,
+    RaftStateSnapshot,
     RemovalNotice,
-    Role,
-    Snapshot,
     SnapshotMeta,
     SnapshotReply,
     StoredRaftState,
@@ -146,14 +146,14 @@ def test_vote_is_sent_only_when_it_is_on_disk():
     core.step(vote_request(core, (2, 2), term=4))
     ready = core.ready()
     assert ready.messages == []
-    assert ready.hard_state == HardState(4, 2)
+    assert ready.hard_state == RaftHardState(4, 2)
     assert [reply.granted for reply in ready.later] == [True]
 
 
 def test_vote_in_an_already_stored_term_is_stored():
     core = node(2, term=4)
     core.step(vote_request(core, (2, 2), term=4))
-    assert core.ready().hard_state == HardState(4, 2)
+    assert core.ready().hard_state == RaftHardState(4, 2)
 
 
 def test_pre_vote_changes_neither_term_nor_vote():
@@ -205,8 +205,8 @@ def test_all_2_a_greater_term_makes_a_follower(role):
     if role == "candidate":
         core.campaign()
     later = core.term + 3
-    core.step(AppendReply(2, 1, later, 6, 77, 1, False, 0, 0, 0, 0, 0))
-    assert (core.role, core.term, core.vote) == (Role.FOLLOWER, later, None)
+    core.step(AppendEntriesReply(2, 1, later, 6, 77, 1, False, 0, 0, 0, 0, 0))
+    assert (core.role, core.term, core.vote) == (RaftNodeRole.FOLLOWER, later, None)
 
 
 # -- followers and candidates ------------------------------------------------------------------------------
@@ -216,13 +216,13 @@ def test_followers_2_follower_without_leader_campaigns_within_two_time_outs():
     core = node(2)
     for _ in range(SMALL.election_ticks - 1):
         core.tick(3)
-    assert core.role is Role.FOLLOWER
+    assert core.role is RaftNodeRole.FOLLOWER
     core.step(append(core, (2, 2)))
     for _ in range(SMALL.election_ticks + 2):
         core.tick(3)
-    assert core.role is Role.FOLLOWER, "the leader was heard in between"
+    assert core.role is RaftNodeRole.FOLLOWER, "the leader was heard in between"
     core.tick(3)
-    assert core.role is Role.PRE_CANDIDATE
+    assert core.role is RaftNodeRole.PRE_CANDIDATE
 
 
 def test_candidates_1_candidate_stores_term_and_own_vote_first():
@@ -232,7 +232,7 @@ def test_candidates_1_candidate_stores_term_and_own_vote_first():
     assert (core.term, core.vote) == (2, None)
     core.step(VoteReply(2, 1, 2, 5, True, True, 77, 1))
     ready = core.ready()
-    assert ready.hard_state == HardState(3, 1)
+    assert ready.hard_state == RaftHardState(3, 1)
     assert ready.messages == []
     assert [(message.term, message.pre) for message in ready.later] == [(3, False)] * 2
 
@@ -245,7 +245,7 @@ def test_candidates_2_a_majority_makes_a_leader_once_its_own_vote_is_on_the_disk
     ready = core.ready()
     for voter in (2, 3):
         core.step(VoteReply(voter, 1, 3, 5, False, True, 77, 2))
-    assert core.role is Role.CANDIDATE
+    assert core.role is RaftNodeRole.CANDIDATE
     core.persisted(ready.token)
     assert core.is_leader
 
@@ -284,7 +284,7 @@ def test_candidates_3_a_leader_of_the_term_makes_a_follower():
     core.step(VoteReply(2, 1, 2, 5, True, True, 77, 1))
     store(core)
     core.step(append(core, (2, 2), term=3, source=3))
-    assert (core.role, core.leader) == (Role.FOLLOWER, 3)
+    assert (core.role, core.leader) == (RaftNodeRole.FOLLOWER, 3)
 
 
 def test_candidates_4_another_time_out_begins_another_election():
@@ -297,12 +297,12 @@ def test_candidates_4_another_time_out_begins_another_election():
 
 
 def test_learner_and_non_member_do_not_campaign():
-    for members in (Members(frozenset({2, 3}), frozenset({1})), Members(frozenset({2, 3}))):
-        entry = Entry(1, 1, EntryKind.MEMBERS, encode_members(members))
-        core = Raft(1, 77, StoredRaftState(HardState(1), None, [entry]), SMALL, 0)
+    for members in (RaftMembership(frozenset({2, 3}), frozenset({1})), RaftMembership(frozenset({2, 3}))):
+        entry = RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(members))
+        core = RaftStateMachine(1, 77, StoredRaftState(RaftHardState(1), None, [entry]), SMALL, 0)
         core.campaign()
         core.step(TimeoutNow(2, 1, 1, 5))
-        assert core.role is Role.FOLLOWER
+        assert core.role is RaftNodeRole.FOLLOWER
 
 
 # -- leaders -----------------------------------------------------------------------------------------------
@@ -310,7 +310,7 @@ def test_learner_and_non_member_do_not_campaign():
 
 def test_leaders_1_new_leader_sends_at_once_and_then_heartbeats():
     core = leading(2)
-    sent = [message for message in store(core) if isinstance(message, Append)]
+    sent = [message for message in store(core) if isinstance(message, AppendEntriesRequest)]
     assert {message.target for message in sent} == {2, 3}
     for _ in range(SMALL.heartbeat_ticks):
         core.tick(0)
@@ -331,7 +331,7 @@ def test_leaders_3_refused_leader_probes_further_back():
     core = leading(2, 2, 3, 3)
     store(core)
     probe = core.leadership.progress[2].next - 1
-    core.step(AppendReply(2, 1, core.term, 6, 77, core.sequence - 1, False, 0, probe, 4, 2, 5))
+    core.step(AppendEntriesReply(2, 1, core.term, 6, 77, core.sequence - 1, False, 0, probe, 4, 2, 5))
     (sent,) = [message for message in store(core) if message.target == 2]
     assert (sent.prev_index, sent.prev_term) == (3, 2), "the last entry here that is of no later term"
 
@@ -340,7 +340,7 @@ def test_leaders_3_refused_leader_skips_a_term_that_it_lacks():
     core = leading(1, 1, 4, 4)
     store(core)
     probe = core.leadership.progress[2].next - 1
-    core.step(AppendReply(2, 1, core.term, 6, 77, core.sequence - 1, False, 0, probe, 3, 2, 9))
+    core.step(AppendEntriesReply(2, 1, core.term, 6, 77, core.sequence - 1, False, 0, probe, 3, 2, 9))
     (sent,) = [message for message in store(core) if message.target == 2]
     assert (sent.prev_index, sent.prev_term) == (2, 1)
 
@@ -351,8 +351,8 @@ def test_leaders_3_stale_refusal_does_not_lower_match_index():
     accept(core, 2, 4)
     store(core)
     progress = core.leadership.progress[2]
-    core.step(AppendReply(2, 1, core.term, 6, 77, 1, False, 0, 3, 1, 1, 1))
-    core.step(AppendReply(2, 1, core.term, 6, 77, progress.known, False, 0, 3, 1, 1, 1))
+    core.step(AppendEntriesReply(2, 1, core.term, 6, 77, 1, False, 0, 3, 1, 1, 1))
+    core.step(AppendEntriesReply(2, 1, core.term, 6, 77, progress.known, False, 0, 3, 1, 1, 1))
     assert (progress.match, progress.next, progress.mode) == (4, 5, ReplicationMode.REPLICATE)
 
 
@@ -362,7 +362,7 @@ def test_leaders_3_refusal_of_a_later_message_tells_of_lost_entries():
     accept(core, 2, 4)
     store(core)
     progress = core.leadership.progress[2]
-    core.step(AppendReply(2, 1, core.term, 6, 77, progress.known + 1, False, 0, 3, 1, 1, 1))
+    core.step(AppendEntriesReply(2, 1, core.term, 6, 77, progress.known + 1, False, 0, 3, 1, 1, 1))
     assert (progress.match, progress.next, progress.mode) == (0, 2, ReplicationMode.PROBE)
 
 
@@ -501,8 +501,8 @@ def test_removed_node_stops_campaigning_and_non_member_waits():
     core.step(RemovalNotice(2, 1, 2, 5, 9))
     assert core.removed
     core.campaign()
-    assert core.role is Role.FOLLOWER
-    stranger = Raft(4, 77, StoredRaftState(), SMALL, 0)
+    assert core.role is RaftNodeRole.FOLLOWER
+    stranger = RaftStateMachine(4, 77, StoredRaftState(), SMALL, 0)
     stranger.step(RemovalNotice(2, 4, 2, 5, 9))
     assert not stranger.removed
     newer = node(2)
@@ -541,7 +541,7 @@ def test_snapshot_is_acknowledged_and_applied_after_the_disk_write():
     core = node(2)
     core.step(chunk(core, SnapshotMeta(9, 2, THREE), b"state"))
     ready = core.ready()
-    assert ready.snapshot == Snapshot(SnapshotMeta(9, 2, THREE), b"state")
+    assert ready.snapshot == RaftStateSnapshot(SnapshotMeta(9, 2, THREE), b"state")
     assert ready.messages == []
     assert ready.committed == ()
     core.step(append(core, (9, 2), [command(10, 2)], commit=10))
@@ -569,7 +569,7 @@ def test_leader_without_a_majority_steps_down_within_two_time_outs():
     store(core)
     for _ in range(2 * SMALL.election_ticks):
         core.tick(0)
-    assert core.role is Role.FOLLOWER
+    assert core.role is RaftNodeRole.FOLLOWER
     kept = leading(2)
     for _ in range(4):
         for _ in range(SMALL.election_ticks // 2):
@@ -628,7 +628,7 @@ def test_token_out_of_order_raises_error():
 
 
 def test_cluster_becomes_quiet_after_an_election():
-    cluster = Cluster(Options())
+    cluster = Cluster(RaftNodeOptions())
     cluster.begin([1, 2, 3, 4, 5])
     cluster.nodes[3].core.campaign()
     cluster.after(3)

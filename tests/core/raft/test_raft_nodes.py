@@ -9,7 +9,15 @@ import raft_nodes as module
 from raft_nodes import Cluster, Node
 from scenario import Scenario
 
-from liftbridge.core.raft import AppendReply, Entry, EntryKind, Members, Role, VoteReply, VoteRequest
+from liftbridge.core.raft import (
+    AppendEntriesReply,
+    EntryKind,
+    RaftLogEntry,
+    RaftMembership,
+    RaftNodeRole,
+    VoteReply,
+    VoteRequest,
+)
 from liftbridge.core.raft.leader import RaftLeaderState
 
 
@@ -35,7 +43,7 @@ def changed(node: Node, index: int, **fields):
 
 
 def lead(node: Node):
-    node.core.role, node.core._lead = Role.LEADER, RaftLeaderState(node.core)
+    node.core.role, node.core._lead = RaftNodeRole.LEADER, RaftLeaderState(node.core)
 
 
 def test_two_leaders_in_one_term_are_detected():
@@ -101,7 +109,7 @@ def test_commit_index_beyond_log_is_detected():
 def test_commit_of_older_term_by_counting_is_detected():
     cluster = led("a")
     core = cluster.nodes[1].core
-    core.log.append([Entry(4, 2, EntryKind.COMMAND, b"old")])
+    core.log.append([RaftLogEntry(4, 2, EntryKind.COMMAND, b"old")])
     core._hard = replace(core._hard, term=3)
     core.log.commit = 4
     with pytest.raises(AssertionError, match="1 commits an entry of term 2 in term 3"):
@@ -112,7 +120,7 @@ def test_different_commits_at_one_index_are_detected():
     cluster = led("a")
     for name, data in ((2, b"x"), (3, b"y")):
         core = cluster.nodes[name].core
-        core.log.append([Entry(4, 2, EntryKind.COMMAND, data)])
+        core.log.append([RaftLogEntry(4, 2, EntryKind.COMMAND, data)])
         core.log.commit = 4
     with pytest.raises(AssertionError, match="are committed"):
         cluster.check()
@@ -120,7 +128,7 @@ def test_different_commits_at_one_index_are_detected():
 
 def test_different_applied_entries_at_one_index_are_detected():
     cluster = led("a")
-    other = Entry(4, 2, EntryKind.COMMAND, b"x")
+    other = RaftLogEntry(4, 2, EntryKind.COMMAND, b"x")
     for name in (2, 3):
         cluster.nodes[name].disk.entries.append(other)
     cluster._apply(cluster.nodes[2], other)
@@ -132,7 +140,7 @@ def test_different_applied_entries_at_one_index_are_detected():
 def test_applied_entry_missing_on_disk_is_detected():
     cluster = led("a")
     with pytest.raises(AssertionError, match="2 applies 4, which is not on its disk"):
-        cluster._apply(cluster.nodes[2], Entry(4, 2, EntryKind.COMMAND, b"x"))
+        cluster._apply(cluster.nodes[2], RaftLogEntry(4, 2, EntryKind.COMMAND, b"x"))
 
 
 @pytest.mark.parametrize(
@@ -140,7 +148,7 @@ def test_applied_entry_missing_on_disk_is_detected():
     [
         (VoteReply(2, 1, 2, 5, False, True, 77, 1), "not on the disk: 2>1 t2 vote yes"),
         (VoteReply(2, 3, 2, 5, False, True, 77, 1), "votes twice in term 2"),
-        (AppendReply(2, 1, 2, 5, 77, 1, True, 9, 0, 0, 0, 9), "not on the disk: 2>1 t2 has 9"),
+        (AppendEntriesReply(2, 1, 2, 5, 77, 1, True, 9, 0, 0, 0, 9), "not on the disk: 2>1 t2 has 9"),
         (VoteRequest(2, 1, 7, 5, True, 3, 2, 1), "not on the disk: the term of 2>1 t7"),
     ],
 )
@@ -170,4 +178,4 @@ def test_core_that_is_always_ready_is_detected(monkeypatch):
 
 
 def test_members_are_described_as_text():
-    assert module.members(Members(frozenset({2, 1}), frozenset({3}))) == "members [1, 2] learning [3]"
+    assert module.members(RaftMembership(frozenset({2, 1}), frozenset({3}))) == "members [1, 2] learning [3]"

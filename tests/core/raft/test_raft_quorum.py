@@ -7,7 +7,7 @@ from itertools import combinations
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.core.raft import Members, quorum
+from liftbridge.core.raft import RaftMembership, quorum
 
 NODES = st.frozensets(st.integers(1, 7), max_size=7)
 
@@ -44,5 +44,5 @@ def test_without_voters_nothing_is_committed_or_decided():
 
 @given(old=NODES.filter(bool), new=NODES)
 def test_overlapping_members_share_a_voter_in_any_two_majorities(old, new):
-    if quorum.overlap(Members(old), Members(new)):
+    if quorum.overlap(RaftMembership(old), RaftMembership(new)):
         assert all(one & other for one in majorities(old) for other in majorities(new))

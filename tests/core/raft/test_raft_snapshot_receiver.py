@@ -8,10 +8,10 @@ from dataclasses import replace
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.core.raft import Members, SnapshotChunk, SnapshotMeta
+from liftbridge.core.raft import RaftMembership, SnapshotChunk, SnapshotMeta
 from liftbridge.core.raft.snapshot_receiver import SnapshotReceiver
 
-META = SnapshotMeta(9, 2, Members(frozenset({1, 2})))
+META = SnapshotMeta(9, 2, RaftMembership(frozenset({1, 2})))
 
 
 def pieces(state, size, **changed):

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 from raft_nodes import SMALL, Cluster
 
-from liftbridge.core.raft import Append, AppendReply, SnapshotChunk
+from liftbridge.core.raft import AppendEntriesReply, AppendEntriesRequest, SnapshotChunk
 
 
 def led(options=SMALL, voters=(1, 2, 3)):
@@ -31,7 +31,7 @@ def test_follower_with_lost_answers_is_asked_again():
     propose(cluster, b"a")
     answers = 0
     while cluster.messages:
-        if isinstance(cluster.messages[0], AppendReply) and cluster.messages[0].source == 2:
+        if isinstance(cluster.messages[0], AppendEntriesReply) and cluster.messages[0].source == 2:
             del cluster.messages[0]
             answers += 1
         else:
@@ -91,7 +91,7 @@ def test_demoted_leader_campaigns_until_demotion_is_committed():
     cluster = led(voters=(1, 2))
     cluster.nodes[1].core.demote(1)
     cluster.after(1)
-    assert any(isinstance(message, Append) for message in cluster.messages)
+    assert any(isinstance(message, AppendEntriesRequest) for message in cluster.messages)
     cluster.messages.clear()
     cluster.crash(1)
     cluster.start(1)

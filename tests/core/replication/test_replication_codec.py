@@ -13,13 +13,13 @@ from hypothesis import strategies as st
 from liftbridge.core.replication.codec import MAX_NUMBER, CodecError, FollowerCodec, LeaderCodec
 from liftbridge.core.replication.messages import (
     BatchInfo,
-    Data,
     FenceReason,
-    FetchAccepted,
-    FetchFenced,
+    FetchAcceptedResponse,
+    FetchFencedResponse,
     FetchPosition,
-    LogDiverged,
-    LogStartAhead,
+    LogDivergedResponse,
+    LogStartAheadResponse,
+    ReplicationDataMessage,
 )
 
 KEYS = [(uuid.UUID(int=stream), partition) for stream in (1, 2) for partition in (0, 3)]
@@ -40,14 +40,16 @@ def datas(draw):
         first = end if draw(st.booleans()) else end + draw(SMALL)
         end = first + draw(st.one_of(SMALL, st.integers(0, 1 << 40)))
         batches.append(BatchInfo(first, end, draw(SMALL), draw(st.integers(1, (1 << 32) - 1))))
-    return Data(draw(SMALL), draw(SMALL), tuple(batches), draw(st.integers(-1, 3)), draw(SMALL))
+    return ReplicationDataMessage(
+        draw(SMALL), draw(SMALL), tuple(batches), draw(st.integers(-1, 3)), draw(SMALL)
+    )
 
 
 ANSWERS = st.one_of(
-    st.builds(FetchAccepted, NUMBERS, NUMBERS, st.integers(-1, MAX_NUMBER)),
-    st.builds(LogDiverged, NUMBERS, NUMBERS, st.integers(-1, MAX_NUMBER), NUMBERS),
-    st.builds(LogStartAhead, NUMBERS, NUMBERS, NUMBERS),
-    st.builds(FetchFenced, NUMBERS, NUMBERS, st.sampled_from(FenceReason)),
+    st.builds(FetchAcceptedResponse, NUMBERS, NUMBERS, st.integers(-1, MAX_NUMBER)),
+    st.builds(LogDivergedResponse, NUMBERS, NUMBERS, st.integers(-1, MAX_NUMBER), NUMBERS),
+    st.builds(LogStartAheadResponse, NUMBERS, NUMBERS, NUMBERS),
+    st.builds(FetchFencedResponse, NUMBERS, NUMBERS, st.sampled_from(FenceReason)),
 )
 STEPS = st.lists(
     st.one_of(
@@ -92,7 +94,7 @@ class Link:
 
     def follow(self, key, value, encoded):
         update = self.follower.decode(encoded)
-        size = sum(batch.size for batch in value.batches) if isinstance(value, Data) else 0
+        size = sum(batch.size for batch in value.batches) if isinstance(value, ReplicationDataMessage) else 0
         assert update.payload == size
         if update.messages:
             assert update.messages == [(key, value)]
@@ -128,9 +130,9 @@ def test_data_of_a_followed_partition_is_kept():
     for step in (
         ("state", KEYS[0], FetchPosition("f", 1, 1, 1, 0, 0, 0, 0)),
         ("to leader", None, None),
-        ("answer", KEYS[0], FetchAccepted(1, 1, -1)),
-        ("data", KEYS[0], Data(1, 1, (BatchInfo(0, 1, 1, 10),), -1, 0)),
-        ("data", KEYS[0], Data(1, 1, (BatchInfo(1, 2, 1, 10),), 0, 0)),
+        ("answer", KEYS[0], FetchAcceptedResponse(1, 1, -1)),
+        ("data", KEYS[0], ReplicationDataMessage(1, 1, (BatchInfo(0, 1, 1, 10),), -1, 0)),
+        ("data", KEYS[0], ReplicationDataMessage(1, 1, (BatchInfo(1, 2, 1, 10),), 0, 0)),
         *[("to follower", None, None)] * 3,
     ):
         link.do(*step)
@@ -144,15 +146,15 @@ def test_messages_in_a_session_contain_only_changes():
     assert len(codec.fetch(KEYS[0], replace(first, next_offset=11))) == 14
     assert len(codec.fetch(KEYS[0], replace(first, next_offset=11, synced_offset=11))) == 14
     other.decode(FollowerCodec("f").fetch(KEYS[0], first))
-    other.data(KEYS[0], Data(1, 1, (BatchInfo(10, 20, 1, 100),), 5, 0))
-    assert len(other.data(KEYS[0], Data(1, 1, (BatchInfo(20, 30, 1, 100),), 5, 0))) == 17
+    other.data(KEYS[0], ReplicationDataMessage(1, 1, (BatchInfo(10, 20, 1, 100),), 5, 0))
+    assert len(other.data(KEYS[0], ReplicationDataMessage(1, 1, (BatchInfo(20, 30, 1, 100),), 5, 0))) == 17
 
 
 def test_partition_alias_is_not_reused():
     follower, leader = FollowerCodec("f"), LeaderCodec("f")
     stated = FetchPosition("f", 1, 1, 1, 0, 0, 0, 0)
     leader.decode(follower.fetch(KEYS[0], stated))
-    late = leader.data(KEYS[0], Data(1, 1, (BatchInfo(0, 1, 1, 10),), -1, 0))
+    late = leader.data(KEYS[0], ReplicationDataMessage(1, 1, (BatchInfo(0, 1, 1, 10),), -1, 0))
     follower.forget(KEYS[0])
     follower.fetch(KEYS[1], stated)
     update = follower.decode(late)
@@ -181,7 +183,7 @@ def _follower():
 
 
 def _first_data():
-    return _declared().data(KEYS[0], Data(1, 1, (BatchInfo(7, 8, 1, 10),), -1, 0))
+    return _declared().data(KEYS[0], ReplicationDataMessage(1, 1, (BatchInfo(7, 8, 1, 10),), -1, 0))
 
 
 @pytest.mark.parametrize(

@@ -10,21 +10,21 @@ from replication_cases import EPOCH, data, follower, log_of, partition
 
 from liftbridge.core.replication.follower import (
     NOTHING,
-    AppendBatches,
-    CommittedDataLost,
-    RejectReason,
-    ResetLog,
-    RestartSession,
-    TruncateLog,
-    WaitForMetadata,
+    AppendBatchesAction,
+    BatchRejectReason,
+    FailReplicaAction,
+    ResetLogAction,
+    RestartSessionAction,
+    TruncateLogAction,
+    WaitForMetadataAction,
 )
 from liftbridge.core.replication.messages import (
     NEVER,
     FenceReason,
-    FetchAccepted,
-    FetchFenced,
-    LogDiverged,
-    LogStartAhead,
+    FetchAcceptedResponse,
+    FetchFencedResponse,
+    LogDivergedResponse,
+    LogStartAheadResponse,
 )
 
 # -- appending
@@ -32,42 +32,42 @@ from liftbridge.core.replication.messages import (
 
 def test_batch_that_continues_the_log_is_appended():
     machine = follower(log_of((2, 6)))
-    assert machine.receive(data((6, 6, EPOCH), (6, 8, EPOCH))) == AppendBatches(2)
+    assert machine.receive(data((6, 6, EPOCH), (6, 8, EPOCH))) == AppendBatchesAction(2)
 
 
 @pytest.mark.parametrize(
     ("batches", "reason"),
     [
-        ([(7, 8, EPOCH)], RejectReason.GAP),
-        ([(6, 7, EPOCH), (8, 9, EPOCH)], RejectReason.GAP),
-        ([(6, 7, 1)], RejectReason.FALLING_EPOCH),
-        ([(6, 7, EPOCH), (7, 8, 4)], RejectReason.FALLING_EPOCH),
-        ([(6, 7, EPOCH + 1)], RejectReason.FUTURE_EPOCH),
-        ([(5, 7, EPOCH)], RejectReason.CONFLICT),
-        ([(3, 4, EPOCH)], RejectReason.CONFLICT),  # there is something of epoch 2 there
-        ([(6, 7, EPOCH), (6, 7, EPOCH)], RejectReason.CONFLICT),
+        ([(7, 8, EPOCH)], BatchRejectReason.GAP),
+        ([(6, 7, EPOCH), (8, 9, EPOCH)], BatchRejectReason.GAP),
+        ([(6, 7, 1)], BatchRejectReason.FALLING_EPOCH),
+        ([(6, 7, EPOCH), (7, 8, 4)], BatchRejectReason.FALLING_EPOCH),
+        ([(6, 7, EPOCH + 1)], BatchRejectReason.FUTURE_EPOCH),
+        ([(5, 7, EPOCH)], BatchRejectReason.CONFLICT),
+        ([(3, 4, EPOCH)], BatchRejectReason.CONFLICT),  # there is something of epoch 2 there
+        ([(6, 7, EPOCH), (6, 7, EPOCH)], BatchRejectReason.CONFLICT),
     ],
 )
 def test_batch_that_does_not_fit_restarts_the_session(batches, reason):
     machine = follower(log_of((2, 6)))
-    assert machine.receive(data(*batches, high_watermark=8)) == RestartSession(reason)
+    assert machine.receive(data(*batches, high_watermark=8)) == RestartSessionAction(reason)
     assert machine.receive(data((6, 7, EPOCH))) is NOTHING
     assert machine.progress() is None
     fetch = machine.begin()
     assert (fetch.session, fetch.next_offset, fetch.last_epoch) == (2, 6, 2)
-    assert machine.receive(data((6, 7, EPOCH), session=2)) == AppendBatches(1)
+    assert machine.receive(data((6, 7, EPOCH), session=2)) == AppendBatchesAction(1)
 
 
 def test_known_batch_is_skipped():
     machine = follower(log_of((2, 6), (EPOCH, 0), (EPOCH, 2)))
-    assert machine.receive(data((5, 6, 2), (6, 8, EPOCH), (8, 9, EPOCH))) == AppendBatches(1)
+    assert machine.receive(data((5, 6, 2), (6, 8, EPOCH), (8, 9, EPOCH))) == AppendBatchesAction(1)
     assert machine.receive(data((6, 8, EPOCH))) is NOTHING
 
 
 def test_known_epoch_start_is_skipped_and_unknown_one_conflicts():
     machine = follower(log_of((2, 6), (EPOCH, 0)))
-    assert machine.receive(data((6, 6, EPOCH), (6, 7, EPOCH))) == AppendBatches(1)
-    assert machine.receive(data((6, 6, 4))) == RestartSession(RejectReason.CONFLICT)
+    assert machine.receive(data((6, 6, EPOCH), (6, 7, EPOCH))) == AppendBatchesAction(1)
+    assert machine.receive(data((6, 6, 4))) == RestartSessionAction(BatchRejectReason.CONFLICT)
 
 
 @pytest.mark.parametrize(
@@ -87,7 +87,7 @@ def test_high_watermark_stops_at_end_of_own_log():
     machine = follower(log)
     machine.receive(data(high_watermark=9))
     assert machine.high_watermark == 5
-    assert machine.receive(data((6, 8, EPOCH), high_watermark=9)) == AppendBatches(1)
+    assert machine.receive(data((6, 8, EPOCH), high_watermark=9)) == AppendBatchesAction(1)
     assert machine.high_watermark == 5
     log.store(Stored(6, EPOCH, ("x", "y")))
     assert machine.appended() == 7
@@ -96,7 +96,7 @@ def test_high_watermark_stops_at_end_of_own_log():
 def test_high_watermark_starts_below_log_end_and_does_not_fall():
     machine = follower(log_of((2, 6)), high_watermark=8)
     assert machine.high_watermark == 5
-    machine.receive(FetchAccepted(EPOCH, 1, 3))
+    machine.receive(FetchAcceptedResponse(EPOCH, 1, 3))
     assert machine.high_watermark == 5
 
 
@@ -115,7 +115,7 @@ def test_high_watermark_starts_below_log_end_and_does_not_fall():
 def test_diverging_log_is_truncated_where_both_may_agree(epoch, end, target):
     log = log_of((2, 4), (2, 2), (4, 2), (4, 2), (6, 2))
     machine = follower(log, leader_epoch=7)
-    assert machine.receive(LogDiverged(7, 1, epoch, end)) == TruncateLog(target)
+    assert machine.receive(LogDivergedResponse(7, 1, epoch, end)) == TruncateLogAction(target)
     assert machine.receive(data((12, 13, 7), leader_epoch=7)) is NOTHING
     log.truncate(target)
     assert machine.begin().next_offset == target
@@ -123,7 +123,7 @@ def test_diverging_log_is_truncated_where_both_may_agree(epoch, end, target):
 
 def test_log_is_never_truncated_below_high_watermark():
     machine = follower(log_of((2, 6), (4, 4)), high_watermark=7)
-    assert machine.receive(LogDiverged(EPOCH, 1, 2, 7)) == CommittedDataLost(6, 7)
+    assert machine.receive(LogDivergedResponse(EPOCH, 1, 2, 7)) == FailReplicaAction(6, 7)
     assert machine.damaged
     assert machine.receive(data((10, 11, EPOCH))) is NOTHING
     assert machine.progress() is None
@@ -132,29 +132,31 @@ def test_log_is_never_truncated_below_high_watermark():
 
 def test_log_may_be_truncated_down_to_high_watermark():
     machine = follower(log_of((2, 6), (4, 4)), high_watermark=7)
-    assert machine.receive(LogDiverged(EPOCH, 1, 4, 8)) == TruncateLog(8)
+    assert machine.receive(LogDivergedResponse(EPOCH, 1, 4, 8)) == TruncateLogAction(8)
 
 
 def test_unclean_election_may_truncate_committed_records():
     machine = follower(log_of((2, 6), (4, 4)), high_watermark=7, unclean_epoch=EPOCH)
-    assert machine.receive(LogDiverged(EPOCH, 1, 2, 4)) == TruncateLog(4)
+    assert machine.receive(LogDivergedResponse(EPOCH, 1, 2, 4)) == TruncateLogAction(4)
     assert machine.high_watermark == 3
 
 
 def test_past_unclean_election_does_not_allow_truncation():
     machine = follower(log_of((2, 6), (4, 4)), high_watermark=7, unclean_epoch=4)
-    assert machine.receive(LogDiverged(EPOCH, 1, 2, 4)) == CommittedDataLost(4, 7)
+    assert machine.receive(LogDivergedResponse(EPOCH, 1, 2, 4)) == FailReplicaAction(4, 7)
 
 
 def test_truncation_that_removes_nothing_restarts_the_session():
     machine = follower(log_of((2, 6)))
-    assert machine.receive(LogDiverged(EPOCH, 1, 2, 9)) == RestartSession(RejectReason.NO_PROGRESS)
+    assert machine.receive(LogDivergedResponse(EPOCH, 1, 2, 9)) == RestartSessionAction(
+        BatchRejectReason.NO_PROGRESS
+    )
 
 
 def test_epoch_start_without_records_is_truncated():
     log = log_of((2, 6), (4, 0))
     machine = follower(log)
-    assert machine.receive(LogDiverged(EPOCH, 1, 2, 6)) == TruncateLog(6)
+    assert machine.receive(LogDivergedResponse(EPOCH, 1, 2, 6)) == TruncateLogAction(6)
     log.truncate(6)
     assert machine.begin().last_epoch == 2
 
@@ -165,7 +167,7 @@ def test_epoch_start_without_records_is_truncated():
 def test_log_that_ends_below_leader_log_start_is_dropped():
     log = log_of((2, 6))
     machine = follower(log, high_watermark=5)
-    assert machine.receive(LogStartAhead(EPOCH, 1, 20)) == ResetLog(20)
+    assert machine.receive(LogStartAheadResponse(EPOCH, 1, 20)) == ResetLogAction(20)
     log.restart(20)
     fetch = machine.begin()
     assert (fetch.next_offset, fetch.last_epoch, fetch.log_start) == (20, 0, 20)
@@ -173,17 +175,19 @@ def test_log_that_ends_below_leader_log_start_is_dropped():
 
 def test_log_that_reaches_leader_log_start_is_kept():
     machine = follower(log_of((2, 6)), high_watermark=5)
-    assert machine.receive(LogStartAhead(EPOCH, 1, 4)) == RestartSession()
+    assert machine.receive(LogStartAheadResponse(EPOCH, 1, 4)) == RestartSessionAction()
     assert machine.begin().next_offset == 6
 
 
 def test_log_without_common_epoch_loses_only_uncommitted_records():
-    assert follower(log_of((1, 6)), high_watermark=3).receive(LogDiverged(EPOCH, 1, -1, 4)) == ResetLog(4)
+    assert follower(log_of((1, 6)), high_watermark=3).receive(
+        LogDivergedResponse(EPOCH, 1, -1, 4)
+    ) == ResetLogAction(4)
     assert follower(log_of((1, 6)), high_watermark=4).receive(
-        LogDiverged(EPOCH, 1, -1, 4)
-    ) == CommittedDataLost(4, 4)
+        LogDivergedResponse(EPOCH, 1, -1, 4)
+    ) == FailReplicaAction(4, 4)
     lossy = follower(log_of((1, 6)), high_watermark=4, unclean_epoch=EPOCH)
-    assert lossy.receive(LogDiverged(EPOCH, 1, -1, 0)) == ResetLog(0)
+    assert lossy.receive(LogDivergedResponse(EPOCH, 1, -1, 0)) == ResetLogAction(0)
     assert lossy.high_watermark == -1
 
 
@@ -192,24 +196,24 @@ def test_log_without_common_epoch_loses_only_uncommitted_records():
 
 def test_a_fence_ends_the_session():
     machine = follower(log_of((2, 6)))
-    assert machine.receive(FetchFenced(9, 1, FenceReason.OLD_LEADER_EPOCH)) == WaitForMetadata(
+    assert machine.receive(FetchFencedResponse(9, 1, FenceReason.OLD_LEADER_EPOCH)) == WaitForMetadataAction(
         FenceReason.OLD_LEADER_EPOCH, retry=False
     )
     assert machine.receive(data((6, 7, EPOCH))) is NOTHING
     machine.begin()
-    assert machine.receive(FetchFenced(4, 2, FenceReason.UNKNOWN_LEADER_EPOCH)) == WaitForMetadata(
-        FenceReason.UNKNOWN_LEADER_EPOCH, retry=True
-    )
+    assert machine.receive(
+        FetchFencedResponse(4, 2, FenceReason.UNKNOWN_LEADER_EPOCH)
+    ) == WaitForMetadataAction(FenceReason.UNKNOWN_LEADER_EPOCH, retry=True)
     machine.begin()
-    assert machine.receive(FetchFenced(EPOCH, 3, FenceReason.OLD_SESSION)) == RestartSession()
+    assert machine.receive(FetchFencedResponse(EPOCH, 3, FenceReason.OLD_SESSION)) == RestartSessionAction()
 
 
 def test_fence_of_earlier_session_is_ignored():
     machine = follower(log_of((2, 6)))
     machine.begin()
-    assert machine.receive(FetchFenced(EPOCH, 1, FenceReason.OLD_SESSION)) is NOTHING
-    assert machine.receive(FetchFenced(EPOCH, 1, FenceReason.NOT_A_REPLICA)) is NOTHING
-    assert machine.receive(data((6, 7, EPOCH), session=2)) == AppendBatches(1)
+    assert machine.receive(FetchFencedResponse(EPOCH, 1, FenceReason.OLD_SESSION)) is NOTHING
+    assert machine.receive(FetchFencedResponse(EPOCH, 1, FenceReason.NOT_A_REPLICA)) is NOTHING
+    assert machine.receive(data((6, 7, EPOCH), session=2)) == AppendBatchesAction(1)
 
 
 # -- what it says

@@ -9,7 +9,7 @@ from replication_cases import BROKER_EPOCHS, EPOCH, STREAM, leader, log_of, part
 
 from liftbridge.core.metadata.replica_operations import IsrChange
 from liftbridge.core.metadata.replicas import PartitionChangeRefusal, PartitionChangeResult
-from liftbridge.core.replication.isr import UnknownOutcome
+from liftbridge.core.replication.isr import UnknownProposalOutcome
 
 
 def change(*isr: str, epoch: int = EPOCH, lost: tuple[str, ...] = ()) -> IsrChange:
@@ -232,7 +232,7 @@ def test_unanswered_isr_change_may_still_be_applied():
     machine = leader(log, ("a",), min_isr=1)
     machine.handle_fetch(said("b", 6), 1.0)
     proposed = machine.propose(1.0)
-    machine.resolve(proposed, UnknownOutcome.UNKNOWN, 1.0)
+    machine.resolve(proposed, UnknownProposalOutcome.UNKNOWN, 1.0)
     log.append(EPOCH, "x")
     assert machine.commit() == 5
     assert machine.isr.maximal == {"a", "b"}
@@ -251,7 +251,7 @@ def test_unanswered_isr_change_is_replaced_when_outdated():
     log = log_of((2, 6))
     machine = leader(log, ("a",), min_isr=1)
     machine.handle_fetch(said("b", 6), 1.0)
-    machine.resolve(machine.propose(1.0), UnknownOutcome.UNKNOWN, 1.0)
+    machine.resolve(machine.propose(1.0), UnknownProposalOutcome.UNKNOWN, 1.0)
     log.append(EPOCH, "x")
     assert machine.propose(30.0) == change("a")
 

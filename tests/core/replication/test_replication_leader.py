@@ -5,15 +5,15 @@ from __future__ import annotations
 import pytest
 from replication_cases import BROKER_EPOCHS, EPOCH, leader, log_of, partition, said
 
-from liftbridge.core.replication.acks import AckLimits
-from liftbridge.core.replication.lease import Lease
+from liftbridge.core.replication.acks import AckOffsetLimits
+from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.core.replication.messages import (
     BatchInfo,
     FenceReason,
-    FetchAccepted,
-    FetchFenced,
-    LogDiverged,
-    LogStartAhead,
+    FetchAcceptedResponse,
+    FetchFencedResponse,
+    LogDivergedResponse,
+    LogStartAheadResponse,
 )
 
 # -- comparing
@@ -38,21 +38,23 @@ from liftbridge.core.replication.messages import (
 )
 def test_follower_log_end_is_compared_with_leader_log(end, epoch, answer):
     machine = leader(log_of((2, 6), (4, 4)))
-    expected = FetchAccepted(EPOCH, 1, -1) if answer is None else LogDiverged(EPOCH, 1, *answer)
+    expected = (
+        FetchAcceptedResponse(EPOCH, 1, -1) if answer is None else LogDivergedResponse(EPOCH, 1, *answer)
+    )
     assert machine.handle_fetch(said("b", end, epoch), 0.0) == expected
 
 
 def test_position_below_start_of_its_epoch_diverges():
     machine = leader(log_of((2, 6)))
-    assert machine.handle_fetch(said("b", 7), 0.0) == LogDiverged(EPOCH, 1, EPOCH, 6)
-    assert machine.handle_fetch(said("b", 5, session=2), 0.0) == LogDiverged(EPOCH, 2, 2, 6)
+    assert machine.handle_fetch(said("b", 7), 0.0) == LogDivergedResponse(EPOCH, 1, EPOCH, 6)
+    assert machine.handle_fetch(said("b", 5, session=2), 0.0) == LogDivergedResponse(EPOCH, 2, 2, 6)
 
 
 def test_follower_ahead_of_the_leader_diverges():
     log = log_of((2, 6))
     machine = leader(log, ("a", "b"))
     log.append(EPOCH, "x")
-    assert machine.handle_fetch(said("b", 9), 1.0) == LogDiverged(EPOCH, 1, EPOCH, 7)
+    assert machine.handle_fetch(said("b", 9), 1.0) == LogDivergedResponse(EPOCH, 1, EPOCH, 7)
     assert machine.high_watermark == -1
     assert machine.followers["b"].last_caught_up == 0.0
     assert machine.send_from("b") is None
@@ -62,8 +64,8 @@ def test_follower_below_log_start_restarts_there():
     log = log_of((2, 4), (2, 2))
     log.retain(4)
     machine = leader(log)
-    assert machine.handle_fetch(said("b", 3, 2), 0.0) == LogStartAhead(EPOCH, 1, 4)
-    assert machine.handle_fetch(said("b", 4, 2, session=2), 0.0) == FetchAccepted(EPOCH, 2, -1)
+    assert machine.handle_fetch(said("b", 3, 2), 0.0) == LogStartAheadResponse(EPOCH, 1, 4)
+    assert machine.handle_fetch(said("b", 4, 2, session=2), 0.0) == FetchAcceptedResponse(EPOCH, 2, -1)
 
 
 def test_records_removed_by_retention_in_flight_do_not_diverge():
@@ -75,9 +77,9 @@ def test_records_removed_by_retention_in_flight_do_not_diverge():
     assert data is not None
     assert data.sent == 7.0
     log.retain(4)
-    assert machine.handle_fetch(said("b", 2, 2), 1.0) == FetchAccepted(EPOCH, 1, 5)
-    assert machine.handle_fetch(said("b", 4, 2), 1.0) == FetchAccepted(EPOCH, 1, 5)
-    assert machine.handle_fetch(said("b", 4, 2, session=2), 1.0) == LogDiverged(EPOCH, 2, -1, 4)
+    assert machine.handle_fetch(said("b", 2, 2), 1.0) == FetchAcceptedResponse(EPOCH, 1, 5)
+    assert machine.handle_fetch(said("b", 4, 2), 1.0) == FetchAcceptedResponse(EPOCH, 1, 5)
+    assert machine.handle_fetch(said("b", 4, 2, session=2), 1.0) == LogDivergedResponse(EPOCH, 2, -1, 4)
 
 
 def test_follower_restarts_when_retention_removes_unsent_records():
@@ -85,18 +87,20 @@ def test_follower_restarts_when_retention_removes_unsent_records():
     machine = leader(log, ("a",), min_isr=1)
     machine.handle_fetch(said("b", 2, 2), 0.0)
     log.retain(4)
-    assert machine.handle_fetch(said("b", 2, 2), 1.0) == LogStartAhead(EPOCH, 1, 4)
+    assert machine.handle_fetch(said("b", 2, 2), 1.0) == LogStartAheadResponse(EPOCH, 1, 4)
 
 
 def test_empty_follower_log_matches_anywhere_in_leader_log():
     log = log_of((2, 4), (2, 2))
     log.retain(4)
     machine = leader(log)
-    assert machine.handle_fetch(said("b", 5, 0, log_start=5), 0.0) == FetchAccepted(EPOCH, 1, -1)
+    assert machine.handle_fetch(said("b", 5, 0, log_start=5), 0.0) == FetchAcceptedResponse(EPOCH, 1, -1)
     # The leader's log has forgotten an epoch without records there; so it is no matter.
-    assert machine.handle_fetch(said("b", 4, 1, log_start=4, session=2), 0.0) == FetchAccepted(EPOCH, 2, -1)
-    assert machine.handle_fetch(said("b", 4, 1, session=3), 0.0) == LogDiverged(EPOCH, 3, -1, 4)
-    assert machine.handle_fetch(said("c", 7, 0, log_start=7), 0.0) == LogDiverged(EPOCH, 1, -1, 4)
+    assert machine.handle_fetch(said("b", 4, 1, log_start=4, session=2), 0.0) == FetchAcceptedResponse(
+        EPOCH, 2, -1
+    )
+    assert machine.handle_fetch(said("b", 4, 1, session=3), 0.0) == LogDivergedResponse(EPOCH, 3, -1, 4)
+    assert machine.handle_fetch(said("c", 7, 0, log_start=7), 0.0) == LogDivergedResponse(EPOCH, 1, -1, 4)
 
 
 # -- fencing
@@ -121,7 +125,7 @@ def test_fenced_fetch_position_is_answered_and_changes_nothing(changes, reason):
     watermark = machine.high_watermark
     log.append(EPOCH, "x")
     late = said(**{"broker": "b", "next_offset": 7, "session": 2, **changes})
-    assert machine.handle_fetch(late, 9.0) == FetchFenced(EPOCH, late.session, reason)
+    assert machine.handle_fetch(late, 9.0) == FetchFencedResponse(EPOCH, late.session, reason)
     assert machine.high_watermark == watermark == 5
     assert (machine.followers["b"].next_offset, machine.followers["b"].last_fetch) == (6, 1.0)
     assert set(machine.followers) == {"b"}
@@ -130,7 +134,9 @@ def test_fenced_fetch_position_is_answered_and_changes_nothing(changes, reason):
 def test_deposed_leader_fences_followers():
     machine = leader(log_of((2, 6)))
     assert not machine.metadata(partition(leader="b", leader_epoch=9, epoch=9), BROKER_EPOCHS, 0.0)
-    assert machine.handle_fetch(said("b", 6, 2), 0.0) == FetchFenced(EPOCH, 1, FenceReason.NOT_LEADING)
+    assert machine.handle_fetch(said("b", 6, 2), 0.0) == FetchFencedResponse(
+        EPOCH, 1, FenceReason.NOT_LEADING
+    )
 
 
 def test_older_metadata_does_not_depose_leader():
@@ -208,7 +214,7 @@ def test_diverging_replica_holds_back_high_watermark():
     machine = leader(log, ("a", "b"))
     machine.handle_fetch(said("b", 6, 2), 0.0)
     log.append(EPOCH, "x")
-    assert isinstance(machine.handle_fetch(said("b", 7, 4, session=2), 0.0), LogDiverged)
+    assert isinstance(machine.handle_fetch(said("b", 7, 4, session=2), 0.0), LogDivergedResponse)
     log.append(EPOCH, "y")
     assert machine.commit() == 5
 
@@ -288,18 +294,18 @@ def test_follower_without_fetch_position_gets_no_data():
 def test_each_ack_policy_releases_acks_at_its_time():
     log = log_of((2, 6))
     machine = leader(log, ("a", "b"))
-    lease = Lease(2.0)
+    lease = PartitionLeaderLease(2.0)
     lease.registered(1)
     lease.confirmed(1, 10.0)
     log.append(EPOCH, "x", "y")
     machine.handle_fetch(said("b", 7), 11.0)
-    assert machine.acks(lease, 11.0) == AckLimits(leader=7, all=6)
+    assert machine.acks(lease, 11.0) == AckOffsetLimits(leader=7, all=6)
 
 
 def test_leader_acks_wait_for_its_disk_with_sync_always():
     log = log_of((2, 6))
     machine = leader(log, ("a", "b"), synced=True)
-    lease = Lease(2.0)
+    lease = PartitionLeaderLease(2.0)
     lease.confirmed(0, 10.0)
     log.append(EPOCH, "x", "y")
     assert machine.acks(lease, 11.0).leader == 5
@@ -310,42 +316,42 @@ def test_leader_acks_wait_for_its_disk_with_sync_always():
 def test_leader_without_lease_acks_only_committed_records():
     log = log_of((2, 6))
     machine = leader(log, ("a", "b"))
-    lease = Lease(2.0)
+    lease = PartitionLeaderLease(2.0)
     lease.confirmed(0, 10.0)
     assert machine.acks(lease, 11.0).leader == 5
     log.append(EPOCH, "x", "y")
     machine.handle_fetch(said("b", 7), 0.0)
-    assert machine.acks(lease, 12.0) == AckLimits(leader=6, all=6)
+    assert machine.acks(lease, 12.0) == AckOffsetLimits(leader=6, all=6)
     lease.confirmed(0, 12.0)
-    assert machine.acks(lease, 13.0) == AckLimits(leader=7, all=6)
+    assert machine.acks(lease, 13.0) == AckOffsetLimits(leader=7, all=6)
 
 
 def test_leader_open_to_unclean_election_acks_nothing_without_lease():
     """A leader alone in the ISR commits by itself. An unclean election may then lose those records."""
     log = log_of((2, 6))
     machine = leader(log, ("a",), min_isr=1, unclean=True)
-    lease = Lease(2.0)
+    lease = PartitionLeaderLease(2.0)
     lease.confirmed(0, 10.0)
     machine.commit()
-    assert machine.acks(lease, 11.0) == AckLimits(leader=5, all=5)
+    assert machine.acks(lease, 11.0) == AckOffsetLimits(leader=5, all=5)
     log.append(EPOCH, "x")
     machine.commit()
-    assert machine.acks(lease, 12.0) == AckLimits(leader=5, all=5)
+    assert machine.acks(lease, 12.0) == AckOffsetLimits(leader=5, all=5)
     lease.confirmed(0, 12.0)
-    assert machine.acks(lease, 13.0) == AckLimits(leader=6, all=6)
+    assert machine.acks(lease, 13.0) == AckOffsetLimits(leader=6, all=6)
 
 
 def test_leader_alone_in_sync_acks_without_lease():
     log = log_of((2, 6))
     machine = leader(log, ("a",), min_isr=1)
     machine.commit()
-    assert machine.acks(Lease(2.0), 12.0) == AckLimits(leader=5, all=5)
+    assert machine.acks(PartitionLeaderLease(2.0), 12.0) == AckOffsetLimits(leader=5, all=5)
 
 
 def test_responsive_followers_extend_the_lease():
     log = log_of((2, 6))
     machine = leader(log, ("a", "b", "c"))
-    lease = Lease(2.0)
+    lease = PartitionLeaderLease(2.0)
     for name in "bc":
         machine.handle_fetch(said(name, 6, 2), 9.0)
         machine.handle_fetch(said(name, 6, 2, leader_time=10.0), 11.0)
@@ -356,9 +362,9 @@ def test_responsive_followers_extend_the_lease():
 def test_lease_extension_needs_eligible_replicas_too():
     machine = leader(log_of((2, 6)), ("a", "b"), min_isr=3, elr=("c",))
     machine.handle_fetch(said("b", 6, 2, leader_time=10.0), 11.0)
-    assert not machine.leased(Lease(2.0), 11.0)
+    assert not machine.leased(PartitionLeaderLease(2.0), 11.0)
     machine.handle_fetch(said("c", 6, 2, leader_time=10.0), 11.0)
-    assert machine.leased(Lease(2.0), 11.0)
+    assert machine.leased(PartitionLeaderLease(2.0), 11.0)
 
 
 def test_delayed_fetch_position_does_not_extend_lease():
@@ -366,23 +372,23 @@ def test_delayed_fetch_position_does_not_extend_lease():
     machine = leader(log, ("a", "b"))
     machine.handle_fetch(said("b", 6, 2, leader_time=10.0), 100.0)
     assert machine.followers["b"].last_fetch == 100.0
-    assert not machine.leased(Lease(2.0), 100.0)
+    assert not machine.leased(PartitionLeaderLease(2.0), 100.0)
     # Nor is one that was overtaken, and one whose log does not fit says as much.
     machine.handle_fetch(said("b", 9, leader_time=99.0), 100.0)
     machine.handle_fetch(said("b", 6, 2, leader_time=98.0, session=2), 100.0)
-    assert machine.leased(Lease(2.0), 100.9)
-    assert not machine.leased(Lease(2.0), 101.0)
+    assert machine.leased(PartitionLeaderLease(2.0), 100.9)
+    assert not machine.leased(PartitionLeaderLease(2.0), 101.0)
 
 
 def test_deposed_leader_acks_commits_and_proposes_nothing():
     log = log_of((2, 6))
     machine = leader(log, ("a", "b"))
-    lease = Lease(2.0)
+    lease = PartitionLeaderLease(2.0)
     lease.confirmed(0, 10.0)
     machine.handle_fetch(said("b", 6, 2), 10.0)
     machine.retire()
     log.append(EPOCH, "x")
-    assert machine.acks(lease, 11.0) == AckLimits(-1, -1)
+    assert machine.acks(lease, 11.0) == AckOffsetLimits(-1, -1)
     assert machine.commit() == 5
     assert machine.propose(1000.0) is None
     assert machine.send_from("b") is None

@@ -7,15 +7,15 @@ from collections import Counter, deque
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.core.replication.acks import AckGate, AckLimits
-from liftbridge.core.replication.credit import CreditReturner, CreditScheduler
-from liftbridge.core.replication.lease import Lease
+from liftbridge.core.replication.acks import AckLimitTracker, AckOffsetLimits
+from liftbridge.core.replication.credit import CreditScheduler, FlowCreditReturner
+from liftbridge.core.replication.lease import PartitionLeaderLease
 
 # -- lease
 
 
 def test_lease_starts_when_heartbeat_is_sent():
-    lease = Lease(2.0)
+    lease = PartitionLeaderLease(2.0)
     assert not lease.valid(0.0)
     lease.confirmed(0, 10.0)
     assert lease.until == 12.0
@@ -26,7 +26,7 @@ def test_lease_starts_when_heartbeat_is_sent():
 
 
 def test_lease_ends_with_the_registration():
-    lease = Lease(2.0)
+    lease = PartitionLeaderLease(2.0)
     lease.registered(4)
     lease.confirmed(3, 10.0)
     assert not lease.valid(10.5)
@@ -38,7 +38,7 @@ def test_lease_ends_with_the_registration():
 
 
 def test_in_sync_replicas_extend_lease_without_controller():
-    lease = Lease(2.0)
+    lease = PartitionLeaderLease(2.0)
     lease.confirmed(0, 10.0)
     assert lease.valid(12.5, [11.0, 12.0])
     assert not lease.valid(13.0, [11.0, 12.0])
@@ -49,12 +49,12 @@ def test_in_sync_replicas_extend_lease_without_controller():
 
 
 def test_ack_limits_do_not_fall():
-    gate = AckGate(durable=False, unclean=False)
-    assert gate.limits(8, 5, 4, leased=True, confirmed=True) == AckLimits(7, 4)
-    assert gate.limits(7, 5, 3, leased=True, confirmed=True) == AckLimits(7, 4)
-    assert gate.limits(9, 5, 6, leased=False, confirmed=False) == AckLimits(7, 6)
+    gate = AckLimitTracker(durable=False, unclean=False)
+    assert gate.limits(8, 5, 4, leased=True, confirmed=True) == AckOffsetLimits(7, 4)
+    assert gate.limits(7, 5, 3, leased=True, confirmed=True) == AckOffsetLimits(7, 4)
+    assert gate.limits(9, 5, 6, leased=False, confirmed=False) == AckOffsetLimits(7, 6)
     gate.close()
-    assert gate.limits(9, 9, 8, leased=True, confirmed=True) == AckLimits(-1, -1)
+    assert gate.limits(9, 9, 8, leased=True, confirmed=True) == AckOffsetLimits(-1, -1)
 
 
 # -- credit
@@ -162,7 +162,7 @@ def test_partition_withdrawn_while_sending_uses_credit():
 
 
 def test_credit_is_given_back_in_few_pieces():
-    receipts = CreditReturner(100)
+    receipts = FlowCreditReturner(100)
     receipts.dealt_with(24)
     assert receipts.grant() == 0
     receipts.dealt_with(1)

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from replication_cases import BROKER_EPOCHS, STREAM, follower, partition
 
-from liftbridge.core.metadata.model import Guarantees
-from liftbridge.core.replication.follower import Follower, TruncateLog
-from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.messages import FetchAccepted, LogView
+from liftbridge.core.metadata.model import DurabilitySettings
+from liftbridge.core.replication.follower import FollowerStateMachine, TruncateLogAction
+from liftbridge.core.replication.leader import LeaderStateMachine
+from liftbridge.core.replication.messages import FetchAcceptedResponse, LogView
 from liftbridge.log import BatchBuilder, Log, LogOptions
 
 
@@ -24,13 +24,13 @@ def numbered(first: int, count: int) -> BatchBuilder:
     return builder
 
 
-def leading(log, epoch: int) -> Leader:
+def leading(log, epoch: int) -> LeaderStateMachine:
     log.writer.begin_epoch(epoch)
-    return Leader(
+    return LeaderStateMachine(
         "a",
         STREAM,
         partition(leader_epoch=epoch, epoch=epoch),
-        Guarantees(min_isr=2, synced=True),
+        DurabilitySettings(min_isr=2, synced=True),
         log,
         high_watermark=-1,
         broker_epochs=BROKER_EPOCHS,
@@ -39,17 +39,17 @@ def leading(log, epoch: int) -> Leader:
     )
 
 
-def agree(leader: Leader, machine: Follower, log) -> list[int]:
+def agree(leader: LeaderStateMachine, machine: FollowerStateMachine, log) -> list[int]:
     """Fetch and truncate until the leader accepts the position. Returns the offsets of the truncations."""
     cuts = []
     fetch = machine.begin()
     while True:
         answer = leader.handle_fetch(fetch, 1.0)
-        if isinstance(answer, FetchAccepted):
+        if isinstance(answer, FetchAcceptedResponse):
             machine.receive(answer)
             return cuts
         action = machine.receive(answer)
-        assert isinstance(action, TruncateLog), action
+        assert isinstance(action, TruncateLogAction), action
         log.maintenance.truncate(action.offset)
         cuts.append(action.offset)
         fetch = machine.begin()

@@ -14,13 +14,19 @@ from dataclasses import replace
 from world import BROKERS, MAX_LAG, STREAM, World
 
 from liftbridge.core.metadata.broker_operations import ShutdownKind
-from liftbridge.core.metadata.controller_decisions import ControllerDecisions
+from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker
 from liftbridge.core.metadata.replica_operations import ElectionMode
 from liftbridge.core.metadata.replicas import PartitionChangeRefusal
-from liftbridge.core.metadata.stalled import StalledLeaderReports
-from liftbridge.core.replication.follower import Follower, RejectReason, ResetLog, RestartSession, TruncateLog
-from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.lease import Lease
+from liftbridge.core.metadata.stalled import StalledLeaderTracker
+from liftbridge.core.replication.follower import (
+    BatchRejectReason,
+    FollowerStateMachine,
+    ResetLogAction,
+    RestartSessionAction,
+    TruncateLogAction,
+)
+from liftbridge.core.replication.leader import LeaderStateMachine
+from liftbridge.core.replication.lease import PartitionLeaderLease
 
 
 def written(world: World, count: int = 10) -> None:
@@ -58,7 +64,7 @@ def test_r01_replicas_are_equal_after_two_failovers():
     world.actions.clear()
     world.pump()
     # a's offset 10 is in one batch of its own.
-    assert TruncateLog(10) in world.actions
+    assert TruncateLogAction(10) in world.actions
     assert equal(world)
     assert max(world.nodes["a"].log.records) == 11
     world.stabilize()
@@ -90,7 +96,7 @@ def test_r02_follower_with_old_high_watermark_keeps_committed_records():
     world.connect(other)
     world.pump(leader, other)
     assert world.nodes[leader].leader.high_watermark == 10
-    assert TruncateLog(10) not in world.actions
+    assert TruncateLogAction(10) not in world.actions
     world.stabilize()
 
 
@@ -262,12 +268,12 @@ def test_r07_batch_that_does_not_continue_the_log_is_not_appended():
     behind, _ = world.links["a", "b"].pop()
     (batch,) = lost.batches
     for data, reason in (
-        (behind, RejectReason.GAP),
-        (replace(lost, batches=(replace(batch, epoch=batch.epoch + 1),)), RejectReason.FUTURE_EPOCH),
-        (replace(lost, batches=(replace(batch, epoch=batch.epoch - 1),)), RejectReason.FALLING_EPOCH),
+        (behind, BatchRejectReason.GAP),
+        (replace(lost, batches=(replace(batch, epoch=batch.epoch + 1),)), BatchRejectReason.FUTURE_EPOCH),
+        (replace(lost, batches=(replace(batch, epoch=batch.epoch - 1),)), BatchRejectReason.FALLING_EPOCH),
     ):
         session = follower.begin().session
-        assert follower.receive(replace(data, session=session)) == RestartSession(reason)
+        assert follower.receive(replace(data, session=session)) == RestartSessionAction(reason)
         assert log.next_offset == 10
     world.connect("b")
     world.pump()
@@ -382,7 +388,7 @@ def test_r12_reports_about_earlier_leader_do_not_depose_the_next():
     """Reports depose a leader. A single new report, together with the old ones, must not depose the next."""
     world = World(min_isr=1)
     written(world)
-    stalled = StalledLeaderReports(world.state, session=3.0)
+    stalled = StalledLeaderTracker(world.state, session=3.0)
 
     def says(name: str, leader_epoch: int) -> None:
         stalled.reported(name, world.nodes[name].epoch, {(STREAM, 0): leader_epoch}, world.now)
@@ -412,7 +418,7 @@ def test_r13_silent_broker_is_not_elected_and_dead_leader_leaves_isr():
     first in sync."""
     world = World(min_isr=1)
     written(world)
-    control = ControllerDecisions(world.state, 0.0, session=3.0)
+    control = ControllerDecisionMaker(world.state, 0.0, session=3.0)
     for name in BROKERS:
         control.heartbeat(name, world.nodes[name].epoch, 0.0)
     world.crash("a")
@@ -455,7 +461,7 @@ def test_r15_lost_connection_costs_one_fetch_position():
 
 def test_disconnected_leader_acks_nothing_after_its_lease():
     world = World(min_isr=2)
-    lease = Lease(2.0)
+    lease = PartitionLeaderLease(2.0)
     lease.confirmed(0, 0.0)
     written(world)
     leader = world.nodes["a"].leader
@@ -534,8 +540,8 @@ def test_follower_away_beyond_retention_restarts_at_log_start():
     world.nodes["a"].log.retain(20)
     world.start("c")
     world.pump("a", "c")
-    assert ResetLog(20) in world.actions
+    assert ResetLogAction(20) in world.actions
     assert min(world.nodes["c"].log.records) == 20
-    assert isinstance(world.nodes["c"].role, Follower)
-    assert isinstance(world.nodes["a"].role, Leader)
+    assert isinstance(world.nodes["c"].role, FollowerStateMachine)
+    assert isinstance(world.nodes["a"].role, LeaderStateMachine)
     world.stabilize()

@@ -10,7 +10,13 @@ from replication_cases import EPOCH, leader, log_of, said
 
 from liftbridge.core.replication import credit
 from liftbridge.core.replication.codec import MAX_NUMBER, CodecError, FollowerCodec, LeaderCodec
-from liftbridge.core.replication.messages import BatchInfo, Data, FenceReason, FetchFenced, FetchPosition
+from liftbridge.core.replication.messages import (
+    BatchInfo,
+    FenceReason,
+    FetchFencedResponse,
+    FetchPosition,
+    ReplicationDataMessage,
+)
 
 KEY = uuid.UUID(int=1), 0
 BEGUN = FetchPosition("f", 1, 4, 7, 10, 4, 10, 3)
@@ -20,7 +26,7 @@ def codecs() -> tuple[FollowerCodec, LeaderCodec]:
     """Both ends in a session that has had a batch."""
     follower, leading = FollowerCodec("f"), LeaderCodec("f")
     leading.decode(follower.fetch(KEY, BEGUN))
-    follower.decode(leading.data(KEY, Data(4, 7, (BatchInfo(10, 11, 4, 90),), 9, 3)))
+    follower.decode(leading.data(KEY, ReplicationDataMessage(4, 7, (BatchInfo(10, 11, 4, 90),), 9, 3)))
     return follower, leading
 
 
@@ -39,7 +45,7 @@ def variants(message: bytes) -> list[bytes]:
     ],
 )
 def test_usual_batch_is_decoded_like_any_other(high_watermark, encoded):
-    data = Data(4, 7, (BatchInfo(11, 13, 4, 100),), high_watermark, 3)
+    data = ReplicationDataMessage(4, 7, (BatchInfo(11, 13, 4, 100),), high_watermark, 3)
     message = codecs()[1].data(KEY, data)
     assert message == bytes.fromhex(encoded), "released servers read this"
     assert codecs()[0].decode_batch(message, 100) == (KEY, data)
@@ -70,8 +76,12 @@ def test_usual_position_is_decoded_like_any_other(synced, encoded):
 
 def test_batch_beyond_the_largest_offset_is_refused():
     follower, leading = codecs()
-    follower.decode(leading.data(KEY, Data(4, 7, (BatchInfo(11, MAX_NUMBER, 4, 90),), 9, 3)))
-    message = leading.data(KEY, Data(4, 7, (BatchInfo(MAX_NUMBER, MAX_NUMBER + 1, 4, 90),), 9, 3))
+    follower.decode(
+        leading.data(KEY, ReplicationDataMessage(4, 7, (BatchInfo(11, MAX_NUMBER, 4, 90),), 9, 3))
+    )
+    message = leading.data(
+        KEY, ReplicationDataMessage(4, 7, (BatchInfo(MAX_NUMBER, MAX_NUMBER + 1, 4, 90),), 9, 3)
+    )
     assert follower.decode_batch(message, 90) is None
     with pytest.raises(CodecError):
         follower.decode(message)
@@ -81,7 +91,7 @@ def test_retired_leader_accepts_no_usual_position():
     machine = leader(log_of((2, 3)))
     machine.handle_fetch(said("b", 3), 0.0)
     machine.retire()
-    assert machine.handle_fetch(said("b", 3), 2.0) == FetchFenced(EPOCH, 1, FenceReason.NOT_LEADING)
+    assert machine.handle_fetch(said("b", 3), 2.0) == FetchFencedResponse(EPOCH, 1, FenceReason.NOT_LEADING)
 
 
 def test_credit_is_taken_without_a_turn_only_if_nobody_waits():

@@ -27,39 +27,39 @@ from typing import Any
 from replica_log import ReplicaLog, Stored
 
 from liftbridge.core.metadata.broker_operations import (
-    FenceBroker,
-    RegisterBroker,
+    FenceBrokerOperation,
+    RegisterBrokerOperation,
     ShutdownKind,
-    UnfenceBroker,
+    UnfenceBrokerOperation,
 )
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.elections import most_complete, recoverable
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import Guarantees, Partition, StreamSettings
-from liftbridge.core.metadata.operations import CreateStream, Operation
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord, StreamSettings
+from liftbridge.core.metadata.operations import CreateStreamOperation, Operation
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.replica_operations import (
-    AlterIsr,
-    ChangeLeaders,
+    AlterIsrOperation,
+    ChangeLeadersOperation,
     ElectionMode,
     IsrChange,
     LeaderChange,
 )
-from liftbridge.core.metadata.replicas import Changed, PartitionChangeResult
+from liftbridge.core.metadata.replicas import ClusterOperationResult, PartitionChangeResult
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.replication.follower import (
-    AppendBatches,
-    CommittedDataLost,
-    Follower,
-    ResetLog,
-    RestartSession,
-    TruncateLog,
-    WaitForMetadata,
+    AppendBatchesAction,
+    FailReplicaAction,
+    FollowerStateMachine,
+    ResetLogAction,
+    RestartSessionAction,
+    TruncateLogAction,
+    WaitForMetadataAction,
     sessions_of,
 )
-from liftbridge.core.replication.isr import UnknownOutcome
-from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.messages import FenceReason, FetchFenced, FetchPosition
+from liftbridge.core.replication.isr import UnknownProposalOutcome
+from liftbridge.core.replication.leader import LeaderStateMachine
+from liftbridge.core.replication.messages import FenceReason, FetchFencedResponse, FetchPosition
 
 BROKERS = ("a", "b", "c")
 STREAM = uuid.UUID(int=1)
@@ -76,22 +76,22 @@ class Node:
         self.epoch = 0
         self.sessions: Iterator[int] = itertools.count(1)
         self.up = False
-        self.role: Leader | Follower | None = None
+        self.role: LeaderStateMachine | FollowerStateMachine | None = None
 
     @property
-    def leader(self) -> Leader:
-        assert isinstance(self.role, Leader), (self.name, self.role)
+    def leader(self) -> LeaderStateMachine:
+        assert isinstance(self.role, LeaderStateMachine), (self.name, self.role)
         return self.role
 
     @property
-    def follower(self) -> Follower:
-        assert isinstance(self.role, Follower), (self.name, self.role)
+    def follower(self) -> FollowerStateMachine:
+        assert isinstance(self.role, FollowerStateMachine), (self.name, self.role)
         return self.role
 
     def end_role(self) -> None:
         if self.role is not None:
             self.high_watermark = self.role.high_watermark
-        if isinstance(self.role, Leader):
+        if isinstance(self.role, LeaderStateMachine):
             self.role.retire()
         self.role = None
 
@@ -105,7 +105,7 @@ class World:
     """
 
     def __init__(self, *, min_isr: int = 2, synced: bool = False, unclean: bool = False) -> None:
-        self.guarantees = Guarantees(min_isr, unclean, synced)
+        self.guarantees = DurabilitySettings(min_isr, unclean, synced)
         self.state = ClusterState()
         self.now = 0.0
         self.nodes = {name: Node(name) for name in BROKERS}
@@ -125,8 +125,8 @@ class World:
             self.start(name, ShutdownKind.CLEAN, learn=False)
             self.unfence(name)
         self.apply(
-            CreateStream(
-                "s", "s", "", STREAM, 1, StreamSettings(), (Placement(BROKERS, "a"),), self.guarantees
+            CreateStreamOperation(
+                "s", "s", "", STREAM, 1, StreamSettings(), (ReplicaPlacement(BROKERS, "a"),), self.guarantees
             )
         )
         for name in BROKERS:
@@ -135,7 +135,7 @@ class World:
     # -- metadata
 
     @property
-    def partition(self) -> Partition:
+    def partition(self) -> PartitionRecord:
         return self.state.partition("s", 0)
 
     def apply(self, operation: Operation) -> Any:
@@ -162,7 +162,7 @@ class World:
         """Start a broker. It registers and is fenced."""
         node = self.nodes[name]
         run = uuid.UUID(int=next(self._incarnations))
-        changed = self.apply(RegisterBroker(name, run, feature_level=FEATURE_LEVEL, ended=ended))
+        changed = self.apply(RegisterBrokerOperation(name, run, feature_level=FEATURE_LEVEL, ended=ended))
         node.epoch = changed.broker.epoch
         node.sessions = sessions_of(node.epoch)
         node.up = True
@@ -171,16 +171,16 @@ class World:
             self.learn(name)
 
     def unfence(self, name: str) -> None:
-        self.apply(UnfenceBroker(name, self.state.brokers[name].epoch))
+        self.apply(UnfenceBrokerOperation(name, self.state.brokers[name].epoch))
 
     def fence(self, name: str) -> None:
         """Fence a broker, as the controller does when the session ends."""
-        self.apply(FenceBroker(name, self.state.brokers[name].epoch))
+        self.apply(FenceBrokerOperation(name, self.state.brokers[name].epoch))
 
     def transfer(self, name: str, mode: ElectionMode = ElectionMode.CLEAN) -> PartitionChangeResult:
         """Make a broker the leader."""
-        changed: Changed = self.apply(
-            ChangeLeaders((LeaderChange(STREAM, 0, self.partition.epoch, name, mode),))
+        changed: ClusterOperationResult = self.apply(
+            ChangeLeadersOperation((LeaderChange(STREAM, 0, self.partition.epoch, name, mode),))
         )
         return changed.results[0]
 
@@ -197,7 +197,7 @@ class World:
         if not node.up:
             return
         if node.role is not None and node.role.epoch == partition.leader_epoch:
-            if isinstance(node.role, Leader):
+            if isinstance(node.role, LeaderStateMachine):
                 node.role.metadata(partition, self.active, self.now)
             else:
                 node.role.metadata(partition)
@@ -207,7 +207,7 @@ class World:
         if partition.leader == name:
             self._lead(node, partition)
         elif partition.leader:
-            node.role = Follower(
+            node.role = FollowerStateMachine(
                 name,
                 node.epoch,
                 partition,
@@ -217,7 +217,7 @@ class World:
             )
             self.connect(name)
 
-    def _lead(self, node: Node, partition: Partition) -> None:
+    def _lead(self, node: Node, partition: PartitionRecord) -> None:
         if self.given_up < partition.unclean_epoch:
             self.given_up = partition.unclean_epoch
             # What it does not have is lost, and recorded to be.
@@ -232,7 +232,7 @@ class World:
                 assert node.log.records.get(offset) == record, f"J-07: {node.name} leads without {offset}"
         assert self.appenders.setdefault(partition.leader_epoch, node.name) == node.name, "J-10"
         node.log.append(partition.leader_epoch)
-        node.role = Leader(
+        node.role = LeaderStateMachine(
             node.name,
             STREAM,
             partition,
@@ -258,11 +258,11 @@ class World:
         self, name: str, change: IsrChange, *, answer: bool = True, apply: bool = True
     ) -> PartitionChangeResult | None:
         """Apply an ISR change or lose it, and answer it or lose the answer."""
-        result = self.apply(AlterIsr((change,))).results[0] if apply else None
+        result = self.apply(AlterIsrOperation((change,))).results[0] if apply else None
         role = self.nodes[name].role
-        if isinstance(role, Leader):
+        if isinstance(role, LeaderStateMachine):
             role.resolve(
-                change, result if answer and result is not None else UnknownOutcome.UNKNOWN, self.now
+                change, result if answer and result is not None else UnknownProposalOutcome.UNKNOWN, self.now
             )
         self.check()
         return result
@@ -303,9 +303,9 @@ class World:
     def sync(self, name: str) -> None:
         node = self.nodes[name]
         node.log.sync()
-        if isinstance(node.role, Leader):
+        if isinstance(node.role, LeaderStateMachine):
             node.role.commit()
-        elif isinstance(node.role, Follower):
+        elif isinstance(node.role, FollowerStateMachine):
             self._say(name, node.role.progress())
         self.check()
 
@@ -361,23 +361,23 @@ class World:
         node = self.nodes[target]
         if isinstance(message, FetchPosition):
             self._stated(node, message)
-        elif isinstance(node.role, Follower):
+        elif isinstance(node.role, FollowerStateMachine):
             data, batches = message if isinstance(message, tuple) else (message, [])
             self._received(node, data, batches)
         self.check()
         return True
 
     def _stated(self, node: Node, fetch: FetchPosition) -> None:
-        if not isinstance(node.role, Leader):
+        if not isinstance(node.role, LeaderStateMachine):
             epoch = node.role.epoch if node.role is not None else 0
             self.links[node.name, fetch.broker].append(
-                FetchFenced(epoch, fetch.session, FenceReason.NOT_LEADING)
+                FetchFencedResponse(epoch, fetch.session, FenceReason.NOT_LEADING)
             )
             return
         before = copy.deepcopy({each: vars_of(progress) for each, progress in node.role.followers.items()})
         watermark = node.role.high_watermark
         answer = node.role.handle_fetch(fetch, self.now)
-        if isinstance(answer, FetchFenced):
+        if isinstance(answer, FetchFencedResponse):
             after = {each: vars_of(progress) for each, progress in node.role.followers.items()}
             assert {each: after[each] for each in before} == before, "J-13"
             assert node.role.high_watermark == watermark, "J-13"
@@ -387,25 +387,25 @@ class World:
         follower = node.follower
         action = follower.receive(message)
         self.actions.append(action)
-        if isinstance(action, AppendBatches):
+        if isinstance(action, AppendBatchesAction):
             for batch in batches[len(batches) - action.count :]:
                 node.log.store(batch)
             follower.appended()
             self._say(node.name, follower.progress())
-        elif isinstance(action, TruncateLog):
+        elif isinstance(action, TruncateLogAction):
             self._check_truncation(node, action.offset)
             node.log.truncate(action.offset)
             self._say(node.name, follower.begin())
-        elif isinstance(action, ResetLog):
+        elif isinstance(action, ResetLogAction):
             self._check_truncation(node, min(action.offset, node.log.next_offset), drop=True)
             node.log.restart(action.offset)
             self._say(node.name, follower.begin())
-        elif isinstance(action, RestartSession):
+        elif isinstance(action, RestartSessionAction):
             assert action.reason is None, action
             self._say(node.name, follower.begin())
-        elif isinstance(action, CommittedDataLost):
+        elif isinstance(action, FailReplicaAction):
             raise AssertionError(f"{node.name} takes its log for damaged, and it is whole: {action}")
-        elif isinstance(action, WaitForMetadata):
+        elif isinstance(action, WaitForMetadataAction):
             pass
 
     def _check_truncation(self, node: Node, offset: int, *, drop: bool = False) -> None:
@@ -431,14 +431,14 @@ class World:
             raise AssertionError("it goes on for ever")
         # High watermarks travel with heartbeats.
         for name, other in itertools.permutations(names, 2):
-            if isinstance(self.nodes[name].role, Leader):
+            if isinstance(self.nodes[name].role, LeaderStateMachine):
                 self.send(name, other)
         self._deliver_all(names)
 
     def has_to_send(self, name: str, to: str) -> bool:
         """Whether a leader has batches that it has not sent to a follower."""
         role = self.nodes[name].role
-        place = role.send_from(to) if isinstance(role, Leader) else None
+        place = role.send_from(to) if isinstance(role, LeaderStateMachine) else None
         return place is not None and bool(self.nodes[name].log.behind(place.next_offset, place.last_epoch))
 
     def _deliver_all(self, names: tuple[str, ...]) -> bool:
@@ -460,7 +460,7 @@ class World:
         for _ in range(8):
             for name in BROKERS:
                 self.learn(name)
-                if isinstance(self.nodes[name].role, Follower):
+                if isinstance(self.nodes[name].role, FollowerStateMachine):
                     self.connect(name)
             self.pump()
             for name in BROKERS:
@@ -468,7 +468,7 @@ class World:
             self.pump()
             self.now += MAX_LAG / 2
             for name in BROKERS:
-                if isinstance(self.nodes[name].role, Follower):
+                if isinstance(self.nodes[name].role, FollowerStateMachine):
                     self.state_position(name)
             self.pump()
             if self.partition.leader:
@@ -485,7 +485,7 @@ class World:
             assert role.high_watermark < node.log.next_offset, "J-15"
             if role.epoch < self.unclean_epoch:
                 continue  # what it exposes may have been given up
-            if isinstance(role, Leader):
+            if isinstance(role, LeaderStateMachine):
                 self._expose(node, role)
             elif role.readable:
                 records = node.log.records
@@ -495,7 +495,7 @@ class World:
         self._check_logs()
         self._check_isr()
 
-    def _expose(self, node: Node, role: Leader) -> None:
+    def _expose(self, node: Node, role: LeaderStateMachine) -> None:
         for offset in range(max(self.exposed, default=-1) + 1, role.high_watermark + 1):
             if offset < node.log.start_offset:
                 continue

@@ -28,7 +28,7 @@ import liftbridge.log.start_note
 import liftbridge.log.writer
 from disk.workload import EVERYTHING, OPTIONS, Workload, note_nothing
 from disk.writer import write
-from liftbridge.log import Flusher, LogDamagedError
+from liftbridge.log import GroupCommitFlusher, LogDamagedError
 from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.writer import LogWriter
 
@@ -105,7 +105,7 @@ def run_flush(root: str, journal: str, plan: list[int], logs: int, messages: int
     reported: list[Any] = []
 
     async def flush() -> None:
-        flusher = Flusher()
+        flusher = GroupCommitFlusher()
         async with trio.open_nursery() as nursery:
             await nursery.start(flusher.run)
             for log in opened:

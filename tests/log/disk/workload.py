@@ -22,7 +22,14 @@ from typing import Any
 
 from log_helpers import MEMORY, PREFIX, Record, batch, messages, open_log
 
-from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogFailedError, ReceivedBatches, Throttle
+from liftbridge.log import (
+    CorruptBatchError,
+    DiskBandwidthThrottle,
+    Log,
+    LogClosedError,
+    LogFailedError,
+    ReceivedBatches,
+)
 
 Note = Callable[..., None]
 Step = tuple[str, int]
@@ -197,7 +204,7 @@ def erase(work: Workload, back: int) -> None:
     offsets = [each for each in (last - ERASABLE, last) if each >= log.start_offset]
     work.note("erase", offsets=offsets)
     with work.may_fail("erase", log):
-        done = log.maintenance.erase(offsets, Throttle())
+        done = log.maintenance.erase(offsets, DiskBandwidthThrottle())
         assert log is work.half_cut or sorted(done.gone) == offsets
         work.note("erased", offsets=done.gone)
 

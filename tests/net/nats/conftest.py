@@ -9,9 +9,9 @@ from nats_connections import Log
 from liftbridge.net.nats import asyncio_bridge
 
 BRIDGES = (
-    [asyncio_bridge.ThreadBridge]
+    [asyncio_bridge.ThreadedAsyncioBridge]
     if sys.version_info >= (3, 14)
-    else [asyncio_bridge.TrioAsyncioBridge, asyncio_bridge.ThreadBridge]
+    else [asyncio_bridge.TrioAsyncioBridge, asyncio_bridge.ThreadedAsyncioBridge]
 )
 
 

@@ -9,7 +9,7 @@ from harness import Nats
 
 from liftbridge.net.nats.asyncio_bridge import BRIDGE
 from liftbridge.net.nats.connection import NatsConnection
-from liftbridge.net.nats.presence import PresenceProbe
+from liftbridge.net.nats.presence import SubscriberPresenceProbe
 from liftbridge.net.nats.transport import NatsCredentials
 
 
@@ -20,9 +20,9 @@ async def around(tmp_path, config=""):
             yield nats
 
 
-def beside(url: str) -> PresenceProbe:
+def beside(url: str) -> SubscriberPresenceProbe:
     connection = NatsConnection([url], name="test", purpose="test", credentials=NatsCredentials())
-    return PresenceProbe(connection, subject="x.ask", inboxes="x.run.")
+    return SubscriberPresenceProbe(connection, subject="x.ask", inboxes="x.run.")
 
 
 async def test_at_most_one_of_several_is_the_only_listener(tmp_path):
@@ -32,7 +32,7 @@ async def test_at_most_one_of_several_is_the_only_listener(tmp_path):
             async with AsyncExitStack() as stack:
                 all_of_them = [await stack.enter_async_context(beside(nats.url)) for _ in range(4)]
 
-                async def hold(each: PresenceProbe, found: list[bool | None] = found) -> None:
+                async def hold(each: SubscriberPresenceProbe, found: list[bool | None] = found) -> None:
                     found.append(await each.hold())
 
                 async with trio.open_nursery() as nursery:

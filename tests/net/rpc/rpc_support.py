@@ -20,7 +20,7 @@ from hyperframe.frame import (
     WindowUpdateFrame,
 )
 
-from liftbridge.net.rpc import MessageFrames, RpcLimits, RpcServer, StatusCode, raw_requests, rpc_error
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcLimits, RpcServer, StatusCode, raw_requests, rpc_error
 from liftbridge.proto import api_grpc, api_pb2
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -138,12 +138,12 @@ class Api(api_grpc.APIServicer):
                 await self.state.release.wait()
             elif action == "frames":
                 for _ in range(10):
-                    yield MessageFrames(length_prefixed(*[LARGE] * 1000))
+                    yield EncodedGrpcMessages(length_prefixed(*[LARGE] * 1000))
             elif action == "messages":
                 for _ in range(10_000):
                     yield api_pb2.Message(value=b"y" * 1000)
             elif action == "flood frames":
-                batch = MessageFrames(length_prefixed(*[LARGE] * 1000))
+                batch = EncodedGrpcMessages(length_prefixed(*[LARGE] * 1000))
                 while True:
                     yield batch
                     self.state.sent += len(batch.data)
@@ -170,10 +170,10 @@ class RawApi(api_grpc.APIServicer):
     async def PublishAsync(self, input_messages, request):
         total = b""
         async for batch in input_messages:
-            assert isinstance(batch, MessageFrames)
+            assert isinstance(batch, EncodedGrpcMessages)
             self.batches.append(len(batch.data))
             total += batch.data
-        yield MessageFrames(total)
+        yield EncodedGrpcMessages(total)
 
 
 async def serve(

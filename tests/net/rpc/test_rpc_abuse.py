@@ -22,9 +22,9 @@ from rpc_support import PREFACE, Api, length_prefixed, serve
 
 from liftbridge.native._wire import data_frames, whole_messages
 from liftbridge.net.rpc import RpcLimits
-from liftbridge.net.rpc.headers import MalformedHeaders, RequestDecoder
+from liftbridge.net.rpc.headers import MalformedHeadersError, RequestHeaderDecoder
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.http2 import ConnectionFailure, FrameReader
+from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2FrameParser
 
 MIB = 1 << 20
 SMALL = RpcLimits(
@@ -126,20 +126,20 @@ async def test_connection_without_preface_is_closed(api, connect, garbage):
 
 @given(st.binary(max_size=200))
 def test_garbage_frames_raise_an_error(data):
-    with suppress(ConnectionFailure):
-        assert all(len(payload) <= 16_384 for *_, payload in FrameReader(16_384).frames(data))
+    with suppress(Http2ConnectionFailure):
+        assert all(len(payload) <= 16_384 for *_, payload in Http2FrameParser(16_384).frames(data))
 
 
 @given(st.binary(max_size=200))
 def test_garbage_headers_raise_an_error(data):
-    with suppress(ConnectionFailure, MalformedHeaders):
-        RequestDecoder(16_384).request(data)
+    with suppress(Http2ConnectionFailure, MalformedHeadersError):
+        RequestHeaderDecoder(16_384).request(data)
 
 
 def test_oversized_header_integers_are_rejected():
     """The hpack library would decode them in quadratic time."""
-    with pytest.raises(ConnectionFailure, match="cannot be decoded"):
-        RequestDecoder(16_384).skip(b"\x3f" + b"\x80" * 10 + b"\x00")
+    with pytest.raises(Http2ConnectionFailure, match="cannot be decoded"):
+        RequestHeaderDecoder(16_384).skip(b"\x3f" + b"\x80" * 10 + b"\x00")
 
 
 MALFORMED = {
@@ -493,7 +493,7 @@ def test_only_complete_messages_are_returned(messages, cut, longest):
 
 @given(st.binary(min_size=1, max_size=500), st.integers(1, 100))
 def test_data_frames_carry_all_bytes_within_the_frame_size(data, size):
-    reader = FrameReader(size)
+    reader = Http2FrameParser(size)
     frames = list(reader.frames(data_frames(7, data, size)))
     assert b"".join(payload for *_, payload in frames) == data
     assert all(frame[:3] == (0, 0, 7) and 0 < len(frame[3]) <= size for frame in frames)

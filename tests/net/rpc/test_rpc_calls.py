@@ -11,8 +11,8 @@ import trio.testing
 from rpc_support import Api, RawApi, RawClient, grpcio, length_prefixed, serve, uses_purerpc
 
 from liftbridge.net.rpc import (
+    EncodedGrpcMessages,
     HealthServicer,
-    MessageFrames,
     RpcLimits,
     RpcServer,
     StatusCode,
@@ -322,7 +322,7 @@ async def test_invalid_services_are_rejected():
     class Wrong(api_grpc.APIServicer):
         @raw_requests
         async def Publish(self, input_message):
-            return MessageFrames(b"")
+            return EncodedGrpcMessages(b"")
 
     with pytest.raises(TypeError, match="raw_requests"):
         RpcServer([Wrong()])

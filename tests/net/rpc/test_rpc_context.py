@@ -6,7 +6,7 @@ import trio.testing
 from hyperframe.frame import DataFrame, HeadersFrame, WindowUpdateFrame
 from rpc_support import length_prefixed, serve
 
-from liftbridge.net.rpc import MessageFrames, RpcLimits, raw_requests
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcLimits, raw_requests
 from liftbridge.proto import api_grpc
 
 
@@ -31,7 +31,7 @@ class Api(api_grpc.APIServicer):
     async def PublishAsync(self, input_messages, request):
         request.inlet.intake = self.take
         async for batch in input_messages:
-            yield MessageFrames(batch.data)
+            yield EncodedGrpcMessages(batch.data)
 
 
 async def start(nursery, connect, api, **limits):

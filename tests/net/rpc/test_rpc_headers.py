@@ -5,7 +5,12 @@ from hpack import Decoder, Encoder
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.net.rpc.headers import MalformedHeaders, RequestDecoder, parse_request, simple_fields
+from liftbridge.net.rpc.headers import (
+    MalformedHeadersError,
+    RequestHeaderDecoder,
+    parse_request,
+    simple_fields,
+)
 from liftbridge.protocol.http2 import literal
 
 SIZE = 16_384
@@ -30,13 +35,15 @@ CALLS = st.lists(
 def outcome(decode):
     try:
         return repr(decode())  # a Status equals itself only
-    except MalformedHeaders as error:
+    except MalformedHeadersError as error:
         return str(error)
 
 
 def test_host_stands_in_for_a_missing_authority():
     def authority(fields):
-        return RequestDecoder(SIZE).request(Encoder().encode([*fields, ("host", "outside:443")])).authority
+        return (
+            RequestHeaderDecoder(SIZE).request(Encoder().encode([*fields, ("host", "outside:443")])).authority
+        )
 
     assert authority(PLAIN) == "localhost:9292"
     assert authority(field for field in PLAIN if field[0] != ":authority") == "outside:443"
@@ -44,7 +51,11 @@ def test_host_stands_in_for_a_missing_authority():
 
 @given(CALLS)
 def test_decoder_equals_hpack(calls):
-    encoder, decoder, reference = Encoder(), RequestDecoder(SIZE), Decoder(max_header_list_size=4 * SIZE)
+    encoder, decoder, reference = (
+        Encoder(),
+        RequestHeaderDecoder(SIZE),
+        Decoder(max_header_list_size=4 * SIZE),
+    )
     for extra, huffman in calls:
         block = encoder.encode([*PLAIN, *extra], huffman=huffman)
         fields = [(bytes(name), bytes(value)) for name, value in reference.decode(block, raw=True)]
@@ -57,7 +68,7 @@ def test_decoder_equals_hpack(calls):
 
 
 def test_cached_headers_are_evicted_by_many_deadlines():
-    encoder, decoder = Encoder(), RequestDecoder(SIZE)
+    encoder, decoder = Encoder(), RequestHeaderDecoder(SIZE)
     for number in range(1, 500):
         block = encoder.encode([*PLAIN, ("grpc-timeout", f"{number}m")])
         assert simple_fields(block) is not None
@@ -68,7 +79,7 @@ def test_cached_headers_are_evicted_by_many_deadlines():
 
 
 def test_invalid_deadline_is_refused_after_valid_ones():
-    decoder = RequestDecoder(SIZE)
+    decoder = RequestHeaderDecoder(SIZE)
     plain = b"".join(literal(*field) for field in PLAIN)
     assert decoder.request(plain + literal("grpc-timeout", "1S")).timeout == 1
     assert decoder.request(plain).timeout is None
@@ -78,7 +89,7 @@ def test_invalid_deadline_is_refused_after_valid_ones():
 
 
 def test_cache_of_headers_is_bounded():
-    decoder = RequestDecoder(SIZE)
+    decoder = RequestHeaderDecoder(SIZE)
     plain = b"".join(literal(*field) for field in PLAIN)
     for number in range(100):
         decoder.request(plain + literal("trace", str(number)))

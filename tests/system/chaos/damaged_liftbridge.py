@@ -23,7 +23,7 @@ from servers import Servers, described, metadata, until
 from chaos.clients import Scene, at_work, piece, produce_all, read_anywhere
 from chaos.file_damage import Damage, Globs
 from chaos.history import Held, History
-from liftbridge.log.inspect import Finding, LogInspector
+from liftbridge.log.inspect import InspectionFinding, LogInspector
 from liftbridge.proto import api_pb2
 
 KIB = 1024
@@ -273,15 +273,15 @@ class Liftbridge(Servers):
         return found
 
 
-def _damage_in(directory: Path) -> Finding | None:
+def _damage_in(directory: Path) -> InspectionFinding | None:
     """What `liftbridge log verify` finds first in the directory of a partition."""
     if not directory.exists():
-        return Finding("missing", True, directory, "the partition has no directory", "")
+        return InspectionFinding("missing", True, directory, "the partition has no directory", "")
     return next(
         (
             item
             for item in LogInspector(directory, live=True).items()
-            if isinstance(item, Finding) and item.damage
+            if isinstance(item, InspectionFinding) and item.damage
         ),
         None,
     )

@@ -11,10 +11,10 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.broker.api.partition_offsets import PartitionOffsets
+from liftbridge.broker.api.partition_offsets import PartitionOffsetLookup
 from liftbridge.cli.main import main
 
-bounds_of = PartitionOffsets.bounds_of
+bounds_of = PartitionOffsetLookup.bounds_of
 
 
 async def bounds_later(self, places):
@@ -27,6 +27,6 @@ async def bounds_later(self, places):
 
 
 if __name__ == "__main__":
-    PartitionOffsets.bounds_of = bounds_later
+    PartitionOffsetLookup.bounds_of = bounds_later
     sys.argv = ["liftbridge", *sys.argv[sys.argv.index("liftbridge.cli.main") + 1 :]]
     sys.exit(main())

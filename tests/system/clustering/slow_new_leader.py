@@ -6,11 +6,11 @@ import sys
 
 import trio
 
-from liftbridge.broker.replication.held_messages import HandoverBuffer
+from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
 from liftbridge.cli.main import main
 
 SECONDS = 0.5
-take = HandoverBuffer.take
+take = LeaderHandoverBuffer.take
 
 
 async def take_slowly(self, predecessor, key):
@@ -20,6 +20,6 @@ async def take_slowly(self, predecessor, key):
 
 
 if __name__ == "__main__":
-    HandoverBuffer.take = take_slowly
+    LeaderHandoverBuffer.take = take_slowly
     sys.argv = ["liftbridge", *sys.argv[sys.argv.index("liftbridge.cli.main") + 1 :]]
     sys.exit(main())

@@ -13,7 +13,7 @@ from operating import Operator
 from servers import Servers, described, until, values
 
 from liftbridge.log.inspect import LogInspector
-from liftbridge.log.inspection_results import Batch
+from liftbridge.log.inspection_results import InspectedBatch
 from liftbridge.proto import api_pb2
 
 STREAM = "orders"
@@ -28,13 +28,13 @@ def directory_of(server: Server) -> Path:
     return max(found, key=lambda path: sum(file.stat().st_size for file in path.iterdir()))
 
 
-def batches(server: Server) -> list[Batch]:
+def batches(server: Server) -> list[InspectedBatch]:
     """The batches with messages on a server's disk."""
     items = LogInspector(directory_of(server), live=True).items()
-    return [item for item in items if isinstance(item, Batch) and not item.header.control]
+    return [item for item in items if isinstance(item, InspectedBatch) and not item.header.control]
 
 
-def flip(batch: Batch) -> None:
+def flip(batch: InspectedBatch) -> None:
     """Flip a bit in the body of a batch."""
     with batch.path.open("r+b") as file:
         file.seek(batch.position + 100)

@@ -16,15 +16,15 @@ from calls import TIMEOUT, NatsClient, ack_of, envelope
 from harness import Nats
 from waiting import until_async
 
-from liftbridge.broker.app import Server
+from liftbridge.broker.app import LiftbridgeServer
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config import load
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client import Client, connect
-from liftbridge.core.metadata.operations import PauseStream, ResumeStream
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange
+from liftbridge.core.metadata.operations import PauseStreamOperation, ResumeStreamOperation
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.proto import api_pb2
 
 
@@ -47,7 +47,7 @@ async def two(directory: Path) -> AsyncIterator[tuple[Client, Nats, dict[str, Se
                     "batch.max.time": "1h",
                     "batch.max.messages": 3,
                 }
-                server = Server(load(None, flags, {}))
+                server = LiftbridgeServer(load(None, flags, {}))
                 up = await nursery.start(server.serve)
                 found[name] = server.services
                 addresses.append(f"{up.grpc_host}:{up.grpc_port}")
@@ -61,7 +61,7 @@ def message(number: int) -> bytes:
     return envelope(api_pb2.Message(value=b"%d" % number, ackInbox="acks", correlationId=str(number)))
 
 
-def stored(partition: Partition) -> tuple[object, ...]:
+def stored(partition: PartitionReplica) -> tuple[object, ...]:
     """The content of a replica's log."""
     log = partition.data.log
     return log.epochs, log.reader.read_frames(0, log.next_offset, partition.prefix)
@@ -93,7 +93,7 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
             services[model.leader][MetadataService].controller.subscribe(check_fencing)
             # Not a hand-over, which would store them first: the old leader is told that it is none.
             change = LeaderChange(stream.stream_id, 0, model.epoch, successor)
-            await controller.propose(ChangeLeaders((change,)))
+            await controller.propose(ChangeLeadersOperation((change,)))
             await until_async(lambda: old.model.leader == successor)
             assert fenced[0]
             # Later messages could reach the old leader otherwise, which sends them on out of order.
@@ -127,11 +127,11 @@ async def test_leader_is_fenced_while_it_waits_for_the_messages_from_before_a_pa
         )
         leading, received = streams.partition("orders", 0).leading, trio.Event()
         monkeypatch.setattr(streams, "wait_received", received.wait)
-        await controller.propose(PauseStream("orders", stream_id, (0,), False, 1))
-        await controller.propose(ResumeStream("orders", stream_id, (0,), 2))
+        await controller.propose(PauseStreamOperation("orders", stream_id, (0,), False, 1))
+        await controller.propose(ResumeStreamOperation("orders", stream_id, (0,), 2))
         assert not leading.ended
         epoch = controller.state.partition("orders", 0).epoch
-        await controller.propose(ChangeLeaders((LeaderChange(stream_id, 0, epoch, successor),)))
+        await controller.propose(ChangeLeadersOperation((LeaderChange(stream_id, 0, epoch, successor),)))
         assert leading.ended
         received.set()
         await until_async(lambda: streams.partition("orders", 0).state is ReplicaState.FOLLOWING)

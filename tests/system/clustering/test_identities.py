@@ -14,8 +14,8 @@ from servers import Servers, until, values
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
-from liftbridge.broker.metadata.journal import Journal
-from liftbridge.core.raft import Entry, EntryKind, Members, encode_members
+from liftbridge.broker.metadata.journal import MetadataJournal
+from liftbridge.core.raft import EntryKind, RaftLogEntry, RaftMembership, encode_members
 from liftbridge.proto import api_pb2
 
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "k" * 32}
@@ -124,8 +124,8 @@ def test_data_directory_of_another_cluster_is_reported_on_both_sides(tmp_path, n
     cluster_id = uuid.UUID(int=7)
     wrong = Server(tmp_path / "wrong", {**config, "clustering.server.id": "two"}, embedded=False)
     data = DataDirectory.open(wrong.data_dir, "two")
-    members = Entry(1, 1, EntryKind.MEMBERS, encode_members(Members(frozenset({1, 2}))))
-    Journal.create(wrong.data_dir / METADATA_DIRECTORY, cluster_id, 1, entries=[members]).close()
+    members = RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(RaftMembership(frozenset({1, 2}))))
+    MetadataJournal.create(wrong.data_dir / METADATA_DIRECTORY, cluster_id, 1, entries=[members]).close()
     data.close()
     with Server(tmp_path / "one", config, embedded=False) as server:
         wrong.spawn()

@@ -7,7 +7,7 @@ from calls import create, publish_many
 from operating import Operator
 from servers import Servers, described, until, values
 
-from liftbridge.admin.errors import Exit
+from liftbridge.admin.errors import ExitStatus
 from liftbridge.proto import api_pb2, cluster_pb2
 
 
@@ -28,12 +28,12 @@ def test_removed_server_returns_with_old_data(tmp_path, restarted):
 
         if restarted:
             gone.spawn()
-            assert gone.wait_end(60) == Exit.NOT_ACCEPTED
+            assert gone.wait_end(60) == ExitStatus.NOT_ACCEPTED
             gone.wait_log("clustering.rejoin")
         gone.config["clustering.rejoin"] = "second"
         if not restarted:  # it was away, and has to hear of its removal first
             gone.spawn()
-            assert gone.wait_end(60) == Exit.FAILED
+            assert gone.wait_end(60) == ExitStatus.FAILED
             gone.wait_log("start it again")
         gone.start()
         assert operator.broker(gone.server_id).state == cluster_pb2.ACTIVE

@@ -9,11 +9,11 @@ from harness import freeze
 from operating import Operator
 from servers import Servers, described, until
 
-from liftbridge.broker.timeouts import MIN_SESSION_SECONDS, Timeouts
+from liftbridge.broker.timeouts import MIN_SESSION_SECONDS, FailureDetectionTimeouts
 
 
 def test_lease_ends_before_the_shortest_session():
-    assert Timeouts(session=60).lease < MIN_SESSION_SECONDS
+    assert FailureDetectionTimeouts(session=60).lease < MIN_SESSION_SECONDS
 
 
 def test_stall_shorter_than_the_session_timeout_changes_nothing(tmp_path):

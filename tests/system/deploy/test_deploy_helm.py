@@ -13,7 +13,7 @@ from deploy_tools import DEPLOY, program, run
 from kubernetes_api import kubernetes_api
 
 from liftbridge import __version__
-from liftbridge.broker.api.metadata_responses import ExternalAddresses
+from liftbridge.broker.api.metadata_responses import ExternalAddressTable
 from liftbridge.broker.config import load
 from liftbridge.broker.config.values import server_addresses
 from liftbridge.nats.embedded import find_nats_server
@@ -132,7 +132,7 @@ def test_one_external_service_leads_to_all_servers(tmp_path, each):
 
     (container,) = objects["StatefulSet", "logs-liftbridge"]["spec"]["template"]["spec"]["containers"]
     (listed,) = (entry["value"] for entry in container["env"] if entry["name"].endswith("EXTERNAL_ADDRESSES"))
-    addresses = ExternalAddresses(server_addresses().parse(listed))
+    addresses = ExternalAddressTable(server_addresses().parse(listed))
 
     def told(*dialled):
         return addresses.address("logs-liftbridge-1", addresses.place_of(dialled))

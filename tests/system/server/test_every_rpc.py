@@ -21,7 +21,7 @@ from harness import Server
 from secured import Files
 
 import liftbridge.proto
-from liftbridge.broker.peers.model import LinkPurpose
+from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.proto import api_pb2 as api
 from liftbridge.proto import cluster_pb2 as cluster
 from liftbridge.proto import health_pb2 as health
@@ -232,7 +232,7 @@ ALLOWED += ["p, {}, new.in, RecordSubject", "p, {}, s, SetStreamReadonly"]
 
 def every_rpc() -> dict[str, Any]:
     """The methods of all services by path, with their descriptors; links between servers have none."""
-    found: dict[str, Any] = {LINKS + purpose.value: None for purpose in LinkPurpose}
+    found: dict[str, Any] = {LINKS + purpose.value: None for purpose in PeerLinkKind}
     for module in pkgutil.iter_modules(liftbridge.proto.__path__):
         if module.name.endswith("_pb2"):
             file = importlib.import_module(f"liftbridge.proto.{module.name}").DESCRIPTOR

@@ -9,7 +9,7 @@ from calls import TIMEOUT, create, publish, read_all, refused, subscribe, take
 from harness import Server
 from small_disk import DISK_BYTES, MIB, Disk
 
-from liftbridge.broker.datadir.free_space import DiskSpace
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
 from liftbridge.proto import api_pb2
 
 REFUSED = "the partition leader could not store the message"
@@ -107,7 +107,7 @@ def test_flood_of_messages_leaves_the_minimum_free_space(make, disk):
 
 
 def test_storing_resumes_at_a_tenth_above_the_minimum(disk, caplog):
-    space = DiskSpace(disk.path, 16 * MIB)
+    space = DiskSpaceMonitor(disk.path, 16 * MIB)
     assert not space.low
     for free, low in [(15, True), (17, True), (15, True), (18, False), (17, False), (15, True)]:
         disk.leave(free * MIB)
@@ -121,7 +121,7 @@ def test_storing_resumes_at_a_tenth_above_the_minimum(disk, caplog):
 
 
 def test_stored_bytes_trigger_the_next_check(disk):
-    space = DiskSpace(disk.path, 16 * MIB)
+    space = DiskSpaceMonitor(disk.path, 16 * MIB)
     disk.leave(MIB)
     space.stored(MIB - 1)
     assert not space.low
@@ -130,13 +130,13 @@ def test_stored_bytes_trigger_the_next_check(disk):
 
 
 def test_default_minimum_fits_a_small_disk(disk):
-    assert DiskSpace(disk.path).min_free == DISK_BYTES // 20
-    assert DiskSpace(disk.path, 5).min_free == 5
+    assert DiskSpaceMonitor(disk.path).min_free == DISK_BYTES // 20
+    assert DiskSpaceMonitor(disk.path, 5).min_free == 5
 
 
 def test_no_message_is_refused_without_a_minimum(disk):
     disk.leave(0)
-    space = DiskSpace(disk.path, 0)
+    space = DiskSpaceMonitor(disk.path, 0)
     space.look()
     space.stored(1 << 40)
     assert not space.low

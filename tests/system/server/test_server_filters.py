@@ -12,7 +12,7 @@ from harness import Server
 
 from liftbridge.broker.partitions.scans import REPORT_OFFSETS, FilteredScan
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.filters import Filter
+from liftbridge.protocol.filters import SubscriptionFilter
 
 ALL = {"startPosition": api_pb2.EARLIEST, "stopPosition": api_pb2.STOP_LATEST}
 MANY = 3 * REPORT_OFFSETS
@@ -104,7 +104,7 @@ async def test_a_pass_of_the_event_loop_has_one_read_of_all_scans():
         return b"", 0
 
     async def search():
-        scan = FilteredScan(Filter.of(keys=[b"none"]), reports=False)
+        scan = FilteredScan(SubscriptionFilter.of(keys=[b"none"]), reports=False)
         while True:
             await scan.read(read, 1_000_000)
 
@@ -119,7 +119,7 @@ async def test_a_pass_of_the_event_loop_has_one_read_of_all_scans():
 
 
 async def test_a_filter_with_many_comparisons_reads_outside_of_the_event_loop():
-    scan = FilteredScan(Filter.of(SLOW), reports=False)
+    scan = FilteredScan(SubscriptionFilter.of(SLOW), reports=False)
     assert await scan.read(lambda: (b"", threading.get_ident()), 1) != (b"", threading.get_ident())
 
 

@@ -82,7 +82,7 @@ class Peers:
                     b"\0" + len(request).to_bytes(4, "big") + request,
                 )
             )
-        frames = http2.FrameReader(http2.DEFAULT_FRAME_SIZE)
+        frames = http2.Http2FrameParser(http2.DEFAULT_FRAME_SIZE)
         self._selector.register(peer, selectors.EVENT_READ, (number, frames))
         return peer
 

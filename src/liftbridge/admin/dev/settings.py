@@ -16,7 +16,7 @@ CONSOLE_PORT = 8292
 
 
 @dataclass(frozen=True)
-class DevSettings:
+class DevServerSettings:
     """The settings of a local development server or cluster."""
 
     data_dir: str
@@ -37,7 +37,7 @@ def directory(data_dir: str, number: int) -> Path:
     return first if number == 1 else first / f"server{number}"
 
 
-def overrides(options: DevSettings, number: int = 1) -> dict[str, object]:
+def overrides(options: DevServerSettings, number: int = 1) -> dict[str, object]:
     """Return the configuration keys for the server with this 1-based number."""
     from liftbridge.broker.datadir.identity import STATE_FILE
 

@@ -23,14 +23,14 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.admin.dev.settings import DevSettings, directory, overrides
-from liftbridge.admin.errors import Exit
+from liftbridge.admin.dev.settings import DevServerSettings, directory, overrides
+from liftbridge.admin.errors import ExitStatus
 from liftbridge.broker.config import SECRET_VARIABLES, load
 from liftbridge.broker.obs import logs
 from liftbridge.broker.services import ServerStartError, background
 from liftbridge.nats.embedded import EmbeddedNats
 from liftbridge.util.durable_files import make_directory
-from liftbridge.util.launcher import COMMAND, Readiness
+from liftbridge.util.launcher import COMMAND, ServerReadinessListener
 from liftbridge.util.processes import OWN_GROUP
 
 RESTART_DELAY = 10.0
@@ -48,7 +48,7 @@ class ServerProcess:
     name: str
     file: Path
     process: trio.Process | None = None
-    readiness: Readiness | None = None
+    readiness: ServerReadinessListener | None = None
     port: int = 0
     up: trio.Event = field(default_factory=trio.Event)
 
@@ -59,7 +59,9 @@ class ServerProcess:
 
 
 async def supervise(
-    options: DevSettings, log: Callable[[str], None], started: Callable[[Sequence[ServerProcess], str], None]
+    options: DevServerSettings,
+    log: Callable[[str], None],
+    started: Callable[[Sequence[ServerProcess], str], None],
 ) -> None:
     """Run the servers until SIGINT or SIGTERM. A second signal kills them.
 
@@ -104,7 +106,7 @@ async def supervise(
                         member.close()
 
 
-def _prepare_server(options: DevSettings, number: int, nats: str) -> ServerProcess:
+def _prepare_server(options: DevServerSettings, number: int, nats: str) -> ServerProcess:
     place = directory(options.data_dir, number)
     make_directory(place)
     file = place / "dev.json"  # valid JSON is also valid YAML
@@ -123,7 +125,7 @@ async def _keep_running(
     """
     while True:
         member.close()
-        readiness = member.readiness = Readiness()
+        readiness = member.readiness = ServerReadinessListener()
         process = member.process = await trio.lowlevel.open_process(
             [*COMMAND, "dev", "--member", str(member.file)],
             stdin=subprocess.PIPE,
@@ -136,7 +138,7 @@ async def _keep_running(
         reading.start_soon(_forward_log, member.name, process.stderr, log)
         ready = await readiness.wait_async(process.poll, math.inf)
         if ready is None:
-            if await process.wait() == Exit.NOT_ACCEPTED:
+            if await process.wait() == ExitStatus.NOT_ACCEPTED:
                 log(f"{member.name} is no longer a member of the cluster and is not restarted")
                 member.up.set()
                 return

@@ -8,13 +8,13 @@ from typing import TYPE_CHECKING
 from liftbridge.admin.errors import CommandError
 
 if TYPE_CHECKING:
-    from liftbridge.client._tables.misfits import Misfit
+    from liftbridge.client._tables.misfits import ColumnTypeMismatch
 
 
 class TypeMismatchError(CommandError):
     """A value does not fit the type of its column."""
 
-    def __init__(self, misfit: Misfit, text: str) -> None:
+    def __init__(self, misfit: ColumnTypeMismatch, text: str) -> None:
         super().__init__(text)
         self.misfit = misfit
 
@@ -29,9 +29,9 @@ class TypeMismatchPolicy:
         self._path = path
         self._allow_nulls = allow_nulls
         self._columns = columns
-        self._allowed: dict[str, Misfit] = {}
+        self._allowed: dict[str, ColumnTypeMismatch] = {}
 
-    def __call__(self, misfit: Misfit) -> None:
+    def __call__(self, misfit: ColumnTypeMismatch) -> None:
         # Imported late, since --help does not need it.
         from liftbridge.client._tables.misfits import NO_OBJECT
 
@@ -50,7 +50,7 @@ class TypeMismatchPolicy:
         """Return a summary of the values that were written as null or omitted."""
         return [misfit.summary for misfit in self._allowed.values()]
 
-    def _explain(self, misfit: Misfit) -> tuple[str, str]:
+    def _explain(self, misfit: ColumnTypeMismatch) -> tuple[str, str]:
         from liftbridge.client._tables.misfits import NO_OBJECT, OTHER_FIELDS
 
         if misfit.name == NO_OBJECT:

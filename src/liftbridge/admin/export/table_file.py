@@ -29,7 +29,7 @@ _ROW_GROUP_BYTES = 64 << 20
 
 
 @dataclass(frozen=True)
-class TableFile:
+class TableExportOptions:
     """The destination and format of an exported table."""
 
     path: str
@@ -42,7 +42,7 @@ class TableFile:
     stdout_is_terminal: bool
 
 
-def write_table(table: Table, options: TableFile, warn: Callable[[str], None]) -> int:
+def write_table(table: Table, options: TableExportOptions, warn: Callable[[str], None]) -> int:
     """Write all rows and return their number.
 
     The column types inferred from the first rows usually fit all rows, so they are tried first. If they do
@@ -68,11 +68,11 @@ def _widen(table: Table) -> bool:
         raise CommandError(f"after reading all rows: {error}; or give the columns with --schema") from error
 
 
-def _write_file(table: Table, options: TableFile, warn: Callable[[str], None]) -> int:
+def _write_file(table: Table, options: TableExportOptions, warn: Callable[[str], None]) -> int:
     table.error = None
     try:
         with _opened(options.path) as file:
-            gate = _GuardedFile(file, shown=options.path == "-" and options.stdout_is_terminal)
+            gate = _WriteDiscardingFile(file, shown=options.path == "-" and options.stdout_is_terminal)
             return _write_rows(table, gate, options, warn)
     except OSError:
         if table.error is not None:  # pyarrow keeps only the message of the original exception
@@ -99,7 +99,7 @@ def _opened(name: str) -> Iterator[BinaryIO]:
             yield replacement
 
 
-class _GuardedFile:
+class _WriteDiscardingFile:
     """A file wrapper that discards all writes except those made inside a `passing()` block.
 
     This keeps pyarrow from appending the file footer after an error.
@@ -130,7 +130,9 @@ class _GuardedFile:
             self._file.write(data)
 
 
-def _write_rows(table: Table, gate: _GuardedFile, options: TableFile, warn: Callable[[str], None]) -> int:
+def _write_rows(
+    table: Table, gate: _WriteDiscardingFile, options: TableExportOptions, warn: Callable[[str], None]
+) -> int:
     import pyarrow as pa
     from pyarrow import csv, parquet
 

@@ -14,8 +14,8 @@ from pathlib import Path
 from liftbridge import client as lc
 from liftbridge.admin.logs.files import read_records
 from liftbridge.client import Message, PartitionContents, StatusCode
-from liftbridge.log.inspection_results import Finding
-from liftbridge.log.layout import Record
+from liftbridge.log.inspection_results import InspectionFinding
+from liftbridge.log.layout import ParsedLogRecord
 
 # Matches the damaged offset range in the server's DATA_LOSS error.
 _DAMAGED_OFFSETS = re.compile(r"with the offsets (\d+) to (\d+)")
@@ -45,7 +45,7 @@ class OffsetRanges:
 
 
 @dataclass
-class LogComparison:
+class LogComparisonResult:
     """The result of comparing a partition's files with the cluster.
 
     `different`, `damaged` and `missing` hold the offsets whose messages are in that state in the files.
@@ -66,11 +66,11 @@ class LogComparison:
 
 async def compare_partition(
     client: lc.Client, directory: Path, name: str, contents: PartitionContents
-) -> LogComparison:
+) -> LogComparisonResult:
     """Compare the log in `directory` with the same partition of the stream `name`."""
-    found, damaged = LogComparison(), OffsetRanges()
+    found, damaged = LogComparisonResult(), OffsetRanges()
 
-    def note_damage(finding: Finding) -> None:
+    def note_damage(finding: InspectionFinding) -> None:
         if finding.first_offset is not None and finding.next_offset is not None:
             damaged.add(finding.first_offset, finding.next_offset - 1)
 
@@ -93,7 +93,7 @@ async def compare_partition(
     return found
 
 
-def _is_same(record: Record, message: Message) -> bool:
+def _is_same(record: ParsedLogRecord, message: Message) -> bool:
     headers = {**dict(record.headers), "subject": record.subject, "reply": record.reply}
     return (record.timestamp, record.key or b"", record.value or b"", headers) == (
         message.timestamp,

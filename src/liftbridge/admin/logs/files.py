@@ -14,12 +14,12 @@ from liftbridge.admin.logs import LOG_DIRECTORIES
 from liftbridge.broker.datadir.identity import LOCK_FILE
 from liftbridge.log.accept_loss import RepairedSegment, repair
 from liftbridge.log.batch_codec import BatchCodec
-from liftbridge.log.encryption_keys import Keyring, key_of, unwrap
+from liftbridge.log.encryption_keys import MasterKeyring, key_of, unwrap
 from liftbridge.log.errors import LogError
-from liftbridge.log.inspect import Finding, LogInspector, is_segment_name
-from liftbridge.log.inspection_results import Batch, Segment
-from liftbridge.log.layout import HEADER_BLOCK, Record, parse_records
-from liftbridge.log.segments import PassThroughCodecs
+from liftbridge.log.inspect import InspectionFinding, LogInspector, is_segment_name
+from liftbridge.log.inspection_results import InspectedBatch, InspectedSegment
+from liftbridge.log.layout import HEADER_BLOCK, ParsedLogRecord, parse_records
+from liftbridge.log.segments import PassThroughCodecFactory
 
 
 def find_partitions(directory: Path) -> list[Path]:
@@ -78,16 +78,18 @@ def has_server(partition: Path) -> bool:
     )
 
 
-def read_records(partition: Path, offset: int, damaged: Callable[[Finding], None]) -> Iterator[Record]:
+def read_records(
+    partition: Path, offset: int, damaged: Callable[[InspectionFinding], None]
+) -> Iterator[ParsedLogRecord]:
     """Yield a partition's records from `offset` on, skipping damage and reporting it to `damaged`."""
     inspector = LogInspector(partition, live=True, first_offset=offset)
     codec: BatchCodec | None = None
     for item in inspector.items():
-        if isinstance(item, Finding) and item.damage:
+        if isinstance(item, InspectionFinding) and item.damage:
             damaged(item)
-        elif isinstance(item, Segment):
+        elif isinstance(item, InspectedSegment):
             codec = None
-        elif isinstance(item, Batch) and item.problem is None:
+        elif isinstance(item, InspectedBatch) and item.problem is None:
             records = item.records()
             if records is None:
                 codec = codec or _segment_codec(inspector, item.path)
@@ -102,13 +104,13 @@ def _segment_codec(inspector: LogInspector, segment: Path) -> BatchCodec:
     try:
         with segment.open("rb") as file:
             key = key_of(file.read(HEADER_BLOCK), segment)
-        data_key = None if key is None else unwrap(key, Keyring.load(os.environ), segment)
+        data_key = None if key is None else unwrap(key, MasterKeyring.load(os.environ), segment)
     except (LogError, ValueError) as error:
         raise CommandError(f"{segment} cannot be read: {error}") from error
     return BatchCodec(inspector.stream_id, inspector.partition, data_key=data_key)
 
 
-def _decrypt_records(batch: Batch, codec: BatchCodec) -> Iterator[Record]:
+def _decrypt_records(batch: InspectedBatch, codec: BatchCodec) -> Iterator[ParsedLogRecord]:
     header = batch.header
     assert batch.body is not None, "a batch with a valid checksum has a body"
     try:
@@ -136,7 +138,7 @@ def repair_partition(partition: Path, inspector: LogInspector) -> Sequence[Repai
         )
     with _lock_data_directory(partition):
         try:
-            return repair(partition, inspector.stream_id, inspector.partition, PassThroughCodecs())
+            return repair(partition, inspector.stream_id, inspector.partition, PassThroughCodecFactory())
         except LogError as error:
             raise CommandError(str(error)) from error
 

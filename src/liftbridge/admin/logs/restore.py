@@ -16,12 +16,12 @@ from itertools import islice
 from pathlib import Path
 
 from liftbridge import client as lc
-from liftbridge.admin.errors import CommandError, Exit, explain
+from liftbridge.admin.errors import CommandError, ExitStatus, explain
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.logs.files import read_records
 from liftbridge.client import Outgoing, PublishFuture
-from liftbridge.log.inspection_results import Finding
-from liftbridge.log.layout import Record
+from liftbridge.log.inspection_results import InspectionFinding
+from liftbridge.log.layout import ParsedLogRecord
 
 # The number of messages to publish before waiting for their acks.
 _MAX_IN_FLIGHT = 1000
@@ -32,7 +32,7 @@ async def restore_logs(
 ) -> int:
     """Publish each log from `offset` on, creating the stream if needed. Return the number of messages."""
 
-    def on_damage(finding: Finding) -> None:
+    def on_damage(finding: InspectionFinding) -> None:
         warn(f"{finding.path}: {finding.text}; the damaged messages are skipped")
 
     if stream not in (await client.metadata()).streams:
@@ -60,12 +60,12 @@ async def restore_logs(
     return stored
 
 
-async def _wait_for_ack(record: Record, future: PublishFuture, partition: Path, stream: str) -> None:
+async def _wait_for_ack(record: ParsedLogRecord, future: PublishFuture, partition: Path, stream: str) -> None:
     """Wait until a message is stored. Raises CommandError."""
     try:
         await future
     except lc.LiftbridgeError as error:
-        status, text = explain(error) or (Exit.FAILED, str(error))
+        status, text = explain(error) or (ExitStatus.FAILED, str(error))
         raise CommandError(
             f"offset {record.offset} of {partition} was not stored: {text}. Continue with "
             f"`liftbridge log restore {partition} {stream} --offset {record.offset}`",
@@ -73,7 +73,7 @@ async def _wait_for_ack(record: Record, future: PublishFuture, partition: Path, 
         ) from error
 
 
-def _outgoing(record: Record, partition: int) -> Outgoing:
+def _outgoing(record: ParsedLogRecord, partition: int) -> Outgoing:
     return Outgoing(record.value or b"", record.key or b"", dict(record.headers), partition)
 
 

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from liftbridge.admin.deferred import anyio, lc, trio
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.publishing.json_input import JsonReader
 from liftbridge.admin.publishing.text_input import Utf8Transcoder, not_utf8
 from liftbridge.admin.values import raw_bytes
@@ -40,7 +40,7 @@ _FIELDS = {"value", "value_base64", "key", "key_base64", "headers", "partition"}
 _IGNORED_FIELDS = {"stream", "offset", "timestamp", "time", "subject", "reply"}
 
 
-class NumberedMessage(NamedTuple):
+class NumberedInputMessage(NamedTuple):
     """A message with its 1-based position in the input."""
 
     number: int
@@ -66,7 +66,7 @@ class MessageDefaults:
             if separator is None:
                 text = f"{where}: there is no {self.separators[0]!r} between a key and a value"
                 hint = "; for a tab, write --key-separator '\\t'" if b"\t" in value else ""
-                raise CommandError(text + hint, Exit.USAGE)
+                raise CommandError(text + hint, ExitStatus.USAGE)
             key, _, value = value.partition(separator)
         return lc.Outgoing(value, key, self.headers or {}, self.partition)
 
@@ -97,7 +97,7 @@ class RecordSplitter:
         self._size += len(first)
         if self._size > MAX_MESSAGE_BYTES:
             text = f"{self._name}: a message is longer than {MAX_MESSAGE_BYTES >> 20} MiB, the limit of NATS"
-            raise CommandError(text, Exit.USAGE)
+            raise CommandError(text, ExitStatus.USAGE)
         found: list[bytes] = []
         if others:
             found = [b"".join(self._rest), *others[:-1]]
@@ -108,7 +108,7 @@ class RecordSplitter:
         return list(enumerate(found, before + 1))
 
 
-class MessageReader:
+class PublishInputReader:
     """A reader that turns the contents of a file descriptor into messages.
 
     `name` identifies the input in errors. Without `encoding`, a byte order mark determines the encoding. With
@@ -138,7 +138,7 @@ class MessageReader:
         self.bytes_read = 0
         self.blank = 0
 
-    async def batches(self) -> AsyncIterator[list[NumberedMessage]]:
+    async def batches(self) -> AsyncIterator[list[NumberedInputMessage]]:
         """Yield the messages in batches, in input order.
 
         If the input is unreadable or invalid, yield the messages before the error and then
@@ -151,7 +151,7 @@ class MessageReader:
             last = not chunk
             if self._text is not None:
                 chunk = self._text.feed(chunk, last=last)
-            batch: list[NumberedMessage] = []
+            batch: list[NumberedInputMessage] = []
             for line, record in self._reader.feed(chunk, last=last):
                 try:
                     message = self._message(record, line, alone=last and line == 1)
@@ -163,7 +163,7 @@ class MessageReader:
                     self.blank += 1
                     continue
                 number += 1
-                batch.append(NumberedMessage(number, message))
+                batch.append(NumberedInputMessage(number, message))
                 if len(batch) >= MAX_BATCH_MESSAGES:
                     yield batch
                     batch = []
@@ -177,7 +177,7 @@ class MessageReader:
                 os.read, self._descriptor, READ_SIZE, abandon_on_cancel=True
             )
         except OSError as error:
-            raise CommandError(f"{self._name}: {error.strerror}", Exit.USAGE) from error
+            raise CommandError(f"{self._name}: {error.strerror}", ExitStatus.USAGE) from error
         self.bytes_read += len(chunk)
         return chunk
 
@@ -195,7 +195,7 @@ class MessageReader:
                     f"{self._name}: lines end with carriage returns only, as in files of old Macs; convert "
                     "them, or give --exact to publish one message"
                 )
-                raise CommandError(text, Exit.USAGE)
+                raise CommandError(text, ExitStatus.USAGE)
         if self._checked and not record.isascii():
             try:
                 record.decode()
@@ -215,7 +215,7 @@ class MessageReader:
             return _message_of(value, self._defaults)
         except ValueError as error:
             raise CommandError(
-                f"{where}: {error}; docs/guides/command-line.md lists the fields", Exit.USAGE
+                f"{where}: {error}; docs/guides/command-line.md lists the fields", ExitStatus.USAGE
             ) from error
 
 
@@ -283,7 +283,7 @@ def open_input(file: str | None) -> Iterator[int]:
     try:
         descriptor = os.open(file, os.O_RDONLY)
     except OSError as error:
-        raise CommandError(f"{file}: {error.strerror}; check the path", Exit.USAGE) from error
+        raise CommandError(f"{file}: {error.strerror}; check the path", ExitStatus.USAGE) from error
     try:
         yield descriptor
     finally:
@@ -299,7 +299,7 @@ class RateLimiter:
         self._began: float | None = None
         self._count = 0
 
-    async def parts(self, batch: list[NumberedMessage]) -> AsyncIterator[list[NumberedMessage]]:
+    async def parts(self, batch: list[NumberedInputMessage]) -> AsyncIterator[list[NumberedInputMessage]]:
         """Yield slices of `batch`, each when it is due."""
         if self._rate is None:
             yield batch

@@ -15,7 +15,7 @@ import nats
 import nats.errors
 import trio
 
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.net.nats.credentials import read_login
 
 CONNECT_TIMEOUT = 5
@@ -49,9 +49,11 @@ async def _in_loop(loop: asyncio.AbstractEventLoop, url: str, work: Any) -> Any:
     except CommandError as error:
         raise CommandError(f"{url}: {error}", error.status) from error
     except (OSError, nats.errors.Error, asyncio.TimeoutError, ValueError) as error:
-        status = Exit.DENIED if isinstance(error, nats.errors.AuthorizationError) else Exit.UNAVAILABLE
+        status = (
+            ExitStatus.DENIED if isinstance(error, nats.errors.AuthorizationError) else ExitStatus.UNAVAILABLE
+        )
         if isinstance(error, (nats.errors.BadSubjectError, ValueError)):
-            status = Exit.FAILED
+            status = ExitStatus.FAILED
         text = f"cannot publish through {url}: {error or type(error).__name__}; is this the NATS server?"
         raise CommandError(text, status) from error
 
@@ -86,7 +88,7 @@ async def _send(client: Any, subject: str, values: Sequence[bytes], errors: list
             raise CommandError(
                 f"a message has {len(value)} bytes, and this NATS server accepts {client.max_payload}; raise "
                 "its max_payload, or publish smaller messages",
-                Exit.FAILED,
+                ExitStatus.FAILED,
             )
         await client.publish(subject, value)
     # Wait until the server has the batch, which bounds nats-py's buffer. A flush sends a PING; flush twice,
@@ -101,5 +103,5 @@ async def _send(client: Any, subject: str, values: Sequence[bytes], errors: list
         raise CommandError(
             f"NATS refuses the message: {text}; let its user publish there, or use the login of another user "
             "(--nats-creds)",
-            Exit.DENIED,
+            ExitStatus.DENIED,
         )

@@ -18,7 +18,7 @@ import shlex
 from typing import TYPE_CHECKING, NamedTuple
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.values import MAX_OFFSET
 from liftbridge.util.words import ADDED_HEADERS
 
@@ -116,10 +116,10 @@ async def retry(client: lc.Client, job: DeadJobRef) -> str:
         raise CommandError(f"{text}. `queue retry` retries all dead jobs, and {as_new_job}") from error
     except lc.NotFoundError as error:
         text = f"this is the dead letter of {name}, whose queue no longer exists: {error.message}"
-        raise CommandError(f"{text}. {as_new_job}", Exit.NOT_FOUND) from error
+        raise CommandError(f"{text}. {as_new_job}", ExitStatus.NOT_FOUND) from error
     if before is lc.JobState.FINISHED:
         text = f"this is the dead letter of {name}, which has since been done, dropped or erased"
-        raise CommandError(f"{text}. {as_new_job}", Exit.NOT_FOUND)
+        raise CommandError(f"{text}. {as_new_job}", ExitStatus.NOT_FOUND)
     verb = "was sent back to" if before is lc.JobState.DEAD else "is already back in"
     return f"{name} {verb} the queue of group {job.group}"
 
@@ -154,7 +154,7 @@ async def _read(client: lc.Client, stream: str, partition: int, offset: int) -> 
                     return message
     where = f"partition {partition} of stream {stream!r}"
     text = f"{where} has no message {offset}: it has expired, was removed, or does not exist yet"
-    raise CommandError(text, Exit.NOT_FOUND)
+    raise CommandError(text, ExitStatus.NOT_FOUND)
 
 
 def _keeps_subject(message: Message, target: StreamInfo, partition: int) -> bool:
@@ -163,10 +163,10 @@ def _keeps_subject(message: Message, target: StreamInfo, partition: int) -> bool
     A paused or read-only partition is always published to directly, so that it resumes or reports why it
     refuses the message.
     """
-    from liftbridge.protocol.filters import Filter
+    from liftbridge.protocol.filters import SubscriptionFilter
 
     recorded = [f"{each}.{partition}" if partition else each for each in target.subjects]
     state = target.partitions[partition]
     if message.subject == recorded[0] or state.paused or state.readonly:
         return False
-    return Filter.of(recorded).has_subject(message.subject)
+    return SubscriptionFilter.of(recorded).has_subject(message.subject)

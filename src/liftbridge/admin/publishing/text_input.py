@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import codecs
 
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.util.user_text import BYTE_ORDER_MARKS, guess
 
 
@@ -48,7 +48,7 @@ class Utf8Transcoder:
             text = self._decoder.decode(chunk, last)
         except UnicodeDecodeError as error:
             wrong = f"{self._name}: it is not {self._encoding} throughout ({error.reason}); check --encoding"
-            raise CommandError(wrong, Exit.USAGE) from None
+            raise CommandError(wrong, ExitStatus.USAGE) from None
         if text and self._head is not None:
             text, self._head = text.removeprefix("\ufeff"), None
         return text.encode(errors="surrogatepass")
@@ -68,7 +68,7 @@ class Utf8Transcoder:
                     f"{self._name} looks like {encoding.upper()} without a byte order mark: give "
                     f"--encoding {encoding}, or --exact to publish the bytes as they are"
                 )
-                raise CommandError(text, Exit.USAGE)
+                raise CommandError(text, ExitStatus.USAGE)
         return begin
 
 
@@ -78,5 +78,5 @@ def not_utf8(where: str, line: bytes) -> CommandError:
     return CommandError(
         f"{where} is not UTF-8. It looks like {encoding}, in which it reads {shown!r}: if that is right, "
         f"give --encoding {encoding}",
-        Exit.USAGE,
+        ExitStatus.USAGE,
     )

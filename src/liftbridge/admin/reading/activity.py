@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from typing import TYPE_CHECKING, NamedTuple
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.reading.subscriptions import batches
 from liftbridge.util.words import ACTIVITY_STREAM
 
@@ -65,7 +65,7 @@ async def events(
     except lc.StreamDeletedError:
         raise
     except lc.NotFoundError as error:
-        raise CommandError(ACTIVITY_DISABLED, Exit.NOT_FOUND) from error
+        raise CommandError(ACTIVITY_DISABLED, ExitStatus.NOT_FOUND) from error
 
 
 def decode_event(message: lc.Message) -> ActivityEvent | None:

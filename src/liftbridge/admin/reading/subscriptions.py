@@ -15,7 +15,7 @@ if TYPE_CHECKING:
 
 
 @dataclass(frozen=True)
-class NewestMessages:
+class LastNStartPosition:
     """A start position that selects the newest `count` messages."""
 
     count: int
@@ -23,7 +23,7 @@ class NewestMessages:
 
 def is_time(position: object) -> bool:
     return isinstance(position, datetime) or (
-        not isinstance(position, (str, int, NewestMessages, type(None)))
+        not isinstance(position, (str, int, LastNStartPosition, type(None)))
         and isinstance(position, lc.Timestamp)
     )
 

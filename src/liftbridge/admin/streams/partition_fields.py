@@ -20,7 +20,7 @@ from liftbridge.admin.streams.contents import (
 from liftbridge.util.formatting import time_as_text
 
 
-class PartitionField(NamedTuple):
+class PartitionTableColumn(NamedTuple):
     """A value that is displayed for each partition.
 
     Attributes:
@@ -57,30 +57,32 @@ def _of_leader(name: str) -> Callable[[PartitionSummary], Any]:
 
 
 FIELDS = (
-    PartitionField("partition", "PARTITION", lambda each: each.info.id, "number", 1),
-    PartitionField("high_watermark", "COMMITTED", lambda each: each.committed, "offset", 7),
-    PartitionField("newest_offset", "NEWEST", lambda each: each.newest, "offset", 6),
-    PartitionField("paused", "", lambda each: each.info.paused),
-    PartitionField("readonly", "", lambda each: each.info.readonly),
-    PartitionField("", "STATE", lambda each: state_of([each]), "text", 2),
-    PartitionField("leader", "LEADER", lambda each: each.info.leader, "text", 3),
-    PartitionField("replicas", "", lambda each: sorted(each.info.replicas)),
-    PartitionField("isr", "", lambda each: sorted(each.info.isr)),
-    PartitionField("", "IN SYNC", lambda each: f"{len(each.info.isr)}/{len(each.info.replicas)}", "text", 4),
-    PartitionField("last_received", "LAST RECEIVED", lambda each: each.received, "time"),
-    PartitionField("messages", "OFFSETS", lambda each: each.stored, "number"),
-    PartitionField("state", "", lambda each: state_of([each])),
-    PartitionField("problem", "", lambda each: each.problem and problem_document(each.problem)),
-    PartitionField("", "PROBLEM", lambda each: problem_of([each]), "text", 11),
-    PartitionField("oldest_offset", "OLDEST", lambda each: each.oldest, "offset", 5),
-    PartitionField("bytes", "BYTES", _of_leader("size_bytes"), "size", 8, page="Size"),
-    PartitionField("oldest_time", "OLDEST TIME", _of_leader("oldest_time"), "time", 9),
-    PartitionField("newest_time", "NEWEST TIME", _of_leader("newest_time"), "time", 10),
-    PartitionField("messages_in", "", _of_leader("messages_in")),
-    PartitionField("bytes_in", "", _of_leader("bytes_in")),
-    PartitionField("messages_out", "", _of_leader("messages_out")),
-    PartitionField("bytes_out", "", _of_leader("bytes_out")),
-    PartitionField("mirror_lag", "", _of_leader("mirror_lag"), "number", page="Lag"),
+    PartitionTableColumn("partition", "PARTITION", lambda each: each.info.id, "number", 1),
+    PartitionTableColumn("high_watermark", "COMMITTED", lambda each: each.committed, "offset", 7),
+    PartitionTableColumn("newest_offset", "NEWEST", lambda each: each.newest, "offset", 6),
+    PartitionTableColumn("paused", "", lambda each: each.info.paused),
+    PartitionTableColumn("readonly", "", lambda each: each.info.readonly),
+    PartitionTableColumn("", "STATE", lambda each: state_of([each]), "text", 2),
+    PartitionTableColumn("leader", "LEADER", lambda each: each.info.leader, "text", 3),
+    PartitionTableColumn("replicas", "", lambda each: sorted(each.info.replicas)),
+    PartitionTableColumn("isr", "", lambda each: sorted(each.info.isr)),
+    PartitionTableColumn(
+        "", "IN SYNC", lambda each: f"{len(each.info.isr)}/{len(each.info.replicas)}", "text", 4
+    ),
+    PartitionTableColumn("last_received", "LAST RECEIVED", lambda each: each.received, "time"),
+    PartitionTableColumn("messages", "OFFSETS", lambda each: each.stored, "number"),
+    PartitionTableColumn("state", "", lambda each: state_of([each])),
+    PartitionTableColumn("problem", "", lambda each: each.problem and problem_document(each.problem)),
+    PartitionTableColumn("", "PROBLEM", lambda each: problem_of([each]), "text", 11),
+    PartitionTableColumn("oldest_offset", "OLDEST", lambda each: each.oldest, "offset", 5),
+    PartitionTableColumn("bytes", "BYTES", _of_leader("size_bytes"), "size", 8, page="Size"),
+    PartitionTableColumn("oldest_time", "OLDEST TIME", _of_leader("oldest_time"), "time", 9),
+    PartitionTableColumn("newest_time", "NEWEST TIME", _of_leader("newest_time"), "time", 10),
+    PartitionTableColumn("messages_in", "", _of_leader("messages_in")),
+    PartitionTableColumn("bytes_in", "", _of_leader("bytes_in")),
+    PartitionTableColumn("messages_out", "", _of_leader("messages_out")),
+    PartitionTableColumn("bytes_out", "", _of_leader("bytes_out")),
+    PartitionTableColumn("mirror_lag", "", _of_leader("mirror_lag"), "number", page="Lag"),
 )
 
 

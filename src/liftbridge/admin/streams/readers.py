@@ -13,7 +13,7 @@ if TYPE_CHECKING:
     from liftbridge.client import ConsumerPosition, OpenSubscription, QueueReader, StreamReaders
 
 
-class ReaderSummary(NamedTuple):
+class StreamReaderSummary(NamedTuple):
     """A consumer group, a work queue, a cursor, or the subscriptions of one client connection."""
 
     kind: str
@@ -67,10 +67,10 @@ def readers_document(found: StreamReaders) -> dict[str, object]:
     }
 
 
-def summary_of(found: StreamReaders) -> list[ReaderSummary]:
+def summary_of(found: StreamReaders) -> list[StreamReaderSummary]:
     """Summarise groups, queues, cursors and subscribers, each kind sorted by descending lag."""
     groups = [
-        ReaderSummary(
+        StreamReaderSummary(
             "group", name, len(each.positions), _lag(each.positions), counted(len(each.members), "member")
         )
         for name, each in found.groups.items()
@@ -79,7 +79,7 @@ def summary_of(found: StreamReaders) -> list[ReaderSummary]:
     for queue in found.queues:
         by_queue[queue.group].append(queue)
     queues = [
-        ReaderSummary(
+        StreamReaderSummary(
             "queue",
             name,
             len(every),
@@ -89,7 +89,7 @@ def summary_of(found: StreamReaders) -> list[ReaderSummary]:
         for name, every in by_queue.items()
     ]
     cursors = [
-        ReaderSummary("cursor", name, len(each), _lag(each), "") for name, each in found.cursors.items()
+        StreamReaderSummary("cursor", name, len(each), _lag(each), "") for name, each in found.cursors.items()
     ]
     by_client: defaultdict[tuple[str, ...], list[OpenSubscription]] = defaultdict(list)
     for each in found.subscriptions:
@@ -102,7 +102,7 @@ def summary_of(found: StreamReaders) -> list[ReaderSummary]:
     ]
 
 
-def _subscriber(every: Sequence[OpenSubscription]) -> ReaderSummary:
+def _subscriber(every: Sequence[OpenSubscription]) -> StreamReaderSummary:
     first = min(every, key=lambda each: each.since)
     details = (
         f"member {member_name(first)}" if first.group else "",
@@ -111,7 +111,7 @@ def _subscriber(every: Sequence[OpenSubscription]) -> ReaderSummary:
         f"on {first.broker} since {time_as_text(first.since)[:19]}Z",
         first.agent.partition(" ")[0],
     )
-    return ReaderSummary(
+    return StreamReaderSummary(
         "subscription",
         f"{first.client} at {first.address}" if first.client else first.address,
         len({each.partition for each in every}),

@@ -21,7 +21,7 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Literal, NamedTuple
 
-from liftbridge.backup.objects.store import ObjectStore, StoreError
+from liftbridge.backup.objects.store import ObjectStore, ObjectStoreError
 
 FOLDER = "leases"
 RENEW_SECONDS = 5.0
@@ -30,7 +30,7 @@ LEASE_SECONDS = {"backup": 20.0, "restore": 600.0}
 _NAME = re.compile(rf"{FOLDER}/(backup|restore)-([0-9]+)-[0-9a-f]{{16}}")
 
 
-class ForeignLease(NamedTuple):
+class OtherProcessLease(NamedTuple):
     """A lease that another process holds."""
 
     kind: str
@@ -49,13 +49,13 @@ class StorageLease:
         self._renewing = threading.Thread(target=self._renew, name="lease", daemon=True)
 
     def take(self) -> None:
-        """Write the lease, and start renewing it in a thread. Raises StoreError."""
+        """Write the lease, and start renewing it in a thread. Raises ObjectStoreError."""
         self._store.put(self.name, b"")
         self._renewing.start()
 
     def _renew(self) -> None:
         while not self._released.wait(RENEW_SECONDS):
-            with suppress(StoreError):  # the backup or restore hits the same error, and reports it
+            with suppress(ObjectStoreError):  # the backup or restore hits the same error, and reports it
                 self._store.put(self.name, b"")
 
     def release(self) -> None:
@@ -63,16 +63,16 @@ class StorageLease:
         if self._renewing.is_alive():
             self._renewing.join(1.0)  # a late renewal would bring the lease back
         if self._renewing.ident is not None:
-            with suppress(StoreError):  # an undeleted lease expires by itself
+            with suppress(ObjectStoreError):  # an undeleted lease expires by itself
                 self._store.delete([self.name], hasty=True)
 
-    def others(self) -> Mapping[str, ForeignLease]:
-        """Return all other leases by name. Raises StoreError."""
+    def others(self) -> Mapping[str, OtherProcessLease]:
+        """Return all other leases by name. Raises ObjectStoreError."""
         listed = self._store.list(FOLDER)
         # Our own lease was just renewed, so the newest write time approximates the storage's clock.
         now = max((each.written for each in listed.values()), default=0.0)
         return {
-            name: ForeignLease(
+            name: OtherProcessLease(
                 found[1], int(found[2]), each.written, now - each.written > LEASE_SECONDS[found[1]]
             )
             for name, each in listed.items()

@@ -29,7 +29,7 @@ from liftbridge.backup.objects.manifest import (
     numbers,
     summary,
 )
-from liftbridge.backup.objects.store import ObjectMissingError, ObjectStore, StorageAddress, StoreError
+from liftbridge.backup.objects.store import ObjectMissingError, ObjectStore, ObjectStoreError, StorageAddress
 from liftbridge.backup.reporting import BackupError, BackupFailureKind
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of
 from liftbridge.proto import api_pb2, backup_pb2
@@ -104,7 +104,7 @@ class ObjectBackupReader:
             for number in chosen:
                 self._leases.append(StorageLease(self.store, "restore", number))
                 self._leases[-1].take()
-        except StoreError as error:
+        except ObjectStoreError as error:
             if error.failure is not BackupFailureKind.DENIED:
                 raise
             self._tell(

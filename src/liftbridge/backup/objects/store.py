@@ -36,7 +36,7 @@ _RETRY_LIMITS = timedelta(minutes=5), {"max_retries": 1 << 20, "retry_timeout": 
 _T = TypeVar("_T")
 
 
-class _StorageProvider(NamedTuple):
+class _ProviderEnvVariables(NamedTuple):
     """The environment variables that configure one storage provider."""
 
     prefix: str
@@ -45,13 +45,13 @@ class _StorageProvider(NamedTuple):
 
 
 _PROVIDERS = {
-    "s3": _StorageProvider(
+    "s3": _ProviderEnvVariables(
         "AWS_",
         "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
         ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3"),
     ),
-    "gs": _StorageProvider("GOOGLE_", "GOOGLE_APPLICATION_CREDENTIALS", ("GOOGLE_BASE_URL",)),
-    "az": _StorageProvider(
+    "gs": _ProviderEnvVariables("GOOGLE_", "GOOGLE_APPLICATION_CREDENTIALS", ("GOOGLE_BASE_URL",)),
+    "az": _ProviderEnvVariables(
         "AZURE_",
         "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
         ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
@@ -61,19 +61,19 @@ _ADDRESS = re.compile(r"([a-z0-9]+)://([A-Za-z0-9][A-Za-z0-9._-]*)(/[^#]*)?(?:#(
 _SECRET_NAME = re.compile(r"KEY|SECRET|TOKEN|PASSWORD")
 
 
-class StoreError(BackupError):
+class ObjectStoreError(BackupError):
     """A request to object storage failed. The message names the cause and the remedy."""
 
 
-class ObjectMissingError(StoreError):
+class ObjectMissingError(ObjectStoreError):
     """The requested object does not exist."""
 
 
-class ObjectExistsError(StoreError):
+class ObjectExistsError(ObjectStoreError):
     """An object with that name already exists."""
 
 
-class _StorageBusyError(StoreError):
+class _StorageBusyError(ObjectStoreError):
     """The storage responded that it is temporarily unavailable."""
 
 
@@ -95,17 +95,18 @@ class StorageAddress:
 
     @classmethod
     def of(cls, url: str) -> StorageAddress:
-        """Parse a URL. Raises StoreError, whose message omits the URL because it may contain a password."""
+        """Parse a URL. Raises ObjectStoreError, whose message omits the URL because it may contain a
+        password."""
         found = _ADDRESS.fullmatch(url)
         if found is None or found[1] not in _PROVIDERS or "?" in url or not url.isprintable():
-            raise StoreError(
+            raise ObjectStoreError(
                 "write object storage as s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. "
                 "Credentials and the endpoint belong in the environment, such as AWS_ENDPOINT_URL",
                 BackupFailureKind.USAGE,
             )
         path = "/".join(filter(None, (found[3] or "").split("/")))
         if {".", ".."} & set(path.split("/")):
-            raise StoreError(
+            raise ObjectStoreError(
                 "a path in object storage cannot contain . or ..; leave them out", BackupFailureKind.USAGE
             )
         return cls(found[1], found[2], path, None if found[4] is None else int(found[4]))
@@ -115,7 +116,7 @@ class StorageAddress:
 
 
 class ObjectStore:
-    """A client for the objects below one path in a bucket. Its methods raise StoreError.
+    """A client for the objects below one path in a bucket. Its methods raise ObjectStoreError.
 
     Attributes:
         requests: the number of requests made, not counting the library's retries.
@@ -145,7 +146,7 @@ class ObjectStore:
             from obstore.store import from_url
         except ImportError as error:
             text = f"object storage needs obstore ({error}): run `pip install '.[s3]'` in the repository"
-            raise StoreError(text) from None
+            raise ObjectStoreError(text) from None
         options: dict[str, object] = {"timeout": timeout}
         if self._endpoint.startswith("http://"):
             options["allow_http"] = True
@@ -154,7 +155,7 @@ class ObjectStore:
                 options["root_certificate"] = Path(bundle).read_bytes()
             except OSError as error:
                 text = f"AWS_CA_BUNDLE {bundle}: {error.strerror}; name a PEM file that this user may read"
-                raise StoreError(text, BackupFailureKind.USAGE) from None
+                raise ObjectStoreError(text, BackupFailureKind.USAGE) from None
         url = f"{self._address.scheme}://{self._address.bucket}/{quote(self._address.path)}"
         return self._call("use", lambda: from_url(url, client_options=options, retry_config=retries))
 
@@ -218,7 +219,7 @@ class ObjectStore:
             return call()
         except (BaseError, OSError, ValueError) as error:
             why, status = self._cause(str(error), deleting=doing.startswith("delete"))
-            kind = StoreError
+            kind = ObjectStoreError
             if isinstance(error, AlreadyExistsError):
                 kind = ObjectExistsError
             elif "status code: 503" in str(error):
@@ -352,17 +353,17 @@ def _tag(name: str, text: str) -> str:
     return found[1] if found else ""
 
 
-def _check_variables(variables: Mapping[str, str], provider: _StorageProvider) -> None:
-    """Reject variables that would make the library panic or print them. Raises StoreError."""
+def _check_variables(variables: Mapping[str, str], provider: _ProviderEnvVariables) -> None:
+    """Reject variables that would make the library panic or print them. Raises ObjectStoreError."""
     for name, text in variables.items():
         # Skip the key of a service account: it is a JSON document, with spaces and quotes.
         in_requests = re.search(r"KEY|TOKEN|REGION|ENDPOINT|URL", name) and "SERVICE_ACCOUNT" not in name
         if in_requests and not name.endswith("_FILE") and not re.fullmatch(r"[!#-&(-~]*", text):
             text = f"{name} has a blank, a quote, a line end or another character that it cannot have"
-            raise StoreError(f"{text}; set it again", BackupFailureKind.USAGE)
+            raise ObjectStoreError(f"{text}; set it again", BackupFailureKind.USAGE)
         if name in provider.endpoints and not _is_endpoint(text):
             text = f"{name} is no endpoint URL; write https://HOST or http://HOST:PORT, without credentials"
-            raise StoreError(text, BackupFailureKind.USAGE)
+            raise ObjectStoreError(text, BackupFailureKind.USAGE)
 
 
 def _is_endpoint(text: str) -> bool:

@@ -11,8 +11,8 @@ Tests: tests/system/server/test_server_rights.py.
 
 from __future__ import annotations
 
-from liftbridge.broker.authz import Authorizer
-from liftbridge.core.metadata.recorded_subjects import RecordedSubjects
+from liftbridge.broker.authz import RpcAuthorizer
+from liftbridge.core.metadata.recorded_subjects import RecordedSubjectSet
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import belongs_to_servers, check_ack_inbox, shown
 from liftbridge.native._wire import RouteTable
@@ -23,13 +23,13 @@ class AckInboxValidator:
     """A validator for ack inboxes. It caches the subjects of all streams until `routes.version` changes."""
 
     def __init__(
-        self, namespace: str, state: ClusterState, routes: RouteTable, authorizer: Authorizer | None
+        self, namespace: str, state: ClusterState, routes: RouteTable, authorizer: RpcAuthorizer | None
     ) -> None:
         self._namespace = namespace
         self._state = state
         self._routes = routes
         self._authorizer = authorizer
-        self._recorded = RecordedSubjects(())
+        self._recorded = RecordedSubjectSet(())
         self._version = -1
 
     def check(self, inbox: str, context: CallContext) -> None:
@@ -48,5 +48,5 @@ class AckInboxValidator:
     def _is_recorded(self, inbox: str) -> bool:
         if self._version != self._routes.version:
             self._version = self._routes.version
-            self._recorded = RecordedSubjects(self._state.streams.values())
+            self._recorded = RecordedSubjectSet(self._state.streams.values())
         return inbox in self._recorded

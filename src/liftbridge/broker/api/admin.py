@@ -20,14 +20,20 @@ from contextlib import suppress
 import trio
 
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.metadata.raft_node import NotLeadingError
+from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.core.metadata.balance import plan
-from liftbridge.core.metadata.broker_operations import MarkBroker, OperatorMark
+from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, MarkBrokerOperation
 from liftbridge.core.metadata.mirrors import refuse_mirror
-from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
-from liftbridge.core.metadata.moves import Move, abandoned, check_not_balancing, placed_by_hand, resized
-from liftbridge.core.metadata.operations import AddPartitions
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
+from liftbridge.core.metadata.moves import (
+    PlannedReplicaMove,
+    abandoned,
+    check_not_balancing,
+    placed_by_hand,
+    resized,
+)
+from liftbridge.core.metadata.operations import AddPartitionsOperation
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.removal import (
     SHRINKING_LEVEL,
@@ -38,18 +44,18 @@ from liftbridge.core.metadata.removal import (
     stranded,
 )
 from liftbridge.core.metadata.replica_operations import (
-    Balance,
-    ChangeLeaders,
+    ChangeLeadersOperation,
     ElectionMode,
     LeaderChange,
-    Reassignment,
-    ReassignPartitions,
+    ReassignPartitionsOperation,
+    RebalanceOperation,
+    ReplicaReassignment,
 )
-from liftbridge.core.metadata.replicas import Changed, PartitionChangeRefusal
+from liftbridge.core.metadata.replicas import ClusterOperationResult, PartitionChangeRefusal
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import check_add_partitions
 from liftbridge.proto.cluster_pb2 import ElectedLeader
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 
 # How long a call waits for new leaders. This is shorter than the client's timeout; the change itself
 # continues in the background.
@@ -81,7 +87,7 @@ class ClusterAdmin:
 
         Returns when the broker leads no partition that another one could lead, or after a timeout.
         """
-        await self._controller.propose(MarkBroker(broker, OperatorMark.DRAINED, end))
+        await self._controller.propose(MarkBrokerOperation(broker, BrokerMaintenanceFlag.DRAINED, end))
         if not end:
             await self._wait(lambda: not _has_movable_leadership(self._controller.state, broker))
 
@@ -122,16 +128,16 @@ class ClusterAdmin:
 
     def _preference_moves(
         self, state: ClusterState, partitions: Iterable[PartitionKey], leader: str
-    ) -> list[tuple[Move, Reassignment]]:
+    ) -> list[tuple[PlannedReplicaMove, ReplicaReassignment]]:
         """Return the moves that make a broker the preferred leader of the partitions that it can lead."""
-        if not state.permits(ReassignPartitions(())):
+        if not state.permits(ReassignPartitionsOperation(())):
             return []
         moves = []
         for where in partitions:
             stream = state.stream_by_id(where[0])
             if stream is not None and not self._obstacle(where, leader):
                 others = (each for each in stream.partitions[where[1]].target if each != leader)
-                moves.append(Move(stream.name, where[1], (leader, *others)))
+                moves.append(PlannedReplicaMove(stream.name, where[1], (leader, *others)))
         return placed_by_hand(state, moves)
 
     def _possible_changes(self, wanted: Mapping[PartitionKey, str]) -> list[LeaderChange]:
@@ -155,9 +161,9 @@ class ClusterAdmin:
             if partition is not None and self._controller.state.registry.alive(partition.leader):
                 led.append(change)
         if led:
-            await self._transfer.change_leaders(ChangeLeaders(tuple(led)))
+            await self._transfer.change_leaders(ChangeLeadersOperation(tuple(led)))
 
-    def _partition(self, where: PartitionKey) -> Partition | None:
+    def _partition(self, where: PartitionKey) -> PartitionRecord | None:
         """Return the current state of a partition, or None if its stream was deleted."""
         stream = self._controller.state.stream_by_id(where[0])
         return None if stream is None else stream.partitions[where[1]]
@@ -237,40 +243,44 @@ class ClusterAdmin:
             changes = (
                 LeaderChange(*where, epoch, leader, ElectionMode.FORCED) for where, epoch in chosen.items()
             )
-            await self._controller.propose(ChangeLeaders(tuple(changes)))
+            await self._controller.propose(ChangeLeadersOperation(tuple(changes)))
         elif chosen:
             await self._sessions.force(chosen.keys())
         return await self._election_results(dict.fromkeys(chosen, leader))
 
     # -- replicas and partitions
 
-    async def reassign(self, moves: Sequence[Move]) -> Sequence[Move]:
+    async def reassign(self, moves: Sequence[PlannedReplicaMove]) -> Sequence[PlannedReplicaMove]:
         """Start moving partitions to the given replicas, and return the moves that have started."""
         return await self._move(lambda state: placed_by_hand(state, moves, self._internal_factors))
 
-    async def resize(self, stream: str, replication_factor: int) -> Sequence[Move]:
+    async def resize(self, stream: str, replication_factor: int) -> Sequence[PlannedReplicaMove]:
         """Start changing the replication factor of a stream, and return the moves that have started."""
         return await self._move(
             lambda state: resized(state, stream, replication_factor, self._internal_factors)
         )
 
     async def _move(
-        self, decide: Callable[[ClusterState], list[tuple[Move, Reassignment]]]
-    ) -> Sequence[Move]:
-        begun: list[Move] = []
+        self, decide: Callable[[ClusterState], list[tuple[PlannedReplicaMove, ReplicaReassignment]]]
+    ) -> Sequence[PlannedReplicaMove]:
+        begun: list[PlannedReplicaMove] = []
         with trio.move_on_after(LEADER_CHANGE_TIMEOUT):
             while True:
-                wanted: list[Move] = []
+                wanted: list[PlannedReplicaMove] = []
 
-                def operation(state: ClusterState, wanted: list[Move] = wanted) -> ReassignPartitions | None:
+                def operation(
+                    state: ClusterState, wanted: list[PlannedReplicaMove] = wanted
+                ) -> ReassignPartitionsOperation | None:
                     found = decide(state)
                     wanted += [move for move, _ in found]
-                    return ReassignPartitions(tuple(change for _, change in found)) if found else None
+                    return (
+                        ReassignPartitionsOperation(tuple(change for _, change in found)) if found else None
+                    )
 
                 outcome = await self._controller.change(operation)
                 if outcome is None:
                     return begun
-                assert isinstance(outcome, Changed), outcome
+                assert isinstance(outcome, ClusterOperationResult), outcome
                 results = zip(wanted, outcome.results, strict=True)
                 begun += [move for move, result in results if result.refusal is None]
                 if all(
@@ -283,7 +293,7 @@ class ClusterAdmin:
     async def add_partitions(self, name: str, partitions: int) -> None:
         """Grow a stream to `partitions` partitions, and wait until the new ones accept messages."""
 
-        def operation(state: ClusterState) -> AddPartitions | None:
+        def operation(state: ClusterState) -> AddPartitionsOperation | None:
             stream = state.stream(name)
             refuse_mirror(stream, "it gets new partitions from its source")
             check_add_partitions(name, stream.subject, partitions)
@@ -296,14 +306,14 @@ class ClusterAdmin:
             if partitions == first:
                 return None
             if lack := self._streams.lack_of_room(partitions - first):
-                raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, lack)
+                raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, lack)
             factor = max(len(partition.target) for partition in stream.partitions)
             placed = self._controller.placed(state, partitions - first, factor)
-            return AddPartitions(name, stream.stream_id, first, placed)
+            return AddPartitionsOperation(name, stream.stream_id, first, placed)
 
         stream = await self._controller.change(operation)
         if stream is not None:
-            assert isinstance(stream, Stream), stream
+            assert isinstance(stream, StreamRecord), stream
             with trio.move_on_after(LEADER_CHANGE_TIMEOUT):
                 await self._readiness.wait(stream)
 
@@ -314,7 +324,9 @@ class ClusterAdmin:
         most complete running replica, or else a new, empty one. Returns those partitions.
         """
         if end:
-            await self._controller.propose(MarkBroker(broker, OperatorMark.REMOVED, end=True))
+            await self._controller.propose(
+                MarkBrokerOperation(broker, BrokerMaintenanceFlag.REMOVED, end=True)
+            )
             return ()
         await self._controller.refresh()
         state = self._controller.state
@@ -323,7 +335,7 @@ class ClusterAdmin:
         given_up = await self._give_up_stranded(broker) if accept_loss else ()
         if stranded(broker, state.streams.values(), state.registry):
             raise refusal(broker, hindrance(broker, state.streams.values(), state.registry))
-        await self._controller.propose(MarkBroker(broker, OperatorMark.REMOVED))
+        await self._controller.propose(MarkBrokerOperation(broker, BrokerMaintenanceFlag.REMOVED))
         return given_up
 
     async def _give_up_stranded(self, broker: str) -> Sequence[ElectedLeader]:
@@ -333,51 +345,53 @@ class ClusterAdmin:
         """
         chosen: dict[PartitionKey, str] = {}
 
-        def operation(state: ClusterState) -> ReassignPartitions | None:
+        def operation(state: ClusterState) -> ReassignPartitionsOperation | None:
             # Do not give up any messages if the removal would be refused for another reason.
             if reason := lack_of_brokers(broker, state.streams.values(), state.registry):
                 raise refusal(broker, reason)
             found = stranded(broker, state.streams.values(), state.registry)
             chosen.update({(stream.stream_id, partition.id): "" for stream, partition in found})
             changes = abandoned(state, broker, found)
-            return ReassignPartitions(changes) if changes else None
+            return ReassignPartitionsOperation(changes) if changes else None
 
         await self._controller.change(operation)
         if chosen:
             await self._sessions.force(chosen.keys())
         return await self._election_results(chosen)
 
-    async def rebalance(self, *, dry_run: bool) -> Sequence[Move]:
+    async def rebalance(self, *, dry_run: bool) -> Sequence[PlannedReplicaMove]:
         """Start distributing replicas and leaderships evenly, unless `dry_run`. Returns the planned moves."""
         await self._controller.refresh()
         state = self._controller.state
         streams, brokers = list(state.streams.values()), list(state.brokers.values())
         planned = await trio.to_thread.run_sync(plan, streams, brokers)
         moves = [
-            Move(stream.name, partition.id, planned[stream.stream_id, partition.id], partition.target)
+            PlannedReplicaMove(
+                stream.name, partition.id, planned[stream.stream_id, partition.id], partition.target
+            )
             for stream in streams
             for partition in stream.partitions
             if (stream.stream_id, partition.id) in planned
         ]
         if moves and not dry_run:
-            await self._controller.propose(Balance())
+            await self._controller.propose(RebalanceOperation())
         return moves
 
     async def end_rebalancing(self) -> None:
         """Stop rebalancing. Moves that have already started continue."""
-        await self._controller.propose(Balance(end=True))
+        await self._controller.propose(RebalanceOperation(end=True))
 
     async def _wait(self, done: Callable[[], bool]) -> None:
         """Wait until the metadata satisfies `done`, or until the timeout."""
         consensus = self._controller.consensus
-        with trio.move_on_after(LEADER_CHANGE_TIMEOUT), suppress(NotLeadingError):  # raised at shutdown
+        with trio.move_on_after(LEADER_CHANGE_TIMEOUT), suppress(NotRaftLeaderError):  # raised at shutdown
             while not done():
                 await consensus.wait_applied(consensus.applied + 1)
 
 
 def _selected_partitions(
     state: ClusterState, name: str, partition_ids: Sequence[int]
-) -> Iterator[tuple[Stream, Partition]]:
+) -> Iterator[tuple[StreamRecord, PartitionRecord]]:
     """Yield the partitions that a request selects. Raises MetadataError NOT_FOUND."""
     for stream in [state.stream(name)] if name else state.streams.values():
         for partition_id in chosen_partitions(stream, partition_ids if name else ()):
@@ -390,7 +404,7 @@ def _check_leader(state: ClusterState, leader: str) -> None:
     if (record := state.registry.record(leader)).marked:
         state_name, command = ("being removed", "remove") if record.removing else ("drained", "drain")
         raise MetadataError(
-            MetadataCode.FAILED_PRECONDITION,
+            MetadataErrorCode.FAILED_PRECONDITION,
             f"broker {leader!r} is {state_name}, and cannot lead; end that with "
             f"`liftbridge cluster {command} {leader} --end`",
         )

@@ -18,18 +18,18 @@ import trio
 
 from liftbridge.broker.api.group_starts import GroupStartWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
-from liftbridge.broker.api.open_subscriptions import OpenSubscriptions
+from liftbridge.broker.api.open_subscriptions import SubscriptionRegistry
 from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.api.stream_admin import warn_about_overlap
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.forwarding.errors import not_leader
-from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
+from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.partitions.consumer_groups import ConsumerGroupManager
-from liftbridge.broker.partitions.frame_cache import FrameCache
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.frame_cache import EncodedMessageCache
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import (
@@ -45,12 +45,11 @@ from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.groups import check_ids
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import settings_of_request, subjects_of_request
+from liftbridge.core.metadata.model import PartitionRecord, settings_of_request, subjects_of_request
 from liftbridge.core.metadata.validation import shown
 from liftbridge.net.rpc import (
-    MessageFrames,
-    Request,
+    EncodedGrpcMessages,
+    RpcRequest,
     StatusCode,
     rpc_error,
 )
@@ -74,9 +73,9 @@ class ApiServicer(PublishServicer):
         cursors: CursorStore,
         groups: ConsumerGroupManager,
         group_starts: GroupStartWriter,
-        subscriptions: OpenSubscriptions,
+        subscriptions: SubscriptionRegistry,
         metadata: MetadataResponseBuilder,
-        forwarder: Forwarder,
+        forwarder: RpcForwarder,
     ) -> None:
         super().__init__(services)
         self._config = config = services.config
@@ -92,12 +91,12 @@ class ApiServicer(PublishServicer):
         self._metadata = metadata
         self.forwarder = forwarder
         self._refresh = CoalescedCall(partial(controller.refresh, REFRESH_TIMEOUT))
-        self._frame_cache = FrameCache(config.streams.read_cache_max_bytes)
+        self._frame_cache = EncodedMessageCache(config.streams.read_cache_max_bytes)
 
     # -- streams ---------------------------------------------------------------------------------------
 
     async def CreateStream(
-        self, input_message: api_pb2.CreateStreamRequest, request: Request
+        self, input_message: api_pb2.CreateStreamRequest, request: RpcRequest
     ) -> api_pb2.CreateStreamResponse:
         if lack := self._streams.lack_of_room(input_message.partitions):
             raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, lack)
@@ -126,13 +125,13 @@ class ApiServicer(PublishServicer):
         return api_pb2.CreateStreamResponse(warnings=warnings)
 
     async def DeleteStream(
-        self, input_message: api_pb2.DeleteStreamRequest, request: Request
+        self, input_message: api_pb2.DeleteStreamRequest, request: RpcRequest
     ) -> api_pb2.DeleteStreamResponse:
         await self._controller.delete_stream(input_message.name)
         return api_pb2.DeleteStreamResponse()
 
     async def PauseStream(
-        self, input_message: api_pb2.PauseStreamRequest, request: Request
+        self, input_message: api_pb2.PauseStreamRequest, request: RpcRequest
     ) -> api_pb2.PauseStreamResponse:
         await self._pausing.pause(
             input_message.name, input_message.partitions, resume_all=input_message.resumeAll
@@ -140,7 +139,7 @@ class ApiServicer(PublishServicer):
         return api_pb2.PauseStreamResponse()
 
     async def SetStreamReadonly(
-        self, input_message: api_pb2.SetStreamReadonlyRequest, request: Request
+        self, input_message: api_pb2.SetStreamReadonlyRequest, request: RpcRequest
     ) -> api_pb2.SetStreamReadonlyResponse:
         await self._pausing.set_readonly(
             input_message.name, input_message.partitions, readonly=input_message.readonly
@@ -150,8 +149,8 @@ class ApiServicer(PublishServicer):
     # -- metadata --------------------------------------------------------------------------------------
 
     async def FetchMetadata(
-        self, input_message: api_pb2.FetchMetadataRequest, request: Request
-    ) -> MessageFrames:
+        self, input_message: api_pb2.FetchMetadataRequest, request: RpcRequest
+    ) -> EncodedGrpcMessages:
         number = metadata_value(request.context, LEADER_OF)
         if number is None:
             return await self._metadata.of_cluster(input_message, request.context.authority)
@@ -163,7 +162,7 @@ class ApiServicer(PublishServicer):
 
     async def _metadata_of_leader(
         self, input_message: api_pb2.FetchMetadataRequest, number: int, authority: str
-    ) -> MessageFrames:
+    ) -> EncodedGrpcMessages:
         (stream,) = input_message.streams
         model = await self._learn_partition(stream, number)
         if model is not None and model.leader not in ("", self._controller.broker):
@@ -171,8 +170,8 @@ class ApiServicer(PublishServicer):
         return await self._metadata.of_cluster(input_message, authority)
 
     async def FetchPartitionMetadata(
-        self, input_message: api_pb2.FetchPartitionMetadataRequest, request: Request
-    ) -> api_pb2.FetchPartitionMetadataResponse | MessageFrames:
+        self, input_message: api_pb2.FetchPartitionMetadataRequest, request: RpcRequest
+    ) -> api_pb2.FetchPartitionMetadataResponse | EncodedGrpcMessages:
         model = await self._learn_partition(input_message.stream, input_message.partition)
         # The leader of a paused partition refuses the call too, so waiting for it would not help.
         paused = model is not None and model.paused
@@ -180,7 +179,7 @@ class ApiServicer(PublishServicer):
         return await self.forwarder.unary(request, input_message, local, waits=not paused)
 
     async def _describe_partition(
-        self, input_message: api_pb2.FetchPartitionMetadataRequest, request: Request
+        self, input_message: api_pb2.FetchPartitionMetadataRequest, request: RpcRequest
     ) -> api_pb2.FetchPartitionMetadataResponse:
         partition = self._find(input_message.stream, input_message.partition)
         if partition.state is not ReplicaState.LEADING:
@@ -200,12 +199,12 @@ class ApiServicer(PublishServicer):
 
     # -- subscribing -----------------------------------------------------------------------------------
 
-    async def Subscribe(self, input_message: api_pb2.SubscribeRequest, request: Request) -> None:
+    async def Subscribe(self, input_message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
         where = input_message.stream, input_message.partition
         local = partial(self._subscribe, input_message, request)
         await self.forwarder.subscription(request, input_message, local, where)
 
-    async def _subscribe(self, input_message: api_pb2.SubscribeRequest, request: Request) -> None:
+    async def _subscribe(self, input_message: api_pb2.SubscribeRequest, request: RpcRequest) -> None:
         consumer = input_message.consumer
         if consumer.groupId:
             check_ids(groupId=consumer.groupId, consumerId=consumer.consumerId)
@@ -269,7 +268,7 @@ class ApiServicer(PublishServicer):
         except PartitionLimitError as error:
             raise rpc_error(StatusCode.INTERNAL, str(error)) from error
 
-    async def _learn_partition(self, stream: str, partition_id: int) -> PartitionModel | None:
+    async def _learn_partition(self, stream: str, partition_id: int) -> PartitionRecord | None:
         """Return the metadata of a partition, or None if it does not exist.
 
         For an unknown partition, catch up with the controller first: a client behind a load balancer may have
@@ -282,7 +281,7 @@ class ApiServicer(PublishServicer):
             return self._controller.state.partition(stream, partition_id)
         return None
 
-    def _find(self, stream: str, partition_id: int) -> Partition:
+    def _find(self, stream: str, partition_id: int) -> PartitionReplica:
         partition = self._streams.partition(stream, partition_id)
         if partition is not None:
             return partition
@@ -302,7 +301,7 @@ class ApiServicer(PublishServicer):
 
     @forwarded
     async def SetCursor(
-        self, input_message: api_pb2.SetCursorRequest, request: Request
+        self, input_message: api_pb2.SetCursorRequest, request: RpcRequest
     ) -> api_pb2.SetCursorResponse:
         await self._cursors.set(
             input_message.stream,
@@ -317,7 +316,7 @@ class ApiServicer(PublishServicer):
 
     @forwarded
     async def FetchCursor(
-        self, input_message: api_pb2.FetchCursorRequest, request: Request
+        self, input_message: api_pb2.FetchCursorRequest, request: RpcRequest
     ) -> api_pb2.FetchCursorResponse:
         offset = await self._cursors.fetch(
             input_message.stream,
@@ -330,7 +329,7 @@ class ApiServicer(PublishServicer):
     # -- consumer groups -------------------------------------------------------------------------------
 
     async def JoinConsumerGroup(
-        self, input_message: api_pb2.JoinConsumerGroupRequest, request: Request
+        self, input_message: api_pb2.JoinConsumerGroupRequest, request: RpcRequest
     ) -> api_pb2.JoinConsumerGroupResponse:
         group = await self._groups.join(
             input_message.groupId,
@@ -347,14 +346,14 @@ class ApiServicer(PublishServicer):
         )
 
     async def LeaveConsumerGroup(
-        self, input_message: api_pb2.LeaveConsumerGroupRequest, request: Request
+        self, input_message: api_pb2.LeaveConsumerGroupRequest, request: RpcRequest
     ) -> api_pb2.LeaveConsumerGroupResponse:
         await self._groups.leave(input_message.groupId, input_message.consumerId, input_message.instance)
         return api_pb2.LeaveConsumerGroupResponse()
 
     async def FetchConsumerGroupAssignments(
-        self, input_message: api_pb2.FetchConsumerGroupAssignmentsRequest, request: Request
-    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse | MessageFrames:
+        self, input_message: api_pb2.FetchConsumerGroupAssignmentsRequest, request: RpcRequest
+    ) -> api_pb2.FetchConsumerGroupAssignmentsResponse | EncodedGrpcMessages:
         # Fail at once if the coordinator is down, instead of waiting for a new one. It is replaced only after
         # members have noticed the failure and reported it.
         local = partial(self._assignments, input_message)
@@ -379,7 +378,7 @@ class ApiServicer(PublishServicer):
         return response
 
     async def ReportConsumerGroupCoordinator(
-        self, input_message: api_pb2.ReportConsumerGroupCoordinatorRequest, request: Request
+        self, input_message: api_pb2.ReportConsumerGroupCoordinatorRequest, request: RpcRequest
     ) -> api_pb2.ReportConsumerGroupCoordinatorResponse:
         await self._groups.report(
             input_message.groupId,

@@ -14,18 +14,18 @@ from liftbridge.broker.api.erasing import EraseHandler
 from liftbridge.broker.api.explaining import ExplainHandler
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.restoring import RestoreHandler
-from liftbridge.broker.api.server_health import HealthCollector
+from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.api.stream_admin import StreamAdmin, warn_about_overlap
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
+from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.moves import Move
-from liftbridge.net.rpc import Request
+from liftbridge.core.metadata.moves import PlannedReplicaMove
+from liftbridge.net.rpc import RpcRequest
 from liftbridge.proto import cluster_grpc, cluster_pb2
 from liftbridge.protocol.metadata_errors import invalid
 
@@ -37,14 +37,14 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         self,
         services: ServiceRegistry,
         streams: StreamAdmin,
-        health: HealthCollector,
+        health: ClusterHealthCollector,
         groups: GroupAdmin,
         readers: DescribeReadersHandler,
         restoring: RestoreHandler,
         *,
         erasing: EraseHandler,
         explaining: ExplainHandler,
-        forwarder: Forwarder,
+        forwarder: RpcForwarder,
     ) -> None:
         self.forwarder = forwarder
         self._data = services.data
@@ -67,35 +67,35 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         return [] if stream is None else warn_about_overlap(self._streams, stream)
 
     async def Status(
-        self, input_message: cluster_pb2.StatusRequest, request: Request
+        self, input_message: cluster_pb2.StatusRequest, request: RpcRequest
     ) -> cluster_pb2.StatusResponse:
         return await describe_cluster(self._controller, self._data.cluster_id, self._health, self._upgrade)
 
     async def DescribeStreams(
-        self, input_message: cluster_pb2.DescribeStreamsRequest, request: Request
+        self, input_message: cluster_pb2.DescribeStreamsRequest, request: RpcRequest
     ) -> cluster_pb2.DescribeStreamsResponse:
         return await self._health.describe(input_message)
 
     async def DrainBroker(
-        self, input_message: cluster_pb2.DrainBrokerRequest, request: Request
+        self, input_message: cluster_pb2.DrainBrokerRequest, request: RpcRequest
     ) -> cluster_pb2.DrainBrokerResponse:
         await self._admin.drain(input_message.broker, end=input_message.end)
         return cluster_pb2.DrainBrokerResponse()
 
     async def FinishUpgrade(
-        self, input_message: cluster_pb2.FinishUpgradeRequest, request: Request
+        self, input_message: cluster_pb2.FinishUpgradeRequest, request: RpcRequest
     ) -> cluster_pb2.FinishUpgradeResponse:
         await self._upgrade.finish()
         return cluster_pb2.FinishUpgradeResponse(upgrade=await self._upgrade.status())
 
     async def HoldUpgrade(
-        self, input_message: cluster_pb2.HoldUpgradeRequest, request: Request
+        self, input_message: cluster_pb2.HoldUpgradeRequest, request: RpcRequest
     ) -> cluster_pb2.HoldUpgradeResponse:
         await self._upgrade.hold()
         return cluster_pb2.HoldUpgradeResponse(upgrade=await self._upgrade.status())
 
     async def RemoveBroker(
-        self, input_message: cluster_pb2.RemoveBrokerRequest, request: Request
+        self, input_message: cluster_pb2.RemoveBrokerRequest, request: RpcRequest
     ) -> cluster_pb2.RemoveBrokerResponse:
         given_up = await self._admin.remove(
             input_message.broker, end=input_message.end, accept_loss=input_message.accept_loss
@@ -103,7 +103,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         return cluster_pb2.RemoveBrokerResponse(given_up=given_up)
 
     async def Rebalance(
-        self, input_message: cluster_pb2.RebalanceRequest, request: Request
+        self, input_message: cluster_pb2.RebalanceRequest, request: RpcRequest
     ) -> cluster_pb2.RebalanceResponse:
         if input_message.end:
             await self._admin.end_rebalancing()
@@ -112,7 +112,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         return cluster_pb2.RebalanceResponse(moves=map(_describe_move, moves))
 
     async def ElectLeaders(
-        self, input_message: cluster_pb2.ElectLeadersRequest, request: Request
+        self, input_message: cluster_pb2.ElectLeadersRequest, request: RpcRequest
     ) -> cluster_pb2.ElectLeadersResponse:
         elect = self._admin.elect_uncleanly if input_message.unclean else self._admin.elect
         if not input_message.stream and (input_message.unclean or input_message.partitions):
@@ -121,7 +121,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         return cluster_pb2.ElectLeadersResponse(partitions=elected)
 
     async def ReassignPartitions(
-        self, input_message: cluster_pb2.ReassignPartitionsRequest, request: Request
+        self, input_message: cluster_pb2.ReassignPartitionsRequest, request: RpcRequest
     ) -> cluster_pb2.ReassignPartitionsResponse:
         stream, moves = input_message.stream, list(map(_move_of, input_message.moves))
         if bool(moves) == bool(stream):
@@ -133,49 +133,49 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         return cluster_pb2.ReassignPartitionsResponse(moves=map(_describe_move, begun))
 
     async def AddPartitions(
-        self, input_message: cluster_pb2.AddPartitionsRequest, request: Request
+        self, input_message: cluster_pb2.AddPartitionsRequest, request: RpcRequest
     ) -> cluster_pb2.AddPartitionsResponse:
         await self._admin.add_partitions(input_message.stream, input_message.partitions)
         return cluster_pb2.AddPartitionsResponse(warnings=self._overlap_warnings(input_message.stream))
 
     async def DescribeGroups(
-        self, input_message: cluster_pb2.DescribeGroupsRequest, request: Request
+        self, input_message: cluster_pb2.DescribeGroupsRequest, request: RpcRequest
     ) -> cluster_pb2.DescribeGroupsResponse:
         return await self._groups.describe(input_message)
 
     async def ResetGroup(
-        self, input_message: cluster_pb2.ResetGroupRequest, request: Request
+        self, input_message: cluster_pb2.ResetGroupRequest, request: RpcRequest
     ) -> cluster_pb2.ResetGroupResponse:
         return await self._groups.reset(input_message)
 
     async def DeleteGroup(
-        self, input_message: cluster_pb2.DeleteGroupRequest, request: Request
+        self, input_message: cluster_pb2.DeleteGroupRequest, request: RpcRequest
     ) -> cluster_pb2.DeleteGroupResponse:
         return cluster_pb2.DeleteGroupResponse(positions=await self._groups.delete(input_message.group))
 
     async def DescribeReaders(
-        self, input_message: cluster_pb2.DescribeReadersRequest, request: Request
+        self, input_message: cluster_pb2.DescribeReadersRequest, request: RpcRequest
     ) -> cluster_pb2.DescribeReadersResponse:
         return await self._readers.describe(input_message)
 
     async def ExportStream(
-        self, input_message: cluster_pb2.ExportStreamRequest, request: Request
+        self, input_message: cluster_pb2.ExportStreamRequest, request: RpcRequest
     ) -> cluster_pb2.ExportStreamResponse:
         return await self._restoring.export(input_message)
 
     async def PlanRestore(
-        self, input_message: cluster_pb2.PlanRestoreRequest, request: Request
+        self, input_message: cluster_pb2.PlanRestoreRequest, request: RpcRequest
     ) -> cluster_pb2.PlanRestoreResponse:
         return await self._restoring.plan(input_message)
 
     async def RestoreState(
-        self, input_message: cluster_pb2.RestoreStateRequest, request: Request
+        self, input_message: cluster_pb2.RestoreStateRequest, request: RpcRequest
     ) -> cluster_pb2.RestoreStateResponse:
         await self._restoring.store_state(input_message)
         return cluster_pb2.RestoreStateResponse()
 
     async def BeginRestore(
-        self, input_message: cluster_pb2.BeginRestoreRequest, request: Request
+        self, input_message: cluster_pb2.BeginRestoreRequest, request: RpcRequest
     ) -> cluster_pb2.BeginRestoreResponse:
         name, replicas = await self._restoring.begin(input_message.definition, input_message.restore_id)
         warnings = self._overlap_warnings(name)
@@ -183,7 +183,7 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
 
     @forwarded
     async def RestoreMessages(
-        self, input_message: cluster_pb2.RestoreMessagesRequest, request: Request
+        self, input_message: cluster_pb2.RestoreMessagesRequest, request: RpcRequest
     ) -> cluster_pb2.RestoreMessagesResponse:
         if self._quotas is not None and input_message.messages:
             streams = self._controller.state.streams.keys() & {input_message.stream}
@@ -193,43 +193,43 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
         return cluster_pb2.RestoreMessagesResponse(next_offset=next_offset)
 
     async def CreateMirror(
-        self, input_message: cluster_pb2.CreateMirrorRequest, request: Request
+        self, input_message: cluster_pb2.CreateMirrorRequest, request: RpcRequest
     ) -> cluster_pb2.CreateMirrorResponse:
         return await self._mirrors.creation.create(input_message, requested_settings(input_message.settings))
 
     async def PromoteMirror(
-        self, input_message: cluster_pb2.PromoteMirrorRequest, request: Request
+        self, input_message: cluster_pb2.PromoteMirrorRequest, request: RpcRequest
     ) -> cluster_pb2.PromoteMirrorResponse:
         response = await self._mirrors.promotion.promote(input_message)
         response.warnings.extend(self._overlap_warnings(input_message.stream))
         return response
 
     async def EditStream(
-        self, input_message: cluster_pb2.EditStreamRequest, request: Request
+        self, input_message: cluster_pb2.EditStreamRequest, request: RpcRequest
     ) -> cluster_pb2.EditStreamResponse:
         return await self._stream_admin.edit(input_message)
 
     async def ExplainMessage(
-        self, input_message: cluster_pb2.ExplainMessageRequest, request: Request
+        self, input_message: cluster_pb2.ExplainMessageRequest, request: RpcRequest
     ) -> cluster_pb2.ExplainMessageResponse:
         return await self._explaining.explain(input_message)
 
     async def DeleteMessages(
-        self, input_message: cluster_pb2.DeleteMessagesRequest, request: Request
+        self, input_message: cluster_pb2.DeleteMessagesRequest, request: RpcRequest
     ) -> cluster_pb2.DeleteMessagesResponse:
         return await self._erasing.erase(input_message, request.context)
 
     async def PurgeStream(
-        self, input_message: cluster_pb2.PurgeStreamRequest, request: Request
+        self, input_message: cluster_pb2.PurgeStreamRequest, request: RpcRequest
     ) -> cluster_pb2.PurgeStreamResponse:
         return cluster_pb2.PurgeStreamResponse(partitions=await self._stream_admin.purge(input_message))
 
 
-def _move_of(message: cluster_pb2.Move) -> Move:
-    return Move(message.stream, message.partition, tuple(message.replicas))
+def _move_of(message: cluster_pb2.Move) -> PlannedReplicaMove:
+    return PlannedReplicaMove(message.stream, message.partition, tuple(message.replicas))
 
 
-def _describe_move(move: Move) -> cluster_pb2.Move:
+def _describe_move(move: PlannedReplicaMove) -> cluster_pb2.Move:
     return cluster_pb2.Move(
         stream=move.stream, partition=move.partition, replicas=move.replicas, before=move.before
     )

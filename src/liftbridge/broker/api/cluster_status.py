@@ -16,13 +16,13 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.api.server_health import MAX_LISTED, SILENT, HealthCollector, write_problem
+from liftbridge.broker.api.server_health import MAX_LISTED, SILENT, ClusterHealthCollector, write_problem
 from liftbridge.broker.cluster.upgrade import UpgradeManager
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import metadata_problem
-from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.features import EXPLICIT_UPGRADE_LEVEL, first_release_with, replicates_paused
-from liftbridge.core.metadata.model import Partition, Stream
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.partition_problems import PartitionProblem, with_problems
 from liftbridge.core.metadata.removal import hindrance
 from liftbridge.core.metadata.state import ClusterState
@@ -38,15 +38,15 @@ class _TroubledPartition:
     """A partition with problems, as listed in the status. A lower `rank` is more severe."""
 
     rank: int
-    stream: Stream
-    partition: Partition
+    stream: StreamRecord
+    partition: PartitionRecord
     problems: list[cluster_pb2.Problem] = field(default_factory=list)
 
 
 async def describe_cluster(
-    controller: Controller,
+    controller: MetadataController,
     cluster_id: uuid.UUID | None,
-    server_health: HealthCollector,
+    server_health: ClusterHealthCollector,
     upgrade: UpgradeManager,
 ) -> cluster_pb2.StatusResponse:
     """Build the cluster status. Without a controller, it shows the last metadata that this server knew."""
@@ -119,7 +119,7 @@ async def describe_cluster(
     return response
 
 
-def _version_of(broker: Broker, health: cluster_pb2.BrokerHealth | None) -> str:
+def _version_of(broker: RegisteredBroker, health: cluster_pb2.BrokerHealth | None) -> str:
     """Return the version that a broker reports, or else the one that its feature level implies.
 
     All releases before 0.4.0 report themselves as 0.1.0.
@@ -129,7 +129,7 @@ def _version_of(broker: Broker, health: cluster_pb2.BrokerHealth | None) -> str:
     return first_release_with(broker.feature_level)
 
 
-def _state_of(broker: Broker) -> cluster_pb2.BrokerState:
+def _state_of(broker: RegisteredBroker) -> cluster_pb2.BrokerState:
     if broker.removing:
         return cluster_pb2.REMOVING
     if not broker.alive:

@@ -25,21 +25,20 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.metadata.forwarding import NoResponseError
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.erasures import KEPT, MAX_AT_ONCE, check_offsets
 from liftbridge.core.metadata.features import check_level
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.core.metadata.pausing import named_partition
-from liftbridge.core.metadata.stream_operations import EraseMessages
+from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
 from liftbridge.core.metadata.validation import check_purge_stream
 from liftbridge.log import CorruptBatchError, Log, LogError
 from liftbridge.net.rpc import CallContext
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 PLAN_ERASURE = "streams.plan_erasure"
 ERASURE_STATE = "streams.erasure_state"
@@ -80,7 +79,7 @@ class EraseHandler:
             try:
                 await self._controller.propose(operation)
             except MetadataError as error:
-                if error.code is MetadataCode.INTERNAL:  # the operation may have been committed anyway
+                if error.code is MetadataErrorCode.INTERNAL:  # the operation may have been committed anyway
                     log_erasure(client, stream.name, model.id, new, context.peer, certain=False)
                 raise
             except trio.Cancelled:
@@ -101,7 +100,7 @@ class EraseHandler:
         return response
 
     async def copy_erasures(
-        self, stream: Stream, partition: int, offsets: Sequence[int], *, only_stored: bool = False
+        self, stream: StreamRecord, partition: int, offsets: Sequence[int], *, only_stored: bool = False
     ) -> None:
         """Repeat the erasures of an original stream in its restored copy or mirror. Raises MetadataError.
 
@@ -123,11 +122,11 @@ class EraseHandler:
                     "%s/%d: erased %d offsets, as in the original stream", stream.name, partition, len(new)
                 )
 
-    def _resolve(self, request: cluster_pb2.DeleteMessagesRequest) -> tuple[Stream, PartitionModel]:
+    def _resolve(self, request: cluster_pb2.DeleteMessagesRequest) -> tuple[StreamRecord, PartitionRecord]:
         """Return the stream and partition of a request, and pin the request to the stream's UUID."""
         stream = self._controller.state.stream(request.stream)
         if request.stream_id not in ("", str(stream.stream_id)):
-            raise MetadataError(MetadataCode.NOT_FOUND, f"stream {stream.name!r} was deleted meanwhile")
+            raise MetadataError(MetadataErrorCode.NOT_FOUND, f"stream {stream.name!r} was deleted meanwhile")
         request.stream_id = str(stream.stream_id)
         return stream, named_partition(stream, request.partition if request.HasField("partition") else None)
 
@@ -138,7 +137,7 @@ class EraseHandler:
         stream, model = self._resolve(request)
         state, where = self._controller.state, f"partition {model.id} of stream {stream.name!r}"
         # Fail before sending any request if a server of the cluster is too old.
-        operation = EraseMessages(stream.name, stream.stream_id, model.id, (), 0)
+        operation = EraseMessagesOperation(stream.name, stream.stream_id, model.id, (), 0)
         check_level(operation, state.feature_level, state.brokers.values())
         plan = internal_pb2.ErasurePlan()
         with trio.move_on_after(LEADER_TIMEOUT):
@@ -154,11 +153,11 @@ class EraseHandler:
                 else "it has none"
             )
             text = f"nothing was erased: {where} has no committed message at offset {offsets[-1]}; {last}"
-            raise MetadataError(MetadataCode.NOT_FOUND, text)
+            raise MetadataError(MetadataErrorCode.NOT_FOUND, text)
         return plan
 
     async def _ask_leader(
-        self, stream: Stream, model: PartitionModel, offsets: Sequence[int]
+        self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int]
     ) -> internal_pb2.ErasurePlan:
         if model.paused and len(model.replicas) == 1 and not model.erasures.offsets:  # its log is closed
             await resume(self._pausing, stream.name, model.id)
@@ -171,8 +170,8 @@ class EraseHandler:
         return internal_pb2.ErasurePlan.FromString(raw)
 
     async def _operation(
-        self, stream: Stream, model: PartitionModel, offsets: Sequence[int], leader_epoch: int
-    ) -> EraseMessages:
+        self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int], leader_epoch: int
+    ) -> EraseMessagesOperation:
         """Build the erasure operation.
 
         The metadata lists recent erasures. If that list would grow too long, the operation also carries the
@@ -182,12 +181,12 @@ class EraseHandler:
         if model.erasures.offsets and len(model.erasures.offsets) + len(offsets) > KEPT:
             states = await self._states(stream, model, (), 0)
         confirmed = min((each.confirmed for each in states.values()), default=0)
-        return EraseMessages(
+        return EraseMessagesOperation(
             stream.name, stream.stream_id, model.id, tuple(offsets), leader_epoch, confirmed, tuple(states)
         )
 
     async def _states(
-        self, stream: Stream, model: PartitionModel, offsets: Sequence[int], wait: float
+        self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int], wait: float
     ) -> dict[str, internal_pb2.ErasureAnswer]:
         """Ask all replicas for their progress. Each waits up to `wait` seconds for its erasure to finish."""
         question = self._encode_request(stream, model, offsets, wait)
@@ -207,7 +206,7 @@ class EraseHandler:
         return found
 
     def _encode_request(
-        self, stream: Stream, model: PartitionModel, offsets: Sequence[int], wait: float
+        self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int], wait: float
     ) -> bytes:
         return internal_pb2.ErasureQuestion(
             stream_id=stream.stream_id.bytes,
@@ -225,7 +224,7 @@ class EraseHandler:
         await self._controller.consensus.wait_applied(question.applied)
         return question
 
-    def _replica(self, question: internal_pb2.ErasureQuestion) -> Partition | None:
+    def _replica(self, question: internal_pb2.ErasureQuestion) -> PartitionReplica | None:
         return self._streams.replica((decode_stream_id(question.stream_id), question.partition))
 
     async def answer_plan(self, payload: bytes) -> bytes:

@@ -18,21 +18,20 @@ from collections.abc import Mapping
 
 import trio
 
-from liftbridge.broker.api.server_health import HealthCollector
+from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.api.stream_admin import resume
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.core.metadata.pausing import named_partition
 from liftbridge.log import CorruptBatchError, Log, LogError
-from liftbridge.log.layout import FormatError, parse_batch_header
+from liftbridge.log.layout import LogFormatError, parse_batch_header
 from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 from liftbridge.util.quantities import INT64_MAX
 from liftbridge.util.words import ADDED_HEADERS
 
@@ -44,7 +43,7 @@ _Response = cluster_pb2.ExplainMessageResponse
 class ExplainHandler:
     """The handler of `ExplainMessage`, and of the related requests from other servers."""
 
-    def __init__(self, services: ServiceRegistry, health: HealthCollector) -> None:
+    def __init__(self, services: ServiceRegistry, health: ClusterHealthCollector) -> None:
         self._controller = services[MetadataService].controller
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
@@ -64,17 +63,19 @@ class ExplainHandler:
         response = _merge_responses(model, answers, request.offset)
         if response.state == "behind":
             raise MetadataError(
-                MetadataCode.NOT_FOUND,
+                MetadataErrorCode.NOT_FOUND,
                 f"partition {model.id} of stream {stream.name!r} has no offset {request.offset} yet; its "
                 f"next message gets offset {answers[model.leader].replicas[0].next}",
             )
         return response
 
-    def _resolve(self, request: cluster_pb2.ExplainMessageRequest) -> tuple[Stream, PartitionModel]:
+    def _resolve(self, request: cluster_pb2.ExplainMessageRequest) -> tuple[StreamRecord, PartitionRecord]:
         stream = self._controller.state.stream(request.stream)
         return stream, named_partition(stream, request.partition if request.HasField("partition") else None)
 
-    async def _ask_replicas(self, stream: Stream, model: PartitionModel, offset: int) -> dict[str, _Response]:
+    async def _ask_replicas(
+        self, stream: StreamRecord, model: PartitionRecord, offset: int
+    ) -> dict[str, _Response]:
         question = internal_pb2.ExplainQuestion(
             stream_id=stream.stream_id.bytes, partition=model.id, offset=offset
         ).SerializeToString()
@@ -102,7 +103,7 @@ def _unknown(reason: str) -> _Response:
     return _Response(state="unknown", replicas=[cluster_pb2.MessageCopy(state="unknown", reason=reason)])
 
 
-async def _describe_local(partition: Partition, offset: int) -> _Response:
+async def _describe_local(partition: PartitionReplica, offset: int) -> _Response:
     """Describe the message at an offset from the local replica alone."""
     data = partition.data
     if not data.is_open or partition.reason:
@@ -111,7 +112,7 @@ async def _describe_local(partition: Partition, offset: int) -> _Response:
     log = data.log
     try:
         found = await trio.to_thread.run_sync(_read, log, offset)
-    except (OSError, LogError, FormatError) as error:
+    except (OSError, LogError, LogFormatError) as error:
         return _unknown(f"its log cannot be read: {error}")
     (copy,) = found.replicas
     copy.next = log.next_offset
@@ -128,7 +129,7 @@ async def _describe_local(partition: Partition, offset: int) -> _Response:
 
 
 def _read(log: Log, offset: int) -> _Response:
-    """Describe what a log holds at an offset. Blocks. Raises OSError, LogError and FormatError."""
+    """Describe what a log holds at an offset. Blocks. Raises OSError, LogError and LogFormatError."""
     found = _Response()
     copy = found.replicas.add()
     if offset >= log.next_offset:
@@ -169,7 +170,7 @@ def _read(log: Log, offset: int) -> _Response:
     return found
 
 
-def _merge_responses(model: PartitionModel, answers: Mapping[str, _Response], offset: int) -> _Response:
+def _merge_responses(model: PartitionRecord, answers: Mapping[str, _Response], offset: int) -> _Response:
     """Merge the responses of all replicas into the history of one message."""
 
     def rank(broker: str) -> tuple[bool, bool, bool]:

@@ -13,17 +13,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 
-from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsets
-from liftbridge.broker.internal_streams.cursor_listing import CursorListing, StreamPartition
+from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsetLookup
+from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister, StreamPartition
 from liftbridge.broker.internal_streams.cursors import NO_POSITION, CursorStore
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.groups import Group, check_ids
+from liftbridge.core.metadata.groups import ConsumerGroupRecord, check_ids
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 from liftbridge.util.words import FROM_OLDEST, GROUP_CURSORS
 
 
@@ -31,7 +31,11 @@ class GroupAdmin:
     """The handler of `DescribeGroups`, `ResetGroup` and `DeleteGroup`. Any server can serve these calls."""
 
     def __init__(
-        self, controller: Controller, cursors: CursorStore, listing: CursorListing, offsets: PartitionOffsets
+        self,
+        controller: MetadataController,
+        cursors: CursorStore,
+        listing: ClusterCursorLister,
+        offsets: PartitionOffsetLookup,
     ) -> None:
         self._controller = controller
         self._state = controller.state
@@ -71,7 +75,7 @@ class GroupAdmin:
                 entry.positions.append(describe_position(where, position, bounds.get(where), lag))
         return response
 
-    def _subscribed_partitions(self, group: Group) -> Iterable[StreamPartition]:
+    def _subscribed_partitions(self, group: ConsumerGroupRecord) -> Iterable[StreamPartition]:
         """Yield all partitions of the streams that the members of a group subscribe to."""
         for name in {name for member in group.members.values() for name in member.share}:
             stream = self._state.streams.get(name)
@@ -95,7 +99,7 @@ class GroupAdmin:
             if where not in bounds and not request.earliest:
                 stream, partition = where
                 raise MetadataError(
-                    MetadataCode.FAILED_PRECONDITION,
+                    MetadataErrorCode.FAILED_PRECONDITION,
                     f"the offsets of partition {partition} of stream {shown(stream)} are not known, so "
                     "nothing was changed; see `liftbridge stream info`",
                 )
@@ -139,14 +143,14 @@ class GroupAdmin:
             f"group {shown(name)} is active, with {len(group.members)} members: {members}. Stop them first, "
             "or wait until they expire (groups.consumer.timeout)"
         )
-        raise MetadataError(MetadataCode.FAILED_PRECONDITION, f"{text}; {also}" if also else text)
+        raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, f"{text}; {also}" if also else text)
 
     async def _stored(self, group: str) -> dict[StreamPartition, int]:
         """Return all positions of a group. Raises FAILED_PRECONDITION if some may be missing."""
         stored = await self._listing.of_groups([group])
         if stored.problems:
             text = f"the positions of group {shown(group)} are not known: {stored.problems[0]}"
-            raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+            raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
         return stored.by_group.get(group, {})
 
     async def _positions(self, group: str) -> dict[StreamPartition, int]:
@@ -165,7 +169,7 @@ class GroupAdmin:
                 raise invalid("name the stream of these partitions")
             if not before:
                 raise MetadataError(
-                    MetadataCode.NOT_FOUND,
+                    MetadataErrorCode.NOT_FOUND,
                     f"group {shown(request.group)} has no positions; name a stream to give it some",
                 )
             return sorted(with_unread(self._state, before))
@@ -187,7 +191,7 @@ class GroupAdmin:
         return max(bounds.first, min(wanted, bounds.next))
 
 
-def describe_members(entry: cluster_pb2.GroupDescription, group: Group, only: str = "") -> None:
+def describe_members(entry: cluster_pb2.GroupDescription, group: ConsumerGroupRecord, only: str = "") -> None:
     """Add a group's members to its description. `only` restricts members and assignments to one stream."""
     entry.coordinator, entry.epoch = group.coordinator, group.epoch
     for member in group.members.values():

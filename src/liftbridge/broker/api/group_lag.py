@@ -22,11 +22,11 @@ from dataclasses import dataclass
 import trio
 
 from liftbridge.broker.api.group_admin import with_unread
-from liftbridge.broker.api.partition_offsets import PartitionOffsets
-from liftbridge.broker.internal_streams.cursor_listing import CursorListing, StreamPartition
+from liftbridge.broker.api.partition_offsets import PartitionOffsetLookup
+from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister, StreamPartition
 from liftbridge.broker.internal_streams.cursors import partition_of_cursor
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.model import Partition
+from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.util.words import FROM_OLDEST, GROUP_CURSORS
@@ -50,7 +50,7 @@ class GroupLagMonitor:
     """The task that refreshes `current`: the lag of the groups whose cursors this server stores."""
 
     def __init__(
-        self, broker: str, state: ClusterState, listing: CursorListing, offsets: PartitionOffsets
+        self, broker: str, state: ClusterState, listing: ClusterCursorLister, offsets: PartitionOffsetLookup
     ) -> None:
         self.current: tuple[GroupLag, ...] = ()
         self._broker = broker
@@ -99,7 +99,7 @@ class GroupLagMonitor:
                 found[group].update(places)
         return found
 
-    async def _positions(self, partition: Partition) -> Mapping[str, Mapping[StreamPartition, int]]:
+    async def _positions(self, partition: PartitionRecord) -> Mapping[str, Mapping[StreamPartition, int]]:
         known = self._known.get(_key(partition))
         if partition.paused and known is not None:
             return known
@@ -110,6 +110,6 @@ class GroupLagMonitor:
         return found.by_group
 
 
-def _key(partition: Partition) -> tuple[int, int]:
+def _key(partition: PartitionRecord) -> tuple[int, int]:
     """Return a key that changes whenever the partition gets a new leader."""
     return partition.id, partition.leader_epoch

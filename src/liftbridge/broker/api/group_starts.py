@@ -27,13 +27,13 @@ from collections.abc import Iterable
 
 import trio
 
-from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsets
-from liftbridge.broker.internal_streams.cursor_listing import CursorListing, StreamPartition
+from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsetLookup
+from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister, StreamPartition
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.groups import Group
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.groups import ConsumerGroupRecord
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.net.rpc import RpcFailedError
@@ -54,8 +54,8 @@ class GroupStartWriter:
         state: ClusterState,
         cursors: CursorStore,
         missing_cursors: CursorInitializer,
-        listing: CursorListing,
-        offsets: PartitionOffsets,
+        listing: ClusterCursorLister,
+        offsets: PartitionOffsetLookup,
     ) -> None:
         self._state = state
         self._cursors = cursors
@@ -86,16 +86,16 @@ class GroupStartWriter:
 
     def note(self, index: int, operation: Operation, outcome: Outcome) -> None:
         """Forget a group whose last member has left. The controller calls this for each applied operation."""
-        if isinstance(outcome, Group) and not outcome.members:
+        if isinstance(outcome, ConsumerGroupRecord) and not outcome.members:
             self._begun.pop(outcome.group_id, None)
 
-    def _incomplete_streams(self, group: str, names: Iterable[str]) -> list[Stream]:
+    def _incomplete_streams(self, group: str, names: Iterable[str]) -> list[StreamRecord]:
         """Return the streams in which the group may still lack start positions."""
         begun = self._begun.get(group, {})
         found = [stream for name in names if (stream := self._state.streams.get(name)) is not None]
         return [each for each in found if begun.get(each.name) != (each.stream_id, len(each.partitions))]
 
-    async def _store(self, group: str, streams: list[Stream], start: api_pb2.GroupStart) -> None:
+    async def _store(self, group: str, streams: list[StreamRecord], start: api_pb2.GroupStart) -> None:
         stored = await self._listing.of_groups([group])
         counts, problems = await self._listing.of_cursor(BEGUN_CURSORS + group)
         if problems := [*stored.problems, *problems]:
@@ -130,7 +130,7 @@ class GroupStartWriter:
             if all((stream.name, each.id) in positions.keys() | starts.keys() for each in stream.partitions):
                 await self._note_begun(group, stream, counts.get((stream.name, 0), 0))
 
-    async def _note_begun(self, group: str, stream: Stream, count: int) -> None:
+    async def _note_begun(self, group: str, stream: StreamRecord, count: int) -> None:
         """Record that all partitions of a stream have a position, of which `count` had one before."""
         if count < len(stream.partitions):
             await self._cursors.put(stream.name, 0, BEGUN_CURSORS + group, len(stream.partitions))

@@ -23,14 +23,13 @@ from urllib.parse import urlsplit
 import trio
 
 from liftbridge.broker.connections.own_addresses import Address, AdvertisedAddresses
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.features import NUMBERS_LEVEL
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.net.rpc import MessageFrames
+from liftbridge.net.rpc import EncodedGrpcMessages
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 
@@ -50,7 +49,7 @@ _KEY_TAG = b"\x08"
 _LOCALHOST = frozenset({"localhost", "127.0.0.1", "::1"})
 ANY_SERVER = "*"
 INSIDE = -1
-"""The network number of clients that use the ordinary addresses (see `ExternalAddresses`)."""
+"""The network number of clients that use the ordinary addresses (see `ExternalAddressTable`)."""
 
 
 class MetadataResponseBuilder:
@@ -64,14 +63,16 @@ class MetadataResponseBuilder:
         self._own = own
         self._state = state
         self._streams = streams
-        self._known: dict[str, _EncodedStream] = {}
+        self._known: dict[str, _StreamMetadataCache] = {}
         self._encoding = trio.Lock()
-        self._external = ExternalAddresses(own.external)
+        self._external = ExternalAddressTable(own.external)
         # Keyed by this server's advertised address and the client's network, which together determine the
         # addresses in a response.
-        self._everything: dict[tuple[Address, int], CoalescedCall[MessageFrames]] = {}
+        self._everything: dict[tuple[Address, int], CoalescedCall[EncodedGrpcMessages]] = {}
 
-    async def of_cluster(self, request: api_pb2.FetchMetadataRequest, authority: str = "") -> MessageFrames:
+    async def of_cluster(
+        self, request: api_pb2.FetchMetadataRequest, authority: str = ""
+    ) -> EncodedGrpcMessages:
         """Describe all brokers, the requested streams (all if none is named), and the requested groups.
 
         `authority` is the address that the client has dialled. Returns the response with its length prefix.
@@ -108,7 +109,7 @@ class MetadataResponseBuilder:
         given = self._addresses(self._address_for(dialled), self._external.place_of(dialled))
         return {server for server, (host, port) in given.items() if (host.lower(), port) == dialled}
 
-    async def _describe_everything(self, own: Address, network: int) -> MessageFrames:
+    async def _describe_everything(self, own: Address, network: int) -> EncodedGrpcMessages:
         return _framed(
             [self._describe_brokers(own, network), *await self._describe_streams(list(self._state.streams))]
         )
@@ -145,7 +146,8 @@ class MetadataResponseBuilder:
         return response.SerializeToString()
 
     def _addresses(self, own: Address, network: int) -> dict[str, Address]:
-        """Return the addresses of all brokers for a client in the given network (see `ExternalAddresses`)."""
+        """Return the addresses of all brokers for a client in the given network (see
+        `ExternalAddressTable`)."""
         ordinary = {
             broker.id: (host, int(port))
             for broker in self._state.brokers.values()
@@ -167,7 +169,7 @@ class MetadataResponseBuilder:
                     continue
                 known = self._known.get(name)
                 if known is None or not known.describes(stream):
-                    known = self._known[name] = _EncodedStream(stream)
+                    known = self._known[name] = _StreamMetadataCache(stream)
                 for model in stream.partitions:
                     self.encoded += known.update(model, self._streams.partition(name, model.id))
                     checked += 1
@@ -181,7 +183,7 @@ class MetadataResponseBuilder:
         return entries
 
 
-class _EncodedStream:
+class _StreamMetadataCache:
     """The cached protobuf encoding of one stream's metadata."""
 
     __slots__ = (
@@ -195,7 +197,7 @@ class _EncodedStream:
         "_stream_id",
     )
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: StreamRecord) -> None:
         self._stream_id = stream.stream_id
         self._more_subjects = stream.more_subjects
         self._head = api_pb2.StreamMetadata(
@@ -213,16 +215,16 @@ class _EncodedStream:
         # Indexed by partition id: the values that were last encoded, the encoding of the fields that come
         # from the cluster metadata, and the complete encoded entry.
         self._seen: list[object] = []
-        self._models: list[tuple[PartitionModel, bytes]] = []
+        self._models: list[tuple[PartitionRecord, bytes]] = []
         self._partitions: list[bytes] = []
         self._entry: bytes | None = None
 
-    def describes(self, stream: Stream) -> bool:
+    def describes(self, stream: StreamRecord) -> bool:
         """Return whether the cache is still valid for a stream, apart from changes in its partitions."""
         same = self._stream_id == stream.stream_id and self._more_subjects == stream.more_subjects
         return same and self._mirror is stream.mirror
 
-    def update(self, model: PartitionModel, partition: Partition | None) -> bool:
+    def update(self, model: PartitionRecord, partition: PartitionReplica | None) -> bool:
         """Re-encode a partition if it has changed, and return whether it had. Call in id order."""
         if partition is None:
             seen: tuple[object, ...] = (model,)
@@ -264,9 +266,9 @@ class _EncodedStream:
         return self._entry
 
 
-def _framed(parts: Sequence[bytes | memoryview]) -> MessageFrames:
+def _framed(parts: Sequence[bytes | memoryview]) -> EncodedGrpcMessages:
     """Join the parts of a response into one length-prefixed gRPC message."""
-    return MessageFrames(b"".join([message_prefix(sum(map(len, parts))), *parts]))
+    return EncodedGrpcMessages(b"".join([message_prefix(sum(map(len, parts))), *parts]))
 
 
 def _field(number: int, data: bytes) -> bytes:
@@ -285,26 +287,26 @@ def _varint(value: int) -> bytes:
     return bytes(encoded)
 
 
-def _encode_model(model: PartitionModel) -> bytes:
+def _encode_model(model: PartitionRecord) -> bytes:
     entry = api_pb2.PartitionMetadata()
     _describe_model(entry, model)
     return entry.SerializeToString()
 
 
-def describe_partition(entry: api_pb2.PartitionMetadata, partition: Partition) -> None:
+def describe_partition(entry: api_pb2.PartitionMetadata, partition: PartitionReplica) -> None:
     """Describe a partition with a replica on this server."""
     _describe_log(entry, partition)
     _describe_model(entry, partition.model)
 
 
-def _describe_log(entry: api_pb2.PartitionMetadata, partition: Partition) -> None:
+def _describe_log(entry: api_pb2.PartitionMetadata, partition: PartitionReplica) -> None:
     entry.highWatermark = partition.data.high_watermark
     entry.newestOffset = partition.data.newest_offset
     entry.messagesReceivedTimestamps.firstTimestamp = partition.data.received.first
     entry.messagesReceivedTimestamps.latestTimestamp = partition.data.received.latest
 
 
-def _describe_model(entry: api_pb2.PartitionMetadata, model: PartitionModel) -> None:
+def _describe_model(entry: api_pb2.PartitionMetadata, model: PartitionRecord) -> None:
     entry.id = model.id
     entry.leader = model.leader
     entry.replicas.extend(model.replicas)
@@ -322,7 +324,7 @@ def _describe_model(entry: api_pb2.PartitionMetadata, model: PartitionModel) -> 
     entry.readonlyTimestamps.latestTimestamp = model.readonly_times.latest_ns
 
 
-class ExternalAddresses:
+class ExternalAddressTable:
     """The addresses in the setting `external.addresses`, by server and client network.
 
     Clients outside the servers' network connect through a load balancer, a port mapping or one forwarded port

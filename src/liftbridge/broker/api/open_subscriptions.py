@@ -15,8 +15,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 
-from liftbridge.broker.authz.authorizer import Authorizer, identity_of
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.authz.authorizer import RpcAuthorizer, identity_of
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.subscriptions import SubscriptionRange
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.operation_format import decode_message
@@ -33,7 +33,7 @@ _AGENT_CHARACTERS = 100
 class _OpenSubscription:
     """One subscription that is currently delivering messages."""
 
-    partition: Partition
+    partition: PartitionReplica
     wanted: SubscriptionRange
     consumer: api_pb2.Consumer
     context: CallContext
@@ -55,10 +55,10 @@ class _OpenSubscription:
         return max(0, last + 1 - max(self.following, data.start_offset))
 
 
-class OpenSubscriptions:
+class SubscriptionRegistry:
     """The registry of the subscriptions that are open on this server."""
 
-    def __init__(self, broker: str, authorizer: Authorizer | None) -> None:
+    def __init__(self, broker: str, authorizer: RpcAuthorizer | None) -> None:
         self._broker = broker
         self._client_of = identity_of if authorizer is None else authorizer.client_of
         self._by_stream: dict[str, set[_OpenSubscription]] = {}
@@ -66,7 +66,7 @@ class OpenSubscriptions:
     @asynccontextmanager
     async def listed(
         self,
-        partition: Partition,
+        partition: PartitionReplica,
         wanted: SubscriptionRange,
         consumer: api_pb2.Consumer,
         context: CallContext,

@@ -19,10 +19,10 @@ from dataclasses import dataclass
 import trio
 
 from liftbridge.broker.internal_streams.cursor_listing import Ask, StreamPartition
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import NoResponseError
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
-from liftbridge.broker.partitions.pausing import PartitionLimitError, PauseManager
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.pausing import PartitionLimitError, PartitionPauseManager
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
@@ -30,7 +30,7 @@ from liftbridge.core.metadata.validation import shown
 from liftbridge.log import Log, LogError
 from liftbridge.log.counting import count_messages
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 FIND_TIME = "partitions.find-time"
 COUNT = "partitions.count"
@@ -59,7 +59,7 @@ class OffsetRange:
         return max(0, self.next - max(self.first, position + 1))
 
 
-class PartitionOffsets:
+class PartitionOffsetLookup:
     """Cluster-wide queries for offset ranges, message counts and offsets by time.
 
     `describe` returns the offsets of partitions from their leaders. `ask` sends a request to any server,
@@ -68,9 +68,9 @@ class PartitionOffsets:
 
     def __init__(
         self,
-        controller: Controller,
+        controller: MetadataController,
         streams: ReplicaManager,
-        pausing: PauseManager,
+        pausing: PartitionPauseManager,
         describe: Describe,
         ask: Ask,
     ) -> None:
@@ -194,7 +194,7 @@ class PartitionOffsets:
         try:
             await self._pausing.resumed(name, number)
         except PartitionLimitError as error:
-            raise MetadataError(MetadataCode.INTERNAL, str(error)) from error
+            raise MetadataError(MetadataErrorCode.INTERNAL, str(error)) from error
         stream = self._state.stream(name)
         leader = stream.partitions[number].leader
         query = internal_pb2.OffsetQuery(stream_id=stream.stream_id.bytes, partition=number, time=time)
@@ -205,10 +205,10 @@ class PartitionOffsets:
                 f"{leader}, which leads partition {number} of stream {shown(name)}, cannot search by "
                 "time: it cannot be reached, or its version is too old; give an offset instead"
             )
-            raise MetadataError(MetadataCode.FAILED_PRECONDITION, text) from error
+            raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text) from error
         answer = internal_pb2.OffsetAnswer.FromString(raw)
         if answer.refusal:
-            raise MetadataError(MetadataCode.INTERNAL, answer.refusal)
+            raise MetadataError(MetadataErrorCode.INTERNAL, answer.refusal)
         return answer.offset
 
     async def answer_find_time(self, payload: bytes) -> bytes:
@@ -228,7 +228,7 @@ class PartitionOffsets:
         return internal_pb2.OffsetAnswer(offset=offset)
 
 
-def _range(partition: Partition, position: int) -> tuple[Log, int, int] | None:
+def _range(partition: PartitionReplica, position: int) -> tuple[Log, int, int] | None:
     """Return the log and the committed offset range after a position, or None if not the leader."""
     if partition.state is not ReplicaState.LEADING or not partition.data.is_open:
         return None

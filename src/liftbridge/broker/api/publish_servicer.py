@@ -2,7 +2,7 @@
 
 All three pass their requests to the publish pipeline (native/wire/publish.pxi), which validates, sends and
 answers them. This normally happens inline while the socket is read, without waking a task. If a request has
-to wait for something (a `PublishObstacle`), the pipeline stops before it; the call's task then waits here
+to wait for something (a `PublishWaitReason`), the pipeline stops before it; the call's task then waits here
 and feeds the request again.
 
 Invariant: the task of a call and the reader of its socket never publish at the same time.
@@ -33,14 +33,20 @@ from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.validation import belongs_to_servers, check_publish_subject, shown
-from liftbridge.native._wire import MAX_ANSWERS, MAX_OUTSTANDING, CollectingSink, PublishCall, PublishObstacle
+from liftbridge.native._wire import (
+    MAX_ANSWERS,
+    MAX_OUTSTANDING,
+    MessageCollectingSink,
+    PublishCall,
+    PublishWaitReason,
+)
 from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.rpc import (
     CallContext,
-    InlineCall,
-    MessageFrames,
-    Request,
+    EncodedGrpcMessages,
+    InlineUnaryCall,
     RpcFailedError,
+    RpcRequest,
     StatusCode,
     inline,
     raw_requests,
@@ -117,7 +123,7 @@ class _AckInboxSubscriber:
     """A NATS subscriber that passes acks from a client-chosen inbox to the client's publish call."""
 
     def __init__(self, call: PublishCall[Any]) -> None:
-        self.sink = CollectingSink(self)
+        self.sink = MessageCollectingSink(self)
         self._call = call
 
     def on_messages(self) -> None:
@@ -162,7 +168,7 @@ class PublishServicer(api_grpc.APIServicer):
         self,
         call: PublishCall[_PublishCallSignals],
         frames: memoryview,
-        wait: Callable[[PublishObstacle], Awaitable[str | None]],
+        wait: Callable[[PublishWaitReason], Awaitable[str | None]],
     ) -> None:
         """Publish a batch of requests.
 
@@ -178,16 +184,16 @@ class PublishServicer(api_grpc.APIServicer):
             finally:
                 call.owner.answers.set()  # send the error responses of refused requests
             failure = None
-            if call.obstacle is PublishObstacle.NO_OBSTACLE:
+            if call.obstacle is PublishWaitReason.NO_OBSTACLE:
                 continue
             with self._until_stop():
                 await trio.lowlevel.checkpoint()
-                if call.obstacle is PublishObstacle.PAYLOAD_LIMIT:
+                if call.obstacle is PublishWaitReason.PAYLOAD_LIMIT:
                     await self._publisher.connection.check_max_payload()
                     call.limit_checked = True
                 else:
                     failure = await wait(call.obstacle)
-            if call.meter is not None and call.obstacle is PublishObstacle.QUOTA_EXCEEDED:
+            if call.meter is not None and call.obstacle is PublishWaitReason.QUOTA_EXCEEDED:
                 call.meter.note_paid()
         call.limit_checked = False
 
@@ -215,7 +221,7 @@ class PublishServicer(api_grpc.APIServicer):
 
     # -- unary calls -----------------------------------------------------------------------------------
 
-    def _begin_publish(self, request: bytes, rpc: InlineCall) -> bool:
+    def _begin_publish(self, request: bytes, rpc: InlineUnaryCall) -> bool:
         """Serve a `Publish` inline if it needs to wait only for its ack. Returns False if it needs a task."""
         owner = _InlinePublishCallback()
         call = self._open_inline(owner, rpc)
@@ -234,7 +240,7 @@ class PublishServicer(api_grpc.APIServicer):
             owner.answered()
         return True
 
-    def _open_inline(self, owner: Owner, rpc: InlineCall) -> PublishCall[Owner] | None:
+    def _open_inline(self, owner: Owner, rpc: InlineUnaryCall) -> PublishCall[Owner] | None:
         """Open a pipeline call, or return None if the client must be authenticated first."""
         authorizer, version = self._authorizer, self._publisher.routes.version
         if authorizer is None and self._quotas.publishing is None:
@@ -259,7 +265,7 @@ class PublishServicer(api_grpc.APIServicer):
         call.inherit(caller.template)
         return call
 
-    def _end_publish(self, request: bytes, rpc: InlineCall, call: PublishCall[Any]) -> None:
+    def _end_publish(self, request: bytes, rpc: InlineUnaryCall, call: PublishCall[Any]) -> None:
         answer = call.take_answers()
         if call.failed:
             self._inline_callers.pop(rpc.connection, None)  # each denial has to reach the audit log
@@ -269,13 +275,15 @@ class PublishServicer(api_grpc.APIServicer):
             rpc.respond(answer or NO_ACK)
 
     @inline(_begin_publish)
-    async def Publish(self, input_message: api_pb2.PublishRequest, request: Request) -> MessageFrames:
+    async def Publish(
+        self, input_message: api_pb2.PublishRequest, request: RpcRequest
+    ) -> EncodedGrpcMessages:
         call = self._open(_PublishCallSignals(), request.context, unary=True)
         return await self._publish_one(call, input_message, request)
 
     async def PublishToSubject(
-        self, input_message: api_pb2.PublishToSubjectRequest, request: Request
-    ) -> MessageFrames:
+        self, input_message: api_pb2.PublishToSubjectRequest, request: RpcRequest
+    ) -> EncodedGrpcMessages:
         subject = input_message.subject
         try:
             check_publish_subject(subject.encode())
@@ -305,9 +313,9 @@ class PublishServicer(api_grpc.APIServicer):
         self,
         call: PublishCall[_PublishCallSignals],
         message: api_pb2.PublishRequest,
-        request: Request,
+        request: RpcRequest,
         subject: str = "",
-    ) -> MessageFrames:
+    ) -> EncodedGrpcMessages:
         """Publish the message of a unary call, to `subject` if one is given, and close `call`.
 
         Waits for the ack if the message requests one and the client has set a deadline.
@@ -332,7 +340,7 @@ class PublishServicer(api_grpc.APIServicer):
                 await wakeups.answers.wait()
         if call.failed:
             raise self._failure(call.take_answers(), message.stream)
-        return MessageFrames(call.take_answers() or NO_ACK)
+        return EncodedGrpcMessages(call.take_answers() or NO_ACK)
 
     async def _wait_unary(
         self,
@@ -340,14 +348,14 @@ class PublishServicer(api_grpc.APIServicer):
         message: api_pb2.PublishRequest,
         context: CallContext,
         cleanup: ExitStack,
-        obstacle: PublishObstacle,
+        obstacle: PublishWaitReason,
     ) -> None:
-        if obstacle is PublishObstacle.PARTITION_NOT_READY:
+        if obstacle is PublishWaitReason.PARTITION_NOT_READY:
             try:
                 await self._pausing.ready(*call.blocked[:2])
             except PartitionLimitError as error:
                 raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, str(error)) from error
-        elif obstacle is PublishObstacle.QUOTA_EXCEEDED:
+        elif obstacle is PublishWaitReason.QUOTA_EXCEEDED:
             assert self._quotas.publishing is not None and call.meter is not None
             await self._quotas.publishing.take(context, call.meter.due, message.ByteSize())
         else:
@@ -385,7 +393,9 @@ class PublishServicer(api_grpc.APIServicer):
     # -- PublishAsync ----------------------------------------------------------------------------------
 
     @raw_requests
-    async def PublishAsync(self, input_messages: AsyncIterator[MessageFrames], request: Request) -> None:
+    async def PublishAsync(
+        self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest
+    ) -> None:
         wakeups = _PublishCallSignals()
         call = self._open(wakeups, request.context, unary=False)
         closing = trio.Event()
@@ -417,8 +427,8 @@ class PublishServicer(api_grpc.APIServicer):
         self,
         call: PublishCall[_PublishCallSignals],
         wakeups: _PublishCallSignals,
-        batches: AsyncIterator[MessageFrames],
-        request: Request,
+        batches: AsyncIterator[EncodedGrpcMessages],
+        request: RpcRequest,
     ) -> bool:
         """Publish requests until the client has sent its last one or the server shuts down.
 
@@ -449,10 +459,10 @@ class PublishServicer(api_grpc.APIServicer):
         return complete
 
     async def _wait_async(
-        self, call: PublishCall[Any], pace: PublishThrottle, obstacle: PublishObstacle
+        self, call: PublishCall[Any], pace: PublishThrottle, obstacle: PublishWaitReason
     ) -> str | None:
         stream, partition_id, correlation_id = call.blocked
-        if obstacle is PublishObstacle.QUOTA_EXCEEDED:
+        if obstacle is PublishWaitReason.QUOTA_EXCEEDED:
             assert call.meter is not None
             await pace.take(call.meter.due, correlation_id)
             return None
@@ -478,12 +488,12 @@ async def _wait_until(
 
 
 async def _send_answers(
-    call: PublishCall[Any], wakeups: _PublishCallSignals, request: Request, closing: trio.Event
+    call: PublishCall[Any], wakeups: _PublishCallSignals, request: RpcRequest, closing: trio.Event
 ) -> None:
     """Send responses as they become available, until the call is closing and none are left."""
     while True:
         if answers := call.take_answers():
-            await request.send(MessageFrames(answers))
+            await request.send(EncodedGrpcMessages(answers))
             wakeups.progress.set()
         elif closing.is_set():
             return

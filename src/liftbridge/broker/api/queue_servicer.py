@@ -15,15 +15,22 @@ from functools import partial
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.authz import Authorizer
-from liftbridge.broker.forwarding.forwarder import Forwarder, forwarded
+from liftbridge.broker.authz import RpcAuthorizer
+from liftbridge.broker.forwarding.forwarder import RpcForwarder, forwarded
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.queues.calls import WorkResponseSender
 from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.queues.running import RunningQueue, now
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.core.metadata.validation import shown
-from liftbridge.net.rpc import MessageFrames, Request, RpcFailedError, StatusCode, raw_requests, rpc_error
+from liftbridge.net.rpc import (
+    EncodedGrpcMessages,
+    RpcFailedError,
+    RpcRequest,
+    StatusCode,
+    raw_requests,
+    rpc_error,
+)
 from liftbridge.proto import queue_grpc
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
@@ -46,7 +53,11 @@ class QueueServicer(queue_grpc.QueueServicer):
     """The implementation of the gRPC service `liftbridge.queue.Queue`."""
 
     def __init__(
-        self, queues: QueueManager, authorizer: Authorizer | None, quotas: QuotaService, forwarder: Forwarder
+        self,
+        queues: QueueManager,
+        authorizer: RpcAuthorizer | None,
+        quotas: QuotaService,
+        forwarder: RpcForwarder,
     ) -> None:
         self.forwarder = forwarder
         self._quotas = quotas
@@ -55,8 +66,8 @@ class QueueServicer(queue_grpc.QueueServicer):
         self._authorizer = authorizer
 
     @raw_requests
-    async def Work(self, input_messages: AsyncIterator[MessageFrames], request: Request) -> None:
-        first = MessageFrames(b"")
+    async def Work(self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest) -> None:
+        first = EncodedGrpcMessages(b"")
         with trio.move_on_after(FIRST_REQUEST_TIMEOUT):
             first = await anext(input_messages, first)
         requests = _decode(first.data)
@@ -74,7 +85,7 @@ class QueueServicer(queue_grpc.QueueServicer):
                 on_end()
 
     async def _work(
-        self, first: list[pb.WorkRequest], later: AsyncIterator[MessageFrames], request: Request
+        self, first: list[pb.WorkRequest], later: AsyncIterator[EncodedGrpcMessages], request: RpcRequest
     ) -> None:
         asked = first[0].open
         _check_worker(asked)
@@ -106,7 +117,7 @@ class QueueServicer(queue_grpc.QueueServicer):
             queue.detach(sender)
 
     @forwarded
-    async def Extend(self, input_message: pb.ExtendRequest, request: Request) -> pb.ExtendResponse:
+    async def Extend(self, input_message: pb.ExtendRequest, request: RpcRequest) -> pb.ExtendResponse:
         _check_worker(input_message)
         stream, group = input_message.stream, input_message.group
         queue = await self._queues.get((stream, input_message.partition, group), create=False)
@@ -118,48 +129,50 @@ class QueueServicer(queue_grpc.QueueServicer):
         return pb.ExtendResponse(lost=sorted(lost))
 
     async def ListQueues(
-        self, input_message: pb.ListQueuesRequest, request: Request
+        self, input_message: pb.ListQueuesRequest, request: RpcRequest
     ) -> pb.ListQueuesResponse:
         names = await self.admin.names(input_message.stream)
         return pb.ListQueuesResponse(queues=[pb.QueueName(stream=name, group=group) for name, group in names])
 
     async def DescribeQueues(
-        self, input_message: pb.DescribeQueuesRequest, request: Request
+        self, input_message: pb.DescribeQueuesRequest, request: RpcRequest
     ) -> pb.DescribeQueuesResponse:
         return await self.admin.describe(input_message.stream, input_message.group)
 
     async def RetryDeadJobs(
-        self, input_message: pb.RetryDeadJobsRequest, request: Request
+        self, input_message: pb.RetryDeadJobsRequest, request: RpcRequest
     ) -> pb.RetryDeadJobsResponse:
         return await self.admin.retry(input_message)
 
     async def PurgeQueue(
-        self, input_message: pb.PurgeQueueRequest, request: Request
+        self, input_message: pb.PurgeQueueRequest, request: RpcRequest
     ) -> pb.PurgeQueueResponse:
         return await self.admin.purge(input_message)
 
     async def ListDeadJobs(
-        self, input_message: pb.ListDeadJobsRequest, request: Request
+        self, input_message: pb.ListDeadJobsRequest, request: RpcRequest
     ) -> pb.ListDeadJobsResponse:
         return await self.admin.dead_jobs(input_message)
 
-    async def RetryJob(self, input_message: pb.RetryJobRequest, request: Request) -> pb.RetryJobResponse:
+    async def RetryJob(self, input_message: pb.RetryJobRequest, request: RpcRequest) -> pb.RetryJobResponse:
         return await self.admin.retry_job(input_message)
 
-    async def DropJob(self, input_message: pb.DropJobRequest, request: Request) -> pb.DropJobResponse:
+    async def DropJob(self, input_message: pb.DropJobRequest, request: RpcRequest) -> pb.DropJobResponse:
         return await self.admin.drop_job(input_message)
 
     async def SetQueuePaused(
-        self, input_message: pb.SetQueuePausedRequest, request: Request
+        self, input_message: pb.SetQueuePausedRequest, request: RpcRequest
     ) -> pb.SetQueuePausedResponse:
         return await self.admin.set_paused(input_message)
 
-    async def SeekQueue(self, input_message: pb.SeekQueueRequest, request: Request) -> pb.SeekQueueResponse:
+    async def SeekQueue(
+        self, input_message: pb.SeekQueueRequest, request: RpcRequest
+    ) -> pb.SeekQueueResponse:
         return await self.admin.seek(input_message)
 
 
 async def _receive(
-    queue: RunningQueue, sender: WorkResponseSender, requests: AsyncIterator[MessageFrames]
+    queue: RunningQueue, sender: WorkResponseSender, requests: AsyncIterator[EncodedGrpcMessages]
 ) -> None:
     async for frames in requests:
         _take(queue, sender, frames.data)

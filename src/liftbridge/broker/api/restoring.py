@@ -40,7 +40,7 @@ from liftbridge.broker.config.partition_settings import complete_settings, in_ef
 from liftbridge.broker.forwarding.errors import not_leader
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.appended_copies import append_copies
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import led_elsewhere
 from liftbridge.broker.services import ServiceRegistry
@@ -52,23 +52,23 @@ from liftbridge.broker.stream_state.description import (
     subjects_of,
     with_settings,
 )
-from liftbridge.broker.stream_state.kinds import KINDS, StateStores
+from liftbridge.broker.stream_state.kinds import KINDS, StreamStateAccessor
 from liftbridge.broker.stream_state.state import import_state, read_page
 from liftbridge.core.metadata.features import FOLLOWING_LEVEL
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import (
-    Stream,
+    StreamRecord,
     is_unfinished,
     settings_of_request,
     subjects_of_request,
 )
-from liftbridge.core.metadata.operations import SetStreamReadonly
+from liftbridge.core.metadata.operations import SetStreamReadonlyOperation
 from liftbridge.core.metadata.pausing import no_such_partition
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.log import LogError
 from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 # How long the creation of a stream waits for the leaders.
@@ -83,7 +83,7 @@ _logger = logging.getLogger(__name__)
 class RestoreHandler:
     """The handler of `ExportStream` and of the restore RPCs. `describe` returns the offsets of partitions."""
 
-    def __init__(self, services: ServiceRegistry, stores: StateStores, describe: Describe) -> None:
+    def __init__(self, services: ServiceRegistry, stores: StreamStateAccessor, describe: Describe) -> None:
         self._config = services.config
         self._controller = services[MetadataService].controller
         self._upgrade = services[MetadataService].upgrade
@@ -117,7 +117,7 @@ class RestoreHandler:
                 response.cursors.add(cursor_id=item.name, partition=item.partition, offset=item.cursor)
         if page.problem and not request.partial:
             text = f"the cursors of stream {stream.name!r} cannot be read completely: {page.problem}"
-            raise MetadataError(MetadataCode.INTERNAL, text)
+            raise MetadataError(MetadataErrorCode.INTERNAL, text)
         response.problem, response.last = page.problem, page.after
         return response
 
@@ -148,7 +148,7 @@ class RestoreHandler:
         has_consumers = request.has_cursors or request.has_queues
         if has_consumers and CURSORS_STREAM not in self._controller.state.streams:
             raise MetadataError(
-                MetadataCode.FAILED_PRECONDITION,
+                MetadataErrorCode.FAILED_PRECONDITION,
                 f"stream {request.stream!r} has positions of consumers, and cursors are off in this cluster; "
                 f"{ENABLE_CURSORS_ADVICE}, or give --without-positions",
             )
@@ -163,7 +163,7 @@ class RestoreHandler:
 
     def _check(self, definition: api_pb2.CreateStreamRequest) -> None:
         if lack := self._streams.lack_of_room(definition.partitions):
-            raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, lack)
+            raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, lack)
         self._controller.check_creation(
             name=definition.name,
             subjects=subjects_of_request(definition),
@@ -213,16 +213,18 @@ class RestoreHandler:
                 return request.name, replicas
             await self._delete(stream)
         raise MetadataError(
-            MetadataCode.FAILED_PRECONDITION,
+            MetadataErrorCode.FAILED_PRECONDITION,
             f"messages arrive on subject {' or '.join(map(shown, subjects))} all the time, and would get "
             "offsets of the backup; stop their publishers for a moment",
         )
 
-    async def _close_while_empty(self, stream: Stream, *, replaceable: bool) -> bool:
+    async def _close_while_empty(self, stream: StreamRecord, *, replaceable: bool) -> bool:
         """Make a new stream read-only and return whether it is still empty. Delete it on errors."""
         try:
             if replaceable:
-                closing = SetStreamReadonly(stream.name, stream.stream_id, (), True, stream.creation_ns)
+                closing = SetStreamReadonlyOperation(
+                    stream.name, stream.stream_id, (), True, stream.creation_ns
+                )
                 await self._controller.change(lambda state: closing)
             else:
                 await self._pausing.set_readonly(stream.name, (), readonly=True)
@@ -233,14 +235,14 @@ class RestoreHandler:
             if len(ends) < len(stream.partitions) or -1 in ends:
                 name = shown(stream.name)
                 text = f"partitions of stream {name} have no leader; see `liftbridge cluster status`"
-                raise MetadataError(MetadataCode.INTERNAL, text)  # noqa: TRY301
+                raise MetadataError(MetadataErrorCode.INTERNAL, text)  # noqa: TRY301
             return not any(ends)
         except BaseException:
             with trio.CancelScope(shield=True), trio.move_on_after(LEADER_TIMEOUT):
                 await self._delete(stream)
             raise
 
-    async def _delete(self, stream: Stream) -> None:
+    async def _delete(self, stream: StreamRecord) -> None:
         found = self._controller.state.streams.get(stream.name)
         if found is not None and found.stream_id == stream.stream_id:
             await self._controller.delete_stream(stream.name)
@@ -299,7 +301,7 @@ class RestoreHandler:
         except DecodeError as error:
             raise invalid(f"the state cannot be decoded: {error}") from error
 
-    async def _leading(self, name: str, number: int) -> Partition:
+    async def _leading(self, name: str, number: int) -> PartitionReplica:
         """Return a partition that this server leads, resuming it if it was paused for being idle."""
         if name in RESERVED_NAMES:
             raise invalid(f"stream {name!r} belongs to the servers, and cannot be restored")
@@ -325,7 +327,7 @@ def stream_ids(restore_id: bytes) -> list[uuid.UUID]:
     return [uuid.uuid5(uuid.UUID(bytes=restore_id), str(attempt)) for attempt in range(CREATE_ATTEMPTS)]
 
 
-def _check_restore(stream: Stream, restore_id: bytes, created: int) -> None:
+def _check_restore(stream: StreamRecord, restore_id: bytes, created: int) -> None:
     """Raise ABORTED unless this restore created the stream.
 
     Older servers assign a random UUID, in which case the creation time identifies the stream.
@@ -349,9 +351,9 @@ def _messages_of(encoded: Iterable[bytes]) -> list[api_pb2.Message]:
     return messages
 
 
-def _not_stored(partition: Partition, error: Exception) -> RpcFailedError:
+def _not_stored(partition: PartitionReplica, error: Exception) -> RpcFailedError:
     return rpc_error(StatusCode.INTERNAL, f"{partition} cannot store messages: {error}")
 
 
-def _not_leading(partition: Partition) -> RpcFailedError:
+def _not_leading(partition: PartitionReplica) -> RpcFailedError:
     return not_leader(partition.model.leader, f"{partition} has a new leader")

@@ -24,7 +24,7 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
-from liftbridge.broker.partition_health import Problem, ProblemCause, metadata_problem
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, metadata_problem
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
@@ -42,17 +42,17 @@ MAX_LISTED = 1000
 RESPONSE_TIMEOUT = 2.0
 
 # Problems that the requesting server can derive from its own copy of the metadata.
-_OF_METADATA = (ProblemCause.NO_LEADER, ProblemCause.TOO_FEW_IN_SYNC)
+_OF_METADATA = (PartitionProblemCause.NO_LEADER, PartitionProblemCause.TOO_FEW_IN_SYNC)
 
 
-def write_problem(entry: cluster_pb2.Problem, problem: Problem) -> None:
+def write_problem(entry: cluster_pb2.Problem, problem: PartitionHealthProblem) -> None:
     entry.cause = problem.cause.value
     entry.reason, entry.advice = problem.reason, problem.advice
     entry.stores, entry.reads = problem.stores, problem.reads
     entry.since = problem.since_ns
 
 
-class HealthCollector:
+class ClusterHealthCollector:
     """The collector of problems and partition descriptions from this server and all others."""
 
     def __init__(self, services: ServiceRegistry) -> None:
@@ -102,7 +102,11 @@ class HealthCollector:
         return health
 
     def _add_problem(
-        self, entry: cluster_pb2.PartitionProblem, stream: str, partition_id: int, problem: Problem
+        self,
+        entry: cluster_pb2.PartitionProblem,
+        stream: str,
+        partition_id: int,
+        problem: PartitionHealthProblem,
     ) -> None:
         entry.stream, entry.partition = stream, partition_id
         write_problem(entry.problem, problem)

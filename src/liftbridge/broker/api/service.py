@@ -22,11 +22,11 @@ from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.group_lag import GroupLagMonitor
 from liftbridge.broker.api.group_starts import GroupStartWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder
-from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, OpenSubscriptions
-from liftbridge.broker.api.partition_offsets import COUNT, FIND_TIME, PartitionOffsets
+from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, SubscriptionRegistry
+from liftbridge.broker.api.partition_offsets import COUNT, FIND_TIME, PartitionOffsetLookup
 from liftbridge.broker.api.queue_servicer import QueueServicer
 from liftbridge.broker.api.restoring import RestoreHandler
-from liftbridge.broker.api.server_health import DESCRIBE, HEALTH, HealthCollector
+from liftbridge.broker.api.server_health import DESCRIBE, HEALTH, ClusterHealthCollector
 from liftbridge.broker.api.state_stores import ClusterStateStores
 from liftbridge.broker.api.stream_admin import PLAN_PURGE, StreamAdmin
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
@@ -35,13 +35,13 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerifier
-from liftbridge.broker.forwarding.forwarder import Forwarder
+from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
-from liftbridge.broker.internal_streams.creation import InternalPartitions, create_internal_streams
-from liftbridge.broker.internal_streams.cursor_listing import LIST, CursorListing
+from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, create_internal_streams
+from liftbridge.broker.internal_streams.cursor_listing import LIST, ClusterCursorLister
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.internal_streams.missing_cursors import STORE_MISSING, CursorInitializer
-from liftbridge.broker.internal_streams.publisher import InternalPublisher
+from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.consumer_groups import REPORT, ConsumerGroupManager
 from liftbridge.broker.partitions.service import PartitionService
@@ -49,7 +49,7 @@ from liftbridge.broker.queues.health import MAX_REPORTED, add_problem_metrics, b
 from liftbridge.broker.queues.queues import QueueManager
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.replication.service import ReplicationService
-from liftbridge.broker.services import ServerProblem, ServerStartError, Service, ServiceRegistry
+from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
 from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.rpc.reflection import AlphaReflectionServicer, ReflectionServicer
 from liftbridge.util.prometheus import MetricFamilies
@@ -59,11 +59,11 @@ HEALTH_NOTIFY_TIMEOUT = 1.0
 SHUTDOWN_GRACE_PERIOD = 1.0
 
 
-class ApiService(Service):
+class ApiService(BaseServerService):
     """The service that creates the gRPC servicers and registers the handlers of requests between servers."""
 
     _clients: ApiServicer
-    _forwarder: Forwarder | None = None
+    _forwarder: RpcForwarder | None = None
     _group_lags: GroupLagMonitor | None = None
     _queues: QueueManager | None = None
 
@@ -75,9 +75,11 @@ class ApiService(Service):
         self._groups = ConsumerGroupManager(controller, services.config.groups)
         self._stream_admin = StreamAdmin(services)
         self._erasing = EraseHandler(services)
-        self._health = HealthCollector(services)
+        self._health = ClusterHealthCollector(services)
         self._explaining = ExplainHandler(services, self._health)
-        self._subscriptions = OpenSubscriptions(controller.broker, services[AccessControlService].authorizer)
+        self._subscriptions = SubscriptionRegistry(
+            controller.broker, services[AccessControlService].authorizer
+        )
         self._callers = ForwardedIdentityVerifier()
         cluster.answers |= {
             GET_KEY: self._callers.answer_key,
@@ -98,7 +100,7 @@ class ApiService(Service):
         """
         config, metadata, partitions = self._services.config, self._metadata, self._partitions
         await metadata.join(partitions.local, self._services[StorageService])
-        publisher = InternalPublisher(partitions.publisher, config.clustering.namespace)
+        publisher = InternalStreamPublisher(partitions.publisher, config.clustering.namespace)
         try:
             await partitions.publisher.start()
             await publisher.start()
@@ -123,18 +125,18 @@ class ApiService(Service):
         assert self._forwarder is not None, "certificates are reloaded after the start"
         self._forwarder.upstreams.use_tls(ssl_context)
 
-    def _add_services(self, publisher: InternalPublisher) -> None:
+    def _add_services(self, publisher: InternalStreamPublisher) -> None:
         """Create the components that depend on the internal streams, and register the gRPC servicers."""
         config, controller, partitions = self._services.config, self._metadata.controller, self._partitions
         broker, state, streams = controller.broker, controller.state, partitions.streams
         cluster, data, ask = self._metadata.cluster, self._services.data, self._metadata.cluster.ask_broker
-        internal = InternalPartitions(state, streams, partitions.pausing.ready)
+        internal = InternalPartitionAccessor(state, streams, partitions.pausing.ready)
         cursors = CursorStore(
             state, controller.refresh, internal, publisher, config.cursors.index_max_bytes, data.path
         )
         self.tasks.start_soon(cursors.warm)
-        listing = CursorListing(broker, state, cursors, ask)
-        offsets = PartitionOffsets(
+        listing = ClusterCursorLister(broker, state, cursors, ask)
+        offsets = PartitionOffsetLookup(
             controller, streams, partitions.pausing, self._health.describe, cluster.ask_any
         )
         missing_cursors = CursorInitializer(broker, state, cursors, ask)
@@ -155,7 +157,7 @@ class ApiService(Service):
             self.tasks.start_soon(activity.run)
         authorizer = self._services[AccessControlService].authorizer
         responses = MetadataResponseBuilder(broker, self._connections.addresses, state, streams)
-        forwarder = self._forwarder = Forwarder(
+        forwarder = self._forwarder = RpcForwarder(
             self._services, self.tasks, self._callers, responses.servers_at
         )
         self._clients = ApiServicer(

@@ -8,13 +8,13 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 
 from liftbridge.broker.api.erasing import EraseHandler
-from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, CursorListing
+from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, ClusterCursorLister
 from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
-from liftbridge.broker.queues.store import QueueStore
+from liftbridge.broker.queues.store import QueueStateStore
 from liftbridge.broker.stream_state.kinds import UnreadableStateError
 from liftbridge.core.metadata.features import QUEUES_LEVEL
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
@@ -25,15 +25,15 @@ LIST_TIMEOUT = 4.0
 
 
 class ClusterStateStores:
-    """The server's implementation of the `StateStores` protocol in `broker/stream_state/kinds.py`."""
+    """The server's implementation of the `StreamStateAccessor` protocol in `broker/stream_state/kinds.py`."""
 
     def __init__(
         self,
         metadata: ClusterState,
         cursors: CursorStore,
-        listing: CursorListing,
+        listing: ClusterCursorLister,
         missing_cursors: CursorInitializer,
-        queues: QueueStore,
+        queues: QueueStateStore,
         erasing: EraseHandler,
     ) -> None:
         self.metadata = metadata
@@ -47,7 +47,7 @@ class ClusterStateStores:
         query = internal_pb2.CursorQuery(partition=partition, stream=stream, after=after, most=PAGE_SIZE)
         return await self._listing.page(query)
 
-    async def put_cursors(self, stream: Stream, cursor_id: str, offsets: Mapping[int, int]) -> None:
+    async def put_cursors(self, stream: StreamRecord, cursor_id: str, offsets: Mapping[int, int]) -> None:
         positions = {(stream.name, partition): offset for partition, offset in offsets.items()}
         if stream.mirror is None:
             await self._cursors.put_all(cursor_id, positions)

@@ -26,22 +26,26 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
 from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.partition import ReplicaState
-from liftbridge.broker.partitions.pausing import PartitionLimitError, PauseManager
+from liftbridge.broker.partitions.pausing import PartitionLimitError, PartitionPauseManager
 from liftbridge.broker.partitions.readiness import READY
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.dead_letters import extend_retention
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.model import Stream, StreamSettings
+from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_changes import edited
-from liftbridge.core.metadata.stream_operations import EditStream, Purge, PurgeStream
+from liftbridge.core.metadata.stream_operations import (
+    EditStreamOperation,
+    PartitionPurgePoint,
+    PurgeStreamOperation,
+)
 from liftbridge.core.metadata.validation import check_edit_stream, check_more_subjects, check_purge_stream
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 from liftbridge.util.quantities import INT64_MAX
 
 PLAN_PURGE = "streams.plan_purge"
@@ -55,7 +59,7 @@ APPLY_TIMEOUT = 2.0
 logger = logging.getLogger("liftbridge")
 
 
-def warn_about_overlap(streams: ReplicaManager, stream: Stream) -> list[str]:
+def warn_about_overlap(streams: ReplicaManager, stream: StreamRecord) -> list[str]:
     """Log and return a warning if a stream shares subjects with another one, and both have `nats-acks`."""
     warnings = streams.answering.overlap_warnings(stream)
     for warning in warnings:
@@ -72,7 +76,7 @@ class _PurgeLimits:
 
 
 class StreamAdmin:
-    """The handler of `EditStream` and `PurgeStream`.
+    """The handler of `EditStreamOperation` and `PurgeStreamOperation`.
 
     All methods raise MetadataError if they refuse a request, with the code INTERNAL if there
     is no controller.
@@ -97,18 +101,20 @@ class StreamAdmin:
         stored = {name: defaults[name] for name in reset if name in defaults and name not in settings.given()}
         settings, reset = replace(settings, **stored), tuple(name for name in reset if name not in stored)
 
-        def operation(state: ClusterState) -> EditStream:
+        def operation(state: ClusterState) -> EditStreamOperation:
             stream = state.stream(request.stream)
             check_edit_stream(stream, settings, reset, added, removed)
             after = edited(stream.settings, settings, reset)
             check_more_subjects(added, after, self._controller.namespace)
             guarantees = self._controller.guarantees_of(after)
-            return EditStream(stream.name, stream.stream_id, settings, reset, guarantees, added, removed)
+            return EditStreamOperation(
+                stream.name, stream.stream_id, settings, reset, guarantees, added, removed
+            )
 
         if settings.nats_plain:
             await self._subscribe_privately(operation)
         stream = await self._controller.change(operation)
-        assert isinstance(stream, Stream), stream
+        assert isinstance(stream, StreamRecord), stream
         if any(name.startswith("retention_") for name in (*settings.given(), *reset)):
             await extend_retention(self._config, self._controller, stream.name, edited=True)
         if added or removed or settings.nats_zero_suffix is not None:
@@ -121,7 +127,7 @@ class StreamAdmin:
         warnings = warn_about_overlap(self._streams, stream) if may_overlap else []
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
 
-    async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStream]) -> None:
+    async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStreamOperation]) -> None:
         """Make the leaders subscribe to their private subjects before an edit turns `nats-plain` on.
 
         Explicitly storing `nats_plain=False` makes the leaders subscribe (`partitions/plain_subjects.py`).
@@ -137,21 +143,22 @@ class StreamAdmin:
         if stream.settings.nats_plain is None:
             off = StreamSettings(nats_plain=False)
             await self._controller.propose(
-                EditStream(stream.name, stream.stream_id, off, (), stream.guarantees)
+                EditStreamOperation(stream.name, stream.stream_id, off, (), stream.guarantees)
             )
         if leaders := await self._unconfirmed_leaders(stream):
             raise MetadataError(
-                MetadataCode.FAILED_PRECONDITION,
+                MetadataErrorCode.FAILED_PRECONDITION,
                 f"stream {stream.name!r} was not changed: nats-plain needs NATS subscriptions on all its "
                 f"leaders, and no confirmation came from {', '.join(leaders)} within {LEADER_TIMEOUT:g} "
                 "seconds; check with `liftbridge cluster status` that these servers are running and can "
                 "reach NATS, then repeat the edit",
             )
 
-    async def _unconfirmed_leaders(self, stream: Stream) -> list[str]:
+    async def _unconfirmed_leaders(self, stream: StreamRecord) -> list[str]:
         """Wait until the leaders of a stream confirm their NATS subscriptions, and return those that do not.
 
-        `Readiness.wait` is not enough, because it skips unreachable leaders. Paused and leaderless
+        `ServerReadinessListener.wait` is not enough, because it skips unreachable leaders. Paused and
+        leaderless
         partitions need no confirmation: their next leader starts with the current metadata.
         """
         state, confirmed = self._controller.state, set[str]()
@@ -180,7 +187,7 @@ class StreamAdmin:
                     await trio.sleep(RETRY_DELAY)
         return sorted(unconfirmed())
 
-    async def _wait_applied(self, stream: Stream) -> None:
+    async def _wait_applied(self, stream: StreamRecord) -> None:
         with trio.move_on_after(APPLY_TIMEOUT):
             await self._readiness.wait(stream, [])
 
@@ -192,23 +199,25 @@ class StreamAdmin:
         stream = state.stream(request.stream)
         limits = _limits_of(request, chosen_partitions(stream, request.partitions))
         # Fail before sending any request if a server of the cluster is too old.
-        state.check(PurgeStream(stream.name, stream.stream_id, ()))
+        state.check(PurgeStreamOperation(stream.name, stream.stream_id, ()))
         positions = await self._plan(stream, limits)
         for position in positions:
             if position.error:
                 where = f"partition {position.partition} of stream {stream.name!r}"
                 raise MetadataError(
-                    MetadataCode.INTERNAL,
+                    MetadataErrorCode.INTERNAL,
                     f"nothing was removed: {where} cannot be searched: {position.error}",
                 )
         purges = tuple(
-            Purge(each.partition, each.before, each.leader_epoch)
+            PartitionPurgePoint(each.partition, each.before, each.leader_epoch)
             for each in positions
             if each.before > each.first
         )
         if purges and not request.dry_run:
-            changed = await self._controller.propose(PurgeStream(stream.name, stream.stream_id, purges))
-            assert isinstance(changed, Stream), changed
+            changed = await self._controller.propose(
+                PurgeStreamOperation(stream.name, stream.stream_id, purges)
+            )
+            assert isinstance(changed, StreamRecord), changed
             await self._wait_applied(changed)
         return [
             cluster_pb2.PurgedPartition(
@@ -217,7 +226,7 @@ class StreamAdmin:
             for each in positions
         ]
 
-    async def _plan(self, stream: Stream, limits: _PurgeLimits) -> Sequence[internal_pb2.PurgePosition]:
+    async def _plan(self, stream: StreamRecord, limits: _PurgeLimits) -> Sequence[internal_pb2.PurgePosition]:
         """Ask the leaders up to which offset each partition can be purged. Paused partitions are resumed."""
         found: dict[int, internal_pb2.PurgePosition] = {}
         with trio.move_on_after(LEADER_TIMEOUT):
@@ -236,7 +245,7 @@ class StreamAdmin:
         raise leader_unavailable("nothing was removed", where, leader)
 
     async def _questions(
-        self, stream: Stream, limits: _PurgeLimits, found: Mapping[int, internal_pb2.PurgePosition]
+        self, stream: StreamRecord, limits: _PurgeLimits, found: Mapping[int, internal_pb2.PurgePosition]
     ) -> dict[str, internal_pb2.PurgeQuestion]:
         """Build one request per leader for the partitions that are not in `found` yet."""
         questions: dict[str, internal_pb2.PurgeQuestion] = {}
@@ -293,19 +302,19 @@ class StreamAdmin:
         return answer.SerializeToString()
 
 
-async def resume(pausing: PauseManager, stream: str, partition: int) -> None:
+async def resume(pausing: PartitionPauseManager, stream: str, partition: int) -> None:
     """Resume a paused partition. Raises MetadataError, RESOURCE_EXHAUSTED if the server has no room."""
     try:
         await pausing.resumed(stream, partition)
     except PartitionLimitError as error:
-        raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
+        raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, str(error)) from error
 
 
 def leader_unavailable(outcome: str, partition: str, leader: str) -> MetadataError:
     """Return the error for a request that failed because a partition has no responding leader."""
     cause = f"its leader {leader} does not answer" if leader else "nobody leads it"
     text = f"{outcome}: {partition} cannot be asked, because {cause}; see `liftbridge cluster status`"
-    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
 
 
 def _limits_of(request: cluster_pb2.PurgeStreamRequest, partition_ids: Sequence[int]) -> _PurgeLimits:

@@ -10,7 +10,7 @@ import time
 import trio
 
 from liftbridge.broker.internal_streams.creation import messages_in
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.log import LogError
 from liftbridge.proto import cluster_pb2
@@ -18,7 +18,9 @@ from liftbridge.proto import cluster_pb2
 UNKNOWN = -1
 
 
-async def add_partition(entry: cluster_pb2.StreamDescription, partition: Partition, *, reads: bool) -> None:
+async def add_partition(
+    entry: cluster_pb2.StreamDescription, partition: PartitionReplica, *, reads: bool
+) -> None:
     """Add a locally led partition to the description of its stream.
 
     Unless `reads` is true, the log is not read, and the time of the oldest message is reported as unknown.

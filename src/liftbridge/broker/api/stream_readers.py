@@ -18,15 +18,15 @@ from dataclasses import dataclass, field
 import trio
 
 from liftbridge.broker.api.group_admin import describe_members, describe_position, resume_after
-from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, OpenSubscriptions
-from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsets
-from liftbridge.broker.api.server_health import HealthCollector
-from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, CursorListing, StreamPartition
+from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, SubscriptionRegistry
+from liftbridge.broker.api.partition_offsets import OffsetRange, PartitionOffsetLookup
+from liftbridge.broker.api.server_health import ClusterHealthCollector
+from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, ClusterCursorLister, StreamPartition
 from liftbridge.broker.internal_streams.cursors import NO_POSITION
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.queues.admin import QueueAdmin
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
@@ -70,11 +70,11 @@ class DescribeReadersHandler:
 
     def __init__(
         self,
-        controller: Controller,
-        listing: CursorListing,
-        offsets: PartitionOffsets,
-        subscriptions: OpenSubscriptions,
-        health: HealthCollector,
+        controller: MetadataController,
+        listing: ClusterCursorLister,
+        offsets: PartitionOffsetLookup,
+        subscriptions: SubscriptionRegistry,
+        health: ClusterHealthCollector,
         queues: QueueAdmin,
     ) -> None:
         self._controller = controller
@@ -117,7 +117,7 @@ class DescribeReadersHandler:
         self,
         response: _Response,
         request: cluster_pb2.DescribeReadersRequest,
-        stream: Stream,
+        stream: StreamRecord,
         partitions: Collection[int],
     ) -> None:
         response.MergeFrom(await self._subscriptions.describe(request))

@@ -9,12 +9,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from liftbridge.broker.config.partition_settings import PartitionSettings, in_effect
-from liftbridge.core.metadata.model import Stream, StreamSettings
+from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.stream_settings import FIELDS, SETTINGS
 
 
-def settings_in_effect(stream: Stream, settings: PartitionSettings) -> cluster_pb2.StreamSettings:
+def settings_in_effect(stream: StreamRecord, settings: PartitionSettings) -> cluster_pb2.StreamSettings:
     """Return the effective settings of a stream, given this server's settings for its partitions."""
     found = in_effect(stream, settings).given()
     return cluster_pb2.StreamSettings(

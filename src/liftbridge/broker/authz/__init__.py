@@ -11,16 +11,16 @@ docs/operations/security.md explains why the files are not evaluated by Casbin i
 """
 
 from liftbridge.broker.authz.audit import AuditLog
-from liftbridge.broker.authz.authorizer import Authorizer, identity_of
+from liftbridge.broker.authz.authorizer import RpcAuthorizer, identity_of
 from liftbridge.broker.authz.files import AuthzFileError
-from liftbridge.broker.authz.policy import Policy, load_policy
+from liftbridge.broker.authz.policy import AuthorizationPolicy, load_policy
 from liftbridge.broker.authz.token_clients import TokenAuthenticator
 
 __all__ = [
     "AuditLog",
-    "Authorizer",
+    "RpcAuthorizer",
     "AuthzFileError",
-    "Policy",
+    "AuthorizationPolicy",
     "TokenAuthenticator",
     "identity_of",
     "load_policy",

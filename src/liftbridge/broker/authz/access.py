@@ -18,13 +18,13 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.broker.authz import AuditLog, Authorizer, AuthzFileError, TokenAuthenticator
-from liftbridge.broker.config import Config, ConfigError
+from liftbridge.broker.authz import AuditLog, AuthzFileError, RpcAuthorizer, TokenAuthenticator
+from liftbridge.broker.config import ConfigError, ServerConfig
 from liftbridge.broker.config.certificates import CertificateMonitor
 from liftbridge.broker.config.tls import peer_ssl_context, server_ssl_context
-from liftbridge.broker.services import ServerProblem, Service
+from liftbridge.broker.services import BaseServerService, ServerProblem
 from liftbridge.protocol.token_file import TokenFileError
-from liftbridge.util.file_watch import FileWatch
+from liftbridge.util.file_watch import FileChangeWatcher
 from liftbridge.util.prometheus import MetricFamilies
 
 MAX_NOTICES = 20
@@ -34,7 +34,7 @@ logger = logging.getLogger("liftbridge")
 UseTls = Callable[[ssl.SSLContext], None]
 
 
-class AccessControlService(Service):
+class AccessControlService(BaseServerService):
     """The service that loads and reloads certificates, the policy and tokens.
 
     `reloaded` is called when all requested reloads have finished.
@@ -47,16 +47,16 @@ class AccessControlService(Service):
 
     server_tls: ssl.SSLContext | None = None
     peer_tls: ssl.SSLContext | None = None
-    authorizer: Authorizer | None = None
+    authorizer: RpcAuthorizer | None = None
 
-    def __init__(self, config: Config, reloaded: Callable[[], None]) -> None:
+    def __init__(self, config: ServerConfig, reloaded: Callable[[], None]) -> None:
         self._config = config
         self._reloaded = reloaded
         self.certificates = CertificateMonitor(config.tls, config.clustering, config.nats)
         # Start watching before the files are first read, so that changes during a slow startup are noticed.
-        self._certificate_files = FileWatch(_certificate_files(config))
-        self._access_files = FileWatch(_access_files(config))
-        self._due: set[FileWatch] = set()
+        self._certificate_files = FileChangeWatcher(_certificate_files(config))
+        self._access_files = FileChangeWatcher(_access_files(config))
+        self._due: set[FileChangeWatcher] = set()
         self._asked = trio.Event()
 
     async def read(self) -> None:
@@ -70,11 +70,11 @@ class AccessControlService(Service):
         """Request a reload of all files. This also works before `run` and during another reload."""
         self._ask(self._certificate_files, self._access_files)
 
-    def _ask(self, *due: FileWatch) -> None:
+    def _ask(self, *due: FileChangeWatcher) -> None:
         self._due.update(due)
         self._asked.set()
 
-    async def _ask_at_changes(self, files: FileWatch) -> None:
+    async def _ask_at_changes(self, files: FileChangeWatcher) -> None:
         while True:
             await files.wait_changed()
             self._ask(files)
@@ -145,7 +145,7 @@ class AccessControlService(Service):
             expiry.add(certificate.ends.timestamp(), key=key)
 
 
-def _authorizer(config: Config) -> Authorizer | None:
+def _authorizer(config: ServerConfig) -> RpcAuthorizer | None:
     tls = config.tls
     if not tls.client_authz_enabled:
         return None
@@ -154,7 +154,7 @@ def _authorizer(config: Config) -> Authorizer | None:
     allowed = logging.INFO if tls.client_authz_audit_allowed == "info" else logging.DEBUG
     file = tls.client_authz_tokens
     try:
-        return Authorizer(
+        return RpcAuthorizer(
             tls.client_authz_model,
             tls.client_authz_policy,
             audit=AuditLog(allowed, tls.client_authz_audit_max_rate),
@@ -166,12 +166,12 @@ def _authorizer(config: Config) -> Authorizer | None:
         raise ConfigError(f"authorization cannot be switched on: {error}") from None
 
 
-def _certificate_files(config: Config) -> list[Path]:
+def _certificate_files(config: ServerConfig) -> list[Path]:
     tls = config.tls
     return _given(tls.cert, tls.key, tls.client_auth_ca, config.clustering.tls_ca) if tls.enabled else []
 
 
-def _access_files(config: Config) -> list[Path]:
+def _access_files(config: ServerConfig) -> list[Path]:
     tls = config.tls
     files = (tls.client_authz_model, tls.client_authz_policy, tls.client_authz_tokens)
     return _given(*files) if tls.client_authz_enabled else []

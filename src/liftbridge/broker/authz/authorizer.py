@@ -31,7 +31,7 @@ from google.protobuf.message import Message
 
 from liftbridge.broker.authz.audit import AuditLog
 from liftbridge.broker.authz.files import AuthzFileError
-from liftbridge.broker.authz.policy import Policy, load_policy
+from liftbridge.broker.authz.policy import AuthorizationPolicy, load_policy
 from liftbridge.broker.authz.rpcs import (
     API,
     CREATE_STREAM,
@@ -39,11 +39,18 @@ from liftbridge.broker.authz.rpcs import (
     PUBLISH_TO_SUBJECT,
     RECORD_SUBJECT,
     RPCS,
-    Permission,
+    RequiredPermission,
 )
 from liftbridge.broker.authz.token_clients import WRONG, TokenAuthenticator
 from liftbridge.core.metadata.validation import RESERVED_NAMES, belongs_to_servers, shown
-from liftbridge.net.rpc import CallContext, GuardNotReady, RpcFailedError, Status, StatusCode, rpc_error
+from liftbridge.net.rpc import (
+    AdmissionPendingSignal,
+    CallContext,
+    RpcFailedError,
+    Status,
+    StatusCode,
+    rpc_error,
+)
 from liftbridge.protocol.credentials import HEADER
 from liftbridge.protocol.token_file import NEVER, TokenFileError
 
@@ -64,7 +71,7 @@ def identity_of(context: CallContext) -> str:
     return str(names[0]) if len(names) == 1 else ""
 
 
-class Authorizer:
+class RpcAuthorizer:
     """The guard that allows or denies gRPC calls. Raises AuthzFileError if the model or policy is invalid.
 
     Args:
@@ -106,7 +113,7 @@ class Authorizer:
         """A warning for each line of the current policy that can never match a request."""
         return self._policy.idle
 
-    def _use(self, policy: Policy) -> None:
+    def _use(self, policy: AuthorizationPolicy) -> None:
         self._policy = policy
         self._subjects_checked = policy.mentions(RECORD_SUBJECT)
         if not self._subjects_checked:
@@ -134,7 +141,7 @@ class Authorizer:
             "the policy %s is in force: %d rules; %d subscriptions ended", policy, loaded.rules, ended
         )
 
-    def _check_new(self, loaded: Policy) -> None:
+    def _check_new(self, loaded: AuthorizationPolicy) -> None:
         """Raise AuthzFileError for a suspicious policy, which is accepted at startup but not on a reload."""
         if loaded.content == self._policy.content:
             return
@@ -196,7 +203,7 @@ class Authorizer:
         return None
 
     def _identify(self, context: CallContext, action: str, resource: str) -> str:
-        """Return the name of a caller. Raises RpcFailedError UNAUTHENTICATED, and GuardNotReady."""
+        """Return the name of a caller. Raises RpcFailedError UNAUTHENTICATED, and AdmissionPendingSignal."""
         if self._tokens is None:
             return identity_of(context)
         try:
@@ -224,8 +231,8 @@ class Authorizer:
         `message` is the request, or None for a stream of requests. `end` aborts the call if it later loses
         its permission. Returns a function to call when the call ends, or None.
 
-        Raises RpcFailedError with PERMISSION_DENIED or UNAUTHENTICATED, or GuardNotReady if a password has to
-        be verified first.
+        Raises RpcFailedError with PERMISSION_DENIED or UNAUTHENTICATED, or AdmissionPendingSignal if a
+        password has to be verified first.
         """
         if context.method.startswith(HEALTH):
             return None  # health checks reveal nothing, and probes need them
@@ -264,7 +271,7 @@ class Authorizer:
         while True:
             try:
                 return self.admit(context, message, end)
-            except GuardNotReady as undecided:
+            except AdmissionPendingSignal as undecided:
                 wait = undecided.wait
             await wait()
 
@@ -274,14 +281,14 @@ class Authorizer:
             try:
                 client = self._identify(context, action, resource)
                 break
-            except GuardNotReady as undecided:
+            except AdmissionPendingSignal as undecided:
                 wait = undecided.wait
             await wait()
         if not client or not self._policy.allows(client, resource, action):
             self._deny(client, action, resource, context.peer)
         self.audit.allowed(client, action, resource, context.peer)
 
-    def _allows(self, client: str, check: Permission, resource: str) -> bool:
+    def _allows(self, client: str, check: RequiredPermission, resource: str) -> bool:
         if check.groups and not self._groups:
             return True
         if check.action == RECORD_SUBJECT and not self._subjects_checked:
@@ -342,7 +349,7 @@ class _AuthorizedCall:
     """A running subscription or `Work` call, which a new policy may end."""
 
     client: str
-    needs: Sequence[tuple[Permission, str]]
+    needs: Sequence[tuple[RequiredPermission, str]]
     context: CallContext
     end: End
 

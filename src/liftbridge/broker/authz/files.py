@@ -15,7 +15,7 @@ from enum import Enum
 from pathlib import Path
 
 from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextError, decode, unwrapped
+from liftbridge.util.user_text import TextDecodingError, decode, unwrapped
 
 MAX_FILE_BYTES = 16 << 20
 _SECTIONS = {
@@ -227,5 +227,5 @@ def _lines(path: Path) -> list[str]:
         return decode(read_limited(path, MAX_FILE_BYTES), comment="#;").split("\n")
     except OSError as error:
         raise AuthzFileError(f"cannot read {path}: {error.strerror or error}") from None
-    except TextError as error:
+    except TextDecodingError as error:
         raise AuthzFileError(f"{path}: {error}") from None

@@ -13,18 +13,18 @@ from collections.abc import Iterator
 from functools import lru_cache
 
 from liftbridge.broker.authz.files import CasbinModel, PolicyEffect, PolicyRules
-from liftbridge.broker.authz.matcher import Matcher
-from liftbridge.broker.authz.partial import ANYTHING, UnknownValue
-from liftbridge.broker.authz.rpcs import ACTIONS, PUBLISH_TO_SUBJECT, RECORD_SUBJECT, RPCS, Permission
+from liftbridge.broker.authz.matcher import CompiledPolicyMatcher
+from liftbridge.broker.authz.partial import ANYTHING, UnknownFieldPlaceholder
+from liftbridge.broker.authz.rpcs import ACTIONS, PUBLISH_TO_SUBJECT, RECORD_SUBJECT, RPCS, RequiredPermission
 from liftbridge.core.metadata.validation import is_stream_name
 from liftbridge.util.user_text import has_unseen
 
-_SOMETHING = UnknownValue(bool)
-_STREAM = UnknownValue(is_stream_name)
+_SOMETHING = UnknownFieldPlaceholder(bool)
+_STREAM = UnknownFieldPlaceholder(is_stream_name)
 _MIN_SIMILARITY = 0.6  # the minimum similarity for a suggested spelling
 
 
-def _resource_of(check: Permission) -> str | UnknownValue:
+def _resource_of(check: RequiredPermission) -> str | UnknownFieldPlaceholder:
     if not check.field:
         return check.resource
     return _SOMETHING if check.groups or check.action in (RECORD_SUBJECT, PUBLISH_TO_SUBJECT) else _STREAM
@@ -33,7 +33,9 @@ def _resource_of(check: Permission) -> str | UnknownValue:
 _RESOURCES = {check.action: _resource_of(check) for rpc in RPCS.values() for check in rpc.checks}
 
 
-def idle_lines(model: CasbinModel, rules: PolicyRules, matcher: Matcher) -> Iterator[tuple[int, str]]:
+def idle_lines(
+    model: CasbinModel, rules: PolicyRules, matcher: CompiledPolicyMatcher
+) -> Iterator[tuple[int, str]]:
     """Yield the line number of each rule or role assignment that can never apply, and the reason."""
     act = model.rule.index(model.request[2]) if model.request[2] in model.rule else -1
     obj = model.rule.index(model.request[1]) if model.request[1] in model.rule else -1
@@ -59,7 +61,7 @@ def idle_lines(model: CasbinModel, rules: PolicyRules, matcher: Matcher) -> Iter
         yield from _unused_roles(model, rules)
 
 
-def _may_apply(matcher: Matcher, rule: tuple[str, ...], action: str) -> bool:
+def _may_apply(matcher: CompiledPolicyMatcher, rule: tuple[str, ...], action: str) -> bool:
     # Most rules name their action literally, so try that one first.
     likely = [action] if action in _RESOURCES else []
     return any(

@@ -7,8 +7,8 @@ no text of the file is run as Python.
 
 Each subexpression is also compiled to a `Partial`, which is used to find rules that can never apply.
 
-`Matcher.literal` lists the comparisons `r.x == p.y` that hold in every match. The policy uses them to index
-its rules instead of trying each one.
+`CompiledPolicyMatcher.literal` lists the comparisons `r.x == p.y` that hold in every match. The policy uses
+them to index its rules instead of trying each one.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ class MatcherError(Exception):
 
 
 @dataclass(frozen=True)
-class Matcher:
+class CompiledPolicyMatcher:
     """A compiled matcher expression.
 
     Attributes:
@@ -66,7 +66,7 @@ class _ExpressionNode:
 
 def compile_matcher(
     text: str, request: Mapping[str, int], rule: Mapping[str, int], roles: Mapping[str, Function]
-) -> Matcher:
+) -> CompiledPolicyMatcher:
     """Compile an expression. Raises MatcherError if it is invalid or uses an unsupported feature.
 
     `request` and `rule` map the fields of `r` and `p` to their indexes. `roles` has the functions of the
@@ -75,7 +75,9 @@ def compile_matcher(
     parser = _ExpressionParser(text, request, rule, {**FUNCTIONS, **roles})
     node = parser.whole()
     value = node.value
-    return Matcher(lambda r, p: value(r, p) is True, node.partial, node.literal, frozenset(parser.patterns))
+    return CompiledPolicyMatcher(
+        lambda r, p: value(r, p) is True, node.partial, node.literal, frozenset(parser.patterns)
+    )
 
 
 class _ExpressionParser:

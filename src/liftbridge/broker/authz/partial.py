@@ -1,8 +1,8 @@
 """Evaluates the expression of a model for requests with unknown fields.
 
 The server uses this to find rules that can never apply: those whose expression is false for every existing
-action, whoever the client is. An expression evaluates to True, to False, or to `UnknownValue` if the result
-depends on unknown fields.
+action, whoever the client is. An expression evaluates to True, to False, or to `UnknownFieldPlaceholder` if
+the result depends on unknown fields.
 
 Invariant: an expression that is true for some request never evaluates to False here.
 """
@@ -14,14 +14,16 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class UnknownValue:
+class UnknownFieldPlaceholder:
     """A placeholder for an unknown string. `can_be` returns whether it may equal a given string."""
 
     can_be: Callable[[str], bool] = lambda text: True
 
 
-ANYTHING = UnknownValue()
-Partial = Callable[[Sequence["str | UnknownValue"], tuple[str, ...]], "str | bool | UnknownValue"]
+ANYTHING = UnknownFieldPlaceholder()
+Partial = Callable[
+    [Sequence["str | UnknownFieldPlaceholder"], tuple[str, ...]], "str | bool | UnknownFieldPlaceholder"
+]
 
 
 def equal(left: Partial, right: Partial) -> Partial:
@@ -29,12 +31,14 @@ def equal(left: Partial, right: Partial) -> Partial:
     return lambda r, p: _same(left(r, p), right(r, p))
 
 
-def _same(one: str | bool | UnknownValue, other: str | bool | UnknownValue) -> bool | UnknownValue:
-    if isinstance(one, UnknownValue) and isinstance(other, UnknownValue):
+def _same(
+    one: str | bool | UnknownFieldPlaceholder, other: str | bool | UnknownFieldPlaceholder
+) -> bool | UnknownFieldPlaceholder:
+    if isinstance(one, UnknownFieldPlaceholder) and isinstance(other, UnknownFieldPlaceholder):
         return ANYTHING
-    if isinstance(other, UnknownValue):
+    if isinstance(other, UnknownFieldPlaceholder):
         one, other = other, one
-    if isinstance(one, UnknownValue):
+    if isinstance(one, UnknownFieldPlaceholder):
         return ANYTHING if not isinstance(other, str) or one.can_be(other) else False
     return one == other
 
@@ -42,9 +46,11 @@ def _same(one: str | bool | UnknownValue, other: str | bool | UnknownValue) -> b
 def negated(value: Partial) -> Partial:
     """Build the partial evaluation of `!`."""
 
-    def evaluate(r: Sequence[str | UnknownValue], p: tuple[str, ...]) -> str | bool | UnknownValue:
+    def evaluate(
+        r: Sequence[str | UnknownFieldPlaceholder], p: tuple[str, ...]
+    ) -> str | bool | UnknownFieldPlaceholder:
         found = value(r, p)
-        return found if isinstance(found, UnknownValue) else not found
+        return found if isinstance(found, UnknownFieldPlaceholder) else not found
 
     return evaluate
 
@@ -52,13 +58,15 @@ def negated(value: Partial) -> Partial:
 def either(values: Sequence[Partial]) -> Partial:
     """Build the partial evaluation of `||`."""
 
-    def evaluate(r: Sequence[str | UnknownValue], p: tuple[str, ...]) -> str | bool | UnknownValue:
+    def evaluate(
+        r: Sequence[str | UnknownFieldPlaceholder], p: tuple[str, ...]
+    ) -> str | bool | UnknownFieldPlaceholder:
         unknown = False
         for value in values:
             found = value(r, p)
             if found is True:
                 return True
-            unknown = unknown or isinstance(found, UnknownValue)
+            unknown = unknown or isinstance(found, UnknownFieldPlaceholder)
         return ANYTHING if unknown else False
 
     return evaluate
@@ -77,11 +85,13 @@ def called(
     An empty pattern matches only the empty string, unless it is a `regex`, which then matches anything.
     """
 
-    def evaluate(r: Sequence[str | UnknownValue], p: tuple[str, ...]) -> str | bool | UnknownValue:
+    def evaluate(
+        r: Sequence[str | UnknownFieldPlaceholder], p: tuple[str, ...]
+    ) -> str | bool | UnknownFieldPlaceholder:
         one, other = first(r, p), second(r, p)
-        if isinstance(one, UnknownValue) and other == "" and not regex:
+        if isinstance(one, UnknownFieldPlaceholder) and other == "" and not regex:
             return _same(one, other)
-        if isinstance(one, UnknownValue) or isinstance(other, UnknownValue):
+        if isinstance(one, UnknownFieldPlaceholder) or isinstance(other, UnknownFieldPlaceholder):
             return ANYTHING
         return function(str(one), str(other))
 

@@ -1,7 +1,7 @@
 """Allows or denies requests according to a Casbin model and the rules of a policy file.
 
 Invariants:
-- A `Policy` never changes. A reload creates a new one, without cached decisions.
+- A `AuthorizationPolicy` never changes. A reload creates a new one, without cached decisions.
 - If no rule matches, the request is denied, unless the model's effect is to allow whatever no rule denies.
 - Names that look the same compare equal, because both sides are normalized to NFC.
 - A decision never fails, because all parts of the files are checked when they are read.
@@ -27,7 +27,7 @@ from liftbridge.broker.authz.files import (
     read_rules,
 )
 from liftbridge.broker.authz.idle_rules import idle_lines
-from liftbridge.broker.authz.matcher import Matcher, MatcherError, compile_matcher
+from liftbridge.broker.authz.matcher import CompiledPolicyMatcher, MatcherError, compile_matcher
 
 # This is longer than any stream name or subject. Longer names match nothing, and no pattern is tried on them.
 MAX_RESOURCE = 2048
@@ -67,7 +67,7 @@ class RoleHierarchy:
         return frozenset(seen)
 
 
-class Policy:
+class AuthorizationPolicy:
     """A compiled model with its rules. `name` is the name of the policy file, for error messages.
 
     Raises AuthzFileError if the model's expression or a pattern in a rule is invalid.
@@ -89,7 +89,7 @@ class Policy:
             for kind, links in rules.links.items()
         }
         try:
-            self._matcher: Matcher = compile_matcher(
+            self._matcher: CompiledPolicyMatcher = compile_matcher(
                 model.matcher,
                 {field: index for index, field in enumerate(model.request)},
                 {field: index for index, field in enumerate(model.rule)},
@@ -163,7 +163,7 @@ def _by_priority(model: CasbinModel, rules: PolicyRules, name: str) -> Sequence[
     return sorted(rules.rules, key=lambda numbered: int(numbered[1][index]))
 
 
-def load_policy(model: Path, policy: Path) -> Policy:
+def load_policy(model: Path, policy: Path) -> AuthorizationPolicy:
     """Read and compile both files. Blocks. Raises AuthzFileError if either is unreadable or invalid."""
     read = read_model(model)
-    return Policy(read, read_rules(policy, read), str(policy))
+    return AuthorizationPolicy(read, read_rules(policy, read), str(policy))

@@ -31,7 +31,7 @@ _reader = lru_cache(attrgetter)
 
 
 @dataclass(frozen=True)
-class Permission:
+class RequiredPermission:
     """An action that a call needs permission for, and the resource that the action applies to.
 
     The resource is the value of the request's `field`, or else the fixed `resource`.
@@ -67,7 +67,7 @@ class Permission:
 
 
 @dataclass(frozen=True)
-class RpcRule:
+class RpcAuthorizationRule:
     """The permissions that an RPC needs, and how they are checked.
 
     Attributes:
@@ -78,12 +78,12 @@ class RpcRule:
         first_message: whether a streaming call is authorized by its first request, with `admit_first`.
     """
 
-    checks: tuple[Permission, ...]
+    checks: tuple[RequiredPermission, ...]
     per_message: bool = False
     repeatable: bool = True
     first_message: bool = False
 
-    def needs(self, message: Any) -> Sequence[tuple[Permission, str]]:
+    def needs(self, message: Any) -> Sequence[tuple[RequiredPermission, str]]:
         """Return the checks that a request needs, each with its resource."""
         if len(self.checks) == 1:  # fast path, for example for a publish
             (check,) = self.checks
@@ -99,44 +99,52 @@ RECORD_SUBJECT = "RecordSubject"
 The original server has no such action."""
 
 
-def _group(action: str, field: str = "groupId", *, if_given: bool = False) -> Permission:
-    return Permission(action, field=field, groups=True, if_given=if_given)
+def _group(action: str, field: str = "groupId", *, if_given: bool = False) -> RequiredPermission:
+    return RequiredPermission(action, field=field, groups=True, if_given=if_given)
 
 
 API_RPCS = {
-    CREATE_STREAM: RpcRule(
+    CREATE_STREAM: RpcAuthorizationRule(
         (
-            Permission(CREATE_STREAM, field="name"),
-            Permission(RECORD_SUBJECT, field="subject", if_given=True),
-            Permission(RECORD_SUBJECT, field="moreSubjects", subjects=True),
+            RequiredPermission(CREATE_STREAM, field="name"),
+            RequiredPermission(RECORD_SUBJECT, field="subject", if_given=True),
+            RequiredPermission(RECORD_SUBJECT, field="moreSubjects", subjects=True),
         )
     ),
-    "DeleteStream": RpcRule((Permission("DeleteStream", field="name"),)),
-    "PauseStream": RpcRule((Permission("PauseStream", field="name"),)),
-    "SetStreamReadonly": RpcRule((Permission("SetStreamReadonly", field="name"),)),
+    "DeleteStream": RpcAuthorizationRule((RequiredPermission("DeleteStream", field="name"),)),
+    "PauseStream": RpcAuthorizationRule((RequiredPermission("PauseStream", field="name"),)),
+    "SetStreamReadonly": RpcAuthorizationRule((RequiredPermission("SetStreamReadonly", field="name"),)),
     # A group subscription also needs the group's permission, since it can end another member's subscription.
-    "Subscribe": RpcRule(
+    "Subscribe": RpcAuthorizationRule(
         (
-            Permission("Subscribe", field="stream"),
+            RequiredPermission("Subscribe", field="stream"),
             _group("JoinConsumerGroup", "consumer.groupId", if_given=True),
         )
     ),
-    "FetchMetadata": RpcRule((Permission("FetchMetadata", resource="*"),)),
-    "FetchPartitionMetadata": RpcRule((Permission("FetchPartitionMetadata", field="stream"),)),
-    "Publish": RpcRule((Permission(PUBLISH, field="stream"),), per_message=True, repeatable=False),
-    "PublishAsync": RpcRule((Permission(PUBLISH, field="stream"),), per_message=True, repeatable=False),
-    PUBLISH_TO_SUBJECT: RpcRule((Permission(PUBLISH_TO_SUBJECT, field="subject"),), repeatable=False),
-    "SetCursor": RpcRule((Permission("SetCursor", field="stream"),)),
-    "FetchCursor": RpcRule((Permission("FetchCursor", field="stream"),)),
-    "JoinConsumerGroup": RpcRule((_group("JoinConsumerGroup"),)),
-    "LeaveConsumerGroup": RpcRule((_group("LeaveConsumerGroup"),)),
-    "FetchConsumerGroupAssignments": RpcRule((_group("FetchConsumerGroupAssignments"),)),
-    "ReportConsumerGroupCoordinator": RpcRule((_group("ReportConsumerGroupCoordinator"),)),
+    "FetchMetadata": RpcAuthorizationRule((RequiredPermission("FetchMetadata", resource="*"),)),
+    "FetchPartitionMetadata": RpcAuthorizationRule(
+        (RequiredPermission("FetchPartitionMetadata", field="stream"),)
+    ),
+    "Publish": RpcAuthorizationRule(
+        (RequiredPermission(PUBLISH, field="stream"),), per_message=True, repeatable=False
+    ),
+    "PublishAsync": RpcAuthorizationRule(
+        (RequiredPermission(PUBLISH, field="stream"),), per_message=True, repeatable=False
+    ),
+    PUBLISH_TO_SUBJECT: RpcAuthorizationRule(
+        (RequiredPermission(PUBLISH_TO_SUBJECT, field="subject"),), repeatable=False
+    ),
+    "SetCursor": RpcAuthorizationRule((RequiredPermission("SetCursor", field="stream"),)),
+    "FetchCursor": RpcAuthorizationRule((RequiredPermission("FetchCursor", field="stream"),)),
+    "JoinConsumerGroup": RpcAuthorizationRule((_group("JoinConsumerGroup"),)),
+    "LeaveConsumerGroup": RpcAuthorizationRule((_group("LeaveConsumerGroup"),)),
+    "FetchConsumerGroupAssignments": RpcAuthorizationRule((_group("FetchConsumerGroupAssignments"),)),
+    "ReportConsumerGroupCoordinator": RpcAuthorizationRule((_group("ReportConsumerGroupCoordinator"),)),
 }
 """The RPCs of `proto.API` by name. Health checks belong to another service, and everybody may call them."""
 
 CLUSTER_RPCS = {
-    method: RpcRule((Permission(method, resource="*"),))
+    method: RpcAuthorizationRule((RequiredPermission(method, resource="*"),))
     for method in (
         "Status",
         "DrainBroker",
@@ -156,66 +164,66 @@ CLUSTER_RPCS = {
         "RestoreMessages",
     )
 } | {
-    method: RpcRule((Permission(method, field="stream"),))
+    method: RpcAuthorizationRule((RequiredPermission(method, field="stream"),))
     for method in ("PurgeStream", "DescribeReaders", "DeleteMessages", "PromoteMirror")
 }
-CLUSTER_RPCS["ExplainMessage"] = RpcRule(
+CLUSTER_RPCS["ExplainMessage"] = RpcAuthorizationRule(
     (
-        Permission("ExplainMessage", field="stream"),
-        Permission("Subscribe", field="stream", only_with="resume"),
+        RequiredPermission("ExplainMessage", field="stream"),
+        RequiredPermission("Subscribe", field="stream", only_with="resume"),
     )
 )
 # PlanRestore and RestoreState reuse existing actions, so that older policies still allow a restore.
-CLUSTER_RPCS["PlanRestore"] = RpcRule(
+CLUSTER_RPCS["PlanRestore"] = RpcAuthorizationRule(
     (
-        Permission("BeginRestore", resource="*"),
-        Permission("RestoreMessages", resource="*"),
-        Permission("Subscribe", field="stream"),
-        Permission("SetStreamReadonly", field="stream"),
-        Permission("SetCursor", field="stream", only_with="has_cursors"),
+        RequiredPermission("BeginRestore", resource="*"),
+        RequiredPermission("RestoreMessages", resource="*"),
+        RequiredPermission("Subscribe", field="stream"),
+        RequiredPermission("SetStreamReadonly", field="stream"),
+        RequiredPermission("SetCursor", field="stream", only_with="has_cursors"),
     )
 )
-CLUSTER_RPCS["RestoreState"] = RpcRule((Permission("RestoreMessages", resource="*"),))
+CLUSTER_RPCS["RestoreState"] = RpcAuthorizationRule((RequiredPermission("RestoreMessages", resource="*"),))
 # Adding subjects needs the same permissions as creating the stream with them, even under a policy
 # without RecordSubject.
-CLUSTER_RPCS["EditStream"] = RpcRule(
+CLUSTER_RPCS["EditStream"] = RpcAuthorizationRule(
     (
-        Permission("EditStream", field="stream"),
-        Permission(CREATE_STREAM, field="stream", only_with="add_subjects"),
-        Permission(RECORD_SUBJECT, field="add_subjects", subjects=True),
+        RequiredPermission("EditStream", field="stream"),
+        RequiredPermission(CREATE_STREAM, field="stream", only_with="add_subjects"),
+        RequiredPermission(RECORD_SUBJECT, field="add_subjects", subjects=True),
     )
 )
 # A mirror reads its source cluster with the servers' credentials, which may allow more than the client's. The
 # client therefore needs a permission for that source.
-CLUSTER_RPCS["CreateMirror"] = RpcRule(
+CLUSTER_RPCS["CreateMirror"] = RpcAuthorizationRule(
     (
-        Permission("CreateMirror", field="source"),
-        Permission(CREATE_STREAM, field="stream"),
-        Permission(RECORD_SUBJECT, field="subject", if_given=True),
+        RequiredPermission("CreateMirror", field="source"),
+        RequiredPermission(CREATE_STREAM, field="stream"),
+        RequiredPermission(RECORD_SUBJECT, field="subject", if_given=True),
     )
 )
 
 
-def _worker(prefix: str = "") -> tuple[Permission, ...]:
+def _worker(prefix: str = "") -> tuple[RequiredPermission, ...]:
     """Return the checks for a queue worker, which are those for a member of a consumer group."""
     stream = f"{prefix}stream"
     group = _group("JoinConsumerGroup", f"{prefix}group")
-    return Permission("Subscribe", field=stream), Permission("SetCursor", field=stream), group
+    return RequiredPermission("Subscribe", field=stream), RequiredPermission("SetCursor", field=stream), group
 
 
 QUEUE_RPCS = {
-    "Work": RpcRule(_worker("open."), first_message=True),
-    "Extend": RpcRule(_worker()),
-    "ListQueues": RpcRule((Permission("DescribeQueues", resource="*"),)),
-    "DescribeQueues": RpcRule((Permission("DescribeQueues", resource="*"),)),
-    "RetryDeadJobs": RpcRule((Permission("RetryDeadJobs", field="stream"),)),
-    "PurgeQueue": RpcRule((Permission("PurgeQueue", field="stream"),)),
+    "Work": RpcAuthorizationRule(_worker("open."), first_message=True),
+    "Extend": RpcAuthorizationRule(_worker()),
+    "ListQueues": RpcAuthorizationRule((RequiredPermission("DescribeQueues", resource="*"),)),
+    "DescribeQueues": RpcAuthorizationRule((RequiredPermission("DescribeQueues", resource="*"),)),
+    "RetryDeadJobs": RpcAuthorizationRule((RequiredPermission("RetryDeadJobs", field="stream"),)),
+    "PurgeQueue": RpcAuthorizationRule((RequiredPermission("PurgeQueue", field="stream"),)),
     # A dead job's failure reason often quotes its payload, so listing needs permission to read the stream.
-    "ListDeadJobs": RpcRule((Permission("Subscribe", field="stream"),)),
-    "RetryJob": RpcRule((Permission("RetryDeadJobs", field="stream"),)),
-    "DropJob": RpcRule((Permission("PurgeQueue", field="stream"),)),
-    "SetQueuePaused": RpcRule((Permission("SetQueuePaused", field="stream"),)),
-    "SeekQueue": RpcRule((Permission("SeekQueue", field="stream"),)),
+    "ListDeadJobs": RpcAuthorizationRule((RequiredPermission("Subscribe", field="stream"),)),
+    "RetryJob": RpcAuthorizationRule((RequiredPermission("RetryDeadJobs", field="stream"),)),
+    "DropJob": RpcAuthorizationRule((RequiredPermission("PurgeQueue", field="stream"),)),
+    "SetQueuePaused": RpcAuthorizationRule((RequiredPermission("SetQueuePaused", field="stream"),)),
+    "SeekQueue": RpcAuthorizationRule((RequiredPermission("SeekQueue", field="stream"),)),
 }
 
 RPCS = {

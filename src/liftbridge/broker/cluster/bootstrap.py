@@ -27,10 +27,14 @@ from typing import TypeAlias
 
 import trio
 
-from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, Announcement, Discovery
-from liftbridge.broker.cluster.seeding import SeedCandidate
+from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, ServerAnnouncement, ServerDiscovery
+from liftbridge.broker.cluster.seeding import SeedElectionRunner
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.metadata.initial_journal import BootstrapError, CreateCluster, JoinCluster
+from liftbridge.broker.metadata.initial_journal import (
+    BootstrapError,
+    CreateClusterDecision,
+    JoinClusterDecision,
+)
 
 # How long a new server listens for announcements before it reports a cluster with a different secret.
 SEARCH_TIMEOUT = 3.0
@@ -40,22 +44,22 @@ FOREIGN_CLUSTER_CHECK_INTERVAL = 10.0
 _LOOKING = "looking for an existing cluster"
 
 
-class NotAcceptedError(BootstrapError):
+class MembershipRefusedError(BootstrapError):
     """The cluster does not accept this former member: it was removed, or its version is too old."""
 
 
 @dataclass(frozen=True)
-class WaitForCluster:
+class WaitForClusterDecision:
     """The bootstrap decision to keep waiting, for the given `reason`."""
 
     reason: str
 
 
-Decision: TypeAlias = CreateCluster | JoinCluster | WaitForCluster
+Decision: TypeAlias = CreateClusterDecision | JoinClusterDecision | WaitForClusterDecision
 
 
 @dataclass
-class ClusterSearch:
+class ClusterSearchStatus:
     """The status of the search for a cluster. `reason` is what the server is waiting for, if anything."""
 
     reason: str = ""
@@ -66,8 +70,8 @@ def decide(
     *,
     seed: bool,
     peers: Collection[str],
-    announced: Mapping[str, Announcement],
-    strangers: Mapping[str, Announcement],
+    announced: Mapping[str, ServerAnnouncement],
+    strangers: Mapping[str, ServerAnnouncement],
     looked: bool,
     elected: bool = False,
 ) -> Decision:
@@ -94,7 +98,7 @@ def decide(
             "give each cluster its own clustering.namespace"
         )
     for cluster_id, servers in clusters.items():
-        return JoinCluster(cluster_id, tuple(sorted(servers)))
+        return JoinClusterDecision(cluster_id, tuple(sorted(servers)))
     other = next((each for each in strangers.values() if each.cluster_id is not None), None)
     if other is not None and looked:
         text = (
@@ -106,30 +110,36 @@ def decide(
                 f"{text}. A second cluster would use the same NATS subjects: correct the secret to join that "
                 "cluster, or give this server a clustering.namespace of its own"
             )
-        return WaitForCluster(text)
+        return WaitForClusterDecision(text)
     if seed:
-        return CreateCluster() if elected else WaitForCluster(_LOOKING)
+        return CreateClusterDecision() if elected else WaitForClusterDecision(_LOOKING)
     if not peers:
-        return WaitForCluster(
+        return WaitForClusterDecision(
             "no cluster was found; if all servers are new, start the first one of a new cluster with "
             "--raft-bootstrap-seed"
         )
     missing = sorted(set(peers) - {own_id} - announced.keys())
     if missing:
-        return WaitForCluster(f"{', '.join(missing)} of clustering.raft.bootstrap.peers have not started yet")
+        return WaitForClusterDecision(
+            f"{', '.join(missing)} of clustering.raft.bootstrap.peers have not started yet"
+        )
     first = min({*peers, own_id})
-    return CreateCluster() if first == own_id else WaitForCluster(f"{first} has to bootstrap the cluster")
+    return (
+        CreateClusterDecision()
+        if first == own_id
+        else WaitForClusterDecision(f"{first} has to bootstrap the cluster")
+    )
 
 
 async def find_cluster(
     data: DataDirectory,
-    discovery: Discovery,
+    discovery: ServerDiscovery,
     cluster_of: Callable[[str], Awaitable[uuid.UUID | str]],
-    search: ClusterSearch,
+    search: ClusterSearchStatus,
     *,
-    seeding: SeedCandidate | None,
+    seeding: SeedElectionRunner | None,
     peers: Collection[str],
-) -> CreateCluster | JoinCluster:
+) -> CreateClusterDecision | JoinClusterDecision:
     """Wait until the server can create or join a cluster, and return which.
 
     `cluster_of` connects to a server and returns its cluster id, or an error message. `search` is updated
@@ -149,16 +159,16 @@ async def find_cluster(
             looked=elected or now >= began + SEARCH_TIMEOUT,
             elected=elected,
         )
-        if isinstance(decision, CreateCluster):
-            return decision if seeding is None else CreateCluster(seeding.claim)
-        if isinstance(decision, JoinCluster):
+        if isinstance(decision, CreateClusterDecision):
+            return decision if seeding is None else CreateClusterDecision(seeding.claim)
+        if isinstance(decision, JoinClusterDecision):
             failures = []
             for server_id in decision.servers:
                 found = await cluster_of(server_id)
                 if found == decision.cluster_id:
                     return decision
                 failures.append(found if isinstance(found, str) else f"{server_id} is in another cluster")
-            decision = WaitForCluster(
+            decision = WaitForClusterDecision(
                 f"{'; '.join(failures)}. Servers need direct connections: check the network, or set "
                 "clustering.host and clustering.port there to an address that this server reaches"
             )
@@ -168,7 +178,7 @@ async def find_cluster(
             await discovery.wait_for_announcement()
 
 
-def _without_claims(announced: Mapping[str, Announcement]) -> dict[str, Announcement]:
+def _without_claims(announced: Mapping[str, ServerAnnouncement]) -> dict[str, ServerAnnouncement]:
     """Return the announcements, clearing the cluster id of seeds that have not created that cluster yet."""
     return {
         server_id: replace(each, cluster_id=None) if each.seeds else each

@@ -21,16 +21,16 @@ import trio
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.bootstrap import (
     FOREIGN_CLUSTER_CHECK_INTERVAL,
-    ClusterSearch,
-    NotAcceptedError,
+    ClusterSearchStatus,
+    MembershipRefusedError,
     find_cluster,
 )
-from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, Announcement, Discovery
+from liftbridge.broker.cluster.discovery import DISCOVERY_INTERVAL, ServerAnnouncement, ServerDiscovery
 from liftbridge.broker.cluster.duplicate_ids import DuplicateIdDetector, DuplicateIdError, duplicate_text
-from liftbridge.broker.cluster.known_servers import KnownServers
+from liftbridge.broker.cluster.known_servers import ServerAddressBook
 from liftbridge.broker.cluster.membership import (
     MEMBERSHIP_POLL_INTERVAL,
-    PromoteLearner,
+    PromoteLearnerAction,
     RaftMembershipManager,
     changes,
     successors,
@@ -38,19 +38,25 @@ from liftbridge.broker.cluster.membership import (
 from liftbridge.broker.cluster.metadata_replacement import replace_metadata
 from liftbridge.broker.cluster.old_copy import replace_old_copy
 from liftbridge.broker.cluster.reassignment import ReplicaReassigner, replication_factors
-from liftbridge.broker.cluster.registration import Registration
+from liftbridge.broker.cluster.registration import BrokerRegistrationTask
 from liftbridge.broker.cluster.rejoining import RejoinState
-from liftbridge.broker.cluster.revision_exchange import REVISION, RevisionExchange
-from liftbridge.broker.cluster.seeding import SeedCandidate
-from liftbridge.broker.cluster.sessions import FORCE, HEARTBEAT, BrokerSessions, LocalPartitions, Positions
-from liftbridge.broker.cluster.storage_failover import STORAGE, StorageFailover
+from liftbridge.broker.cluster.revision_exchange import REVISION, DataDirRevisionBroadcaster
+from liftbridge.broker.cluster.seeding import SeedElectionRunner
+from liftbridge.broker.cluster.sessions import (
+    FORCE,
+    HEARTBEAT,
+    BrokerSessionManager,
+    LocalPartitionCallbacks,
+    Positions,
+)
+from liftbridge.broker.cluster.storage_failover import STORAGE, DiskFailoverMonitor
 from liftbridge.broker.config.partition_settings import stored_defaults
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
-from liftbridge.broker.datadir.replica_inventory import ReplicaInventory
-from liftbridge.broker.datadir.revision import RevisionStore
-from liftbridge.broker.metadata.controller import Controller, ControllerStartError
+from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
+from liftbridge.broker.datadir.revision import DataDirRevisionStore
+from liftbridge.broker.metadata.controller import ControllerStartError, MetadataController
 from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER, UnreachableError
 from liftbridge.broker.metadata.initial_journal import (
     BootstrapError,
@@ -59,19 +65,19 @@ from liftbridge.broker.metadata.initial_journal import (
     finish_replacement,
     refill_known,
 )
-from liftbridge.broker.metadata.journal import Journal, JournalDamagedError, JournalIncompleteError
+from liftbridge.broker.metadata.journal import JournalDamagedError, JournalIncompleteError, MetadataJournal
 from liftbridge.broker.metadata.raft_node import TICK_SECONDS
 from liftbridge.broker.peers import PeerLinkManager, RequestDeclinedError, ServerIdentity
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.broker.timeouts import Timeouts
-from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import Guarantees, PartitionKey, Stream, StreamSettings
-from liftbridge.core.raft import Message, Options
-from liftbridge.core.replication.lease import Lease
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionKey, StreamRecord, StreamSettings
+from liftbridge.core.raft import RaftMessageBase, RaftNodeOptions
+from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.net.nats.connection import NatsPermissionError
-from liftbridge.net.nats.presence import PresenceProbe
+from liftbridge.net.nats.presence import SubscriberPresenceProbe
 from liftbridge.util.quantities import SECOND
 
 RequestHandler = Callable[[bytes], Awaitable[bytes]]
@@ -98,7 +104,7 @@ def _first_of(names: Sequence[str]) -> str:
     return ", ".join(names[:MAX_LOGGED_PARTITIONS]) + (", ..." if len(names) > MAX_LOGGED_PARTITIONS else "")
 
 
-class Cluster:
+class ClusterMembershipManager:
     """The membership of this server in its cluster. Call `open` first, and then `run`.
 
     Attributes:
@@ -116,22 +122,22 @@ class Cluster:
         connections = services[ConnectionService]
         self._addresses = connections.addresses
         self._incarnation = uuid.uuid4()
-        self._revisions = RevisionStore(data.path, data.server_id)
+        self._revisions = DataDirRevisionStore(data.path, data.server_id)
         self._rejoining = RejoinState(data, config.clustering.rejoin or "")
         self.refill = ""
         self.internal_factors = replication_factors(config)
         self._fresh = False  # whether it created or joined its cluster in this run
-        self._inventory: ReplicaInventory | None = None
-        self._controller: Controller | None = None
-        self._sessions: BrokerSessions | None = None
-        self._registration: Registration | None = None
+        self._inventory: ReplicaFileInventory | None = None
+        self._controller: MetadataController | None = None
+        self._sessions: BrokerSessionManager | None = None
+        self._registration: BrokerRegistrationTask | None = None
         self._connection = connection = connections.publishes
-        self._search = ClusterSearch()
-        self._seeding: SeedCandidate | None = None
+        self._search = ClusterSearchStatus()
+        self._seeding: SeedElectionRunner | None = None
         secret = (config.clustering.secret or "").encode()
         namespace = config.clustering.namespace
-        self._discovery = Discovery(connection, namespace, self._announcement, secret)
-        self._known = KnownServers(data, self._discovery)
+        self._discovery = ServerDiscovery(connection, namespace, self._announcement, secret)
+        self._known = ServerAddressBook(data, self._discovery)
         self._duplicates = DuplicateIdDetector(
             connection,
             namespace,
@@ -143,8 +149,8 @@ class Cluster:
         )
         self._asked = 0.0  # when the last discovery request was sent to servers of earlier versions
         self.answers: dict[str, RequestHandler] = {}
-        self.timeouts = Timeouts(config.clustering.session_timeout / SECOND)
-        self.lease = Lease(self.timeouts.lease)
+        self.timeouts = FailureDetectionTimeouts(config.clustering.session_timeout / SECOND)
+        self.lease = PartitionLeaderLease(self.timeouts.lease)
         self.peers = PeerLinkManager(
             self._own,
             secret=secret,
@@ -156,16 +162,18 @@ class Cluster:
             revisions=self._revisions,
             timeouts=self.timeouts,
         )
-        self._exchange = RevisionExchange(self._revisions, self.ask_broker, lambda: self.peers.linked)
+        self._exchange = DataDirRevisionBroadcaster(
+            self._revisions, self.ask_broker, lambda: self.peers.linked
+        )
 
     @property
-    def controller(self) -> Controller:
+    def controller(self) -> MetadataController:
         """The metadata controller, available after `open`."""
         assert self._controller is not None, "open() must be called first"
         return self._controller
 
     @property
-    def sessions(self) -> BrokerSessions:
+    def sessions(self) -> BrokerSessionManager:
         """The broker sessions, available while `run` is active."""
         assert self._sessions is not None, "run() has not been called"
         return self._sessions
@@ -197,7 +205,7 @@ class Cluster:
             self._registration.hindrance or self._sessions.hindrance or "the controller has not answered yet"
         )
 
-    async def open(self) -> Controller:
+    async def open(self) -> MetadataController:
         """Load the metadata of this server's cluster. A server without a cluster creates or joins one first.
 
         Waits for a cluster without a time limit. Raises BootstrapError, ControllerStartError.
@@ -210,14 +218,14 @@ class Cluster:
             )
         await self._duplicates.claim()
         await trio.to_thread.run_sync(finish_replacement, self._data)
-        if Journal.exists(self._data.path / METADATA_DIRECTORY):
+        if MetadataJournal.exists(self._data.path / METADATA_DIRECTORY):
             if await trio.to_thread.run_sync(self._rejoining.begin_anew):
                 self._revisions.begin_anew()
             await self._start_discovery()
             await replace_old_copy(self._data, self._revisions, self._discovery, self._identify, self._search)
         elif clustering.raft_bootstrap_seed:
             async with self._presence() as presence:
-                self._seeding = SeedCandidate(self._data.server_id, presence, self._discovery)
+                self._seeding = SeedElectionRunner(self._data.server_id, presence, self._discovery)
                 await self._seeding.begin()
                 await self._start_discovery()
                 async with trio.open_nursery() as nursery:
@@ -262,13 +270,13 @@ class Cluster:
             await trio.sleep(DISCOVERY_INTERVAL)
             await self._discovery.ask()
 
-    def _presence(self) -> PresenceProbe:
+    def _presence(self) -> SubscriberPresenceProbe:
         namespace = self._config.clustering.namespace
-        return PresenceProbe(
+        return SubscriberPresenceProbe(
             self._connection, subject=f"{namespace}.servers.ask", inboxes=f"{namespace}.servers.run."
         )
 
-    async def _create_or_join(self, seeding: SeedCandidate | None) -> None:
+    async def _create_or_join(self, seeding: SeedElectionRunner | None) -> None:
         """Create or join a cluster, and write the initial metadata journal."""
         decision = await find_cluster(
             self._data,
@@ -282,15 +290,15 @@ class Cluster:
         self._revisions.begin_anew()
         self._fresh = True
 
-    async def _start_controller(self) -> Controller:
+    async def _start_controller(self) -> MetadataController:
         clustering = self._config.clustering
-        return await Controller.start(
+        return await MetadataController.start(
             self._data,
             namespace=clustering.namespace,
             bootstrap=False,
             clock=time.time_ns,
             snapshot_entries=clustering.raft_snapshot_threshold,
-            options=Options(
+            options=RaftNodeOptions(
                 election_ticks=round(self.timeouts.election / TICK_SECONDS),
                 retained_entries=max(1, clustering.raft_cache_size),
             ),
@@ -302,10 +310,10 @@ class Cluster:
             reaches=self.is_linked,
         )
 
-    def _take_inventory(self) -> ReplicaInventory:
+    def _take_inventory(self) -> ReplicaFileInventory:
         """Find the replicas that have lost their files, before empty ones are created."""
         streams = self.controller.state.streams.values()
-        inventory = ReplicaInventory(self._data.path, self._data.server_id, tuple(streams))
+        inventory = ReplicaFileInventory(self._data.path, self._data.server_id, tuple(streams))
         if inventory.lost:
             named = [f"{stream_id}/{number}" for stream_id, number in inventory.lost]
             logger.error(
@@ -319,7 +327,7 @@ class Cluster:
 
     async def run(
         self,
-        roles: LocalPartitions,
+        roles: LocalPartitionCallbacks,
         *,
         power_lost: bool,
         stored: Callable[[], object],
@@ -339,7 +347,7 @@ class Cluster:
         ended = (
             ShutdownKind.LOST if self.refill else ShutdownKind.UNCLEAN if power_lost else ShutdownKind.CLEAN
         )
-        record = RegisterBroker(
+        record = RegisterBrokerOperation(
             controller.broker,
             self._incarnation,
             addresses=self._addresses.published,
@@ -348,8 +356,8 @@ class Cluster:
             node_id=controller.consensus.core.node_id,
             lost=self._lost(roles.positions),
         )
-        registration = self._registration = Registration(controller, record)
-        sessions = self._sessions = BrokerSessions(
+        registration = self._registration = BrokerRegistrationTask(controller, record)
+        sessions = self._sessions = BrokerSessionManager(
             controller,
             registration,
             self.peers,
@@ -359,7 +367,7 @@ class Cluster:
             rebalance_leaders=self._config.clustering.leader_rebalance_enabled,
         )
         max_voters = self._config.clustering.raft_max_quorum_size
-        failover = StorageFailover(
+        failover = DiskFailoverMonitor(
             controller,
             sessions,
             self._data.path,
@@ -409,7 +417,7 @@ class Cluster:
         """
         discovery, own = self._discovery, self._data.cluster_id
 
-        def foreign(announcements: Iterable[Announcement]) -> list[Announcement]:
+        def foreign(announcements: Iterable[ServerAnnouncement]) -> list[ServerAnnouncement]:
             return [each for each in announcements if each.runs and each.cluster_id != own]
 
         await discovery.ask()  # so the others learn to which cluster this server belongs
@@ -426,7 +434,7 @@ class Cluster:
             if await self.peers.claimed_cluster(each.server_id, each.addresses) == each.cluster_id:
                 raise self._other_cluster(each)
 
-    def _other_cluster(self, other: Announcement) -> BootstrapError:
+    def _other_cluster(self, other: ServerAnnouncement) -> BootstrapError:
         return BootstrapError(
             f"data directory {self._data.path} belongs to cluster {self._data.cluster_id}, of which no "
             f"other server was found, and server {other.server_id} at {other.host}:{other.port} belongs to "
@@ -437,7 +445,7 @@ class Cluster:
         )
 
     async def _keep_inventory(self) -> None:
-        """Keep the stored list of local replicas that have files up to date (`ReplicaInventory`)."""
+        """Keep the stored list of local replicas that have files up to date (`ReplicaFileInventory`)."""
         inventory, state, seen = self._inventory, self.controller.state, 0
         assert inventory is not None, "open() must be called first"
         await self.sessions.wait_active()  # before that, the replicas of this server are not known
@@ -518,7 +526,7 @@ class Cluster:
             members = consensus.core.members
             pending = changes(members, state.brokers, most, own)
             if own in members.voters | members.learners and not any(
-                isinstance(each, PromoteLearner) for each in pending
+                isinstance(each, PromoteLearnerAction) for each in pending
             ):
                 return
             await consensus.wait_moved()
@@ -544,7 +552,7 @@ class Cluster:
             )
         return registration.refusal
 
-    def _is_removed(self, controller: Controller) -> bool:
+    def _is_removed(self, controller: MetadataController) -> bool:
         core = controller.consensus.core
         record = controller.state.brokers.get(controller.broker)
         # A server that rejoins under its old id first replays the removal of its earlier Raft node.
@@ -576,7 +584,7 @@ class Cluster:
             raise BootstrapError(
                 "this server was removed from its cluster while it was down; start it again to join"
             )
-        raise NotAcceptedError(reason)
+        raise MembershipRefusedError(reason)
 
     async def _refuse_foreign(self) -> None:
         """Raise BootstrapError if the reachable servers all belong to another cluster.
@@ -600,7 +608,7 @@ class Cluster:
     async def transfer_leadership(
         self,
         leave: Callable[[], Awaitable[None]],
-        ready: Callable[[Stream, Sequence[int]], Awaitable[object]],
+        ready: Callable[[StreamRecord, Sequence[int]], Awaitable[object]],
     ) -> None:
         """Transfer this server's partition leaderships and controller role to other servers, if any.
 
@@ -676,19 +684,19 @@ class Cluster:
         led = core.leader is not None
         return ServerIdentity(self._data.server_id, core.node_id, cluster_id, self._incarnation, led)
 
-    def _guarantees(self, settings: StreamSettings) -> Guarantees:
+    def _guarantees(self, settings: StreamSettings) -> DurabilitySettings:
         """Return the guarantees of a stream: its own settings, or else the defaults of this server."""
         streams, clustering = self._config.streams, self._config.clustering
-        return Guarantees(
+        return DurabilitySettings(
             min_isr=settings.min_isr or clustering.min_insync_replicas,
             synced=(settings.sync_policy or streams.sync_policy) == "always",
         )
 
-    def _announcement(self) -> Announcement:
+    def _announcement(self) -> ServerAnnouncement:
         (host, port), *others = self._addresses.servers
         node = 0 if self._controller is None else self._controller.consensus.core.node_id
         seeds = self._seeding is not None and self._data.cluster_id is None
-        return Announcement(
+        return ServerAnnouncement(
             self._data.server_id,
             self._seeding.claim if self._seeding is not None and seeds else self._data.cluster_id,
             host,
@@ -703,7 +711,7 @@ class Cluster:
         found = await self.peers.identity_at(server_id, [address])
         return None if found is None else found.incarnation
 
-    def _deliver(self, message: Message) -> None:
+    def _deliver(self, message: RaftMessageBase) -> None:
         if self._controller is not None and not self._revisions.newer:
             self._controller.consensus.deliver(message)
 

@@ -27,9 +27,9 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.datadir.identity import DataDirectoryError, check_server_id
-from liftbridge.native._wire import CollectingSink
+from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
-from liftbridge.net.nats.presence import PresenceProbe
+from liftbridge.net.nats.presence import SubscriberPresenceProbe
 from liftbridge.proto import internal_pb2
 
 logger = logging.getLogger("liftbridge.discovery")
@@ -46,7 +46,7 @@ _CONTEXT = b"liftbridge announcement\0"
 
 
 @dataclass(frozen=True)
-class Announcement:
+class ServerAnnouncement:
     """The message with which a server advertises its address and cluster on NATS.
 
     Attributes:
@@ -103,12 +103,12 @@ class AnnouncementError(ValueError):
         stranger: the announcement of a server that does not know the secret. None if the message is invalid.
     """
 
-    def __init__(self, text: str, stranger: Announcement | None = None) -> None:
+    def __init__(self, text: str, stranger: ServerAnnouncement | None = None) -> None:
         super().__init__(text)
         self.stranger = stranger
 
 
-def decode(data: bytes, secret: bytes) -> Announcement:
+def decode(data: bytes, secret: bytes) -> ServerAnnouncement:
     """Decode an announcement. Raises AnnouncementError."""
     message = internal_pb2.Announcement()
     if len(data) > MAX_ANNOUNCEMENT_BYTES:
@@ -127,7 +127,7 @@ def decode(data: bytes, secret: bytes) -> Announcement:
         raise AnnouncementError(f"server {message.server_id!r} announces no address")
     cluster_id = uuid.UUID(bytes=message.cluster_id) if message.cluster_id else None
     others = tuple(filter(None, map(_address, message.others)))
-    announcement = Announcement(
+    announcement = ServerAnnouncement(
         message.server_id,
         cluster_id,
         message.host,
@@ -157,7 +157,7 @@ def _proof(secret: bytes, message: internal_pb2.Announcement) -> bytes:
     return hmac.digest(secret, _CONTEXT + message.SerializeToString(deterministic=True), "sha256")
 
 
-class Discovery:
+class ServerDiscovery:
     """Announces this server and remembers the announcements of others. Call `start` first, and then `run`.
 
     Attributes:
@@ -172,39 +172,39 @@ class Discovery:
         self,
         connection: NatsConnection,
         namespace: str,
-        own: Callable[[], Announcement],
+        own: Callable[[], ServerAnnouncement],
         secret: bytes = b"",
     ) -> None:
         """`own` returns the current announcement of this server."""
         self.ignored = 0
         self.nobody = self.unheard = False
-        self.duplicate: Announcement | None = None
+        self.duplicate: ServerAnnouncement | None = None
         self._connection = connection
         self._subject = f"{namespace}.servers"
         self._request_subject = f"{namespace}.servers.ask"
         self._own = own
         self._secret = secret
-        self._sink = CollectingSink(self)
-        self._requests = CollectingSink(self)
-        self._announced: dict[str, Announcement] = {}
+        self._sink = MessageCollectingSink(self)
+        self._requests = MessageCollectingSink(self)
+        self._announced: dict[str, ServerAnnouncement] = {}
         self._heard: dict[str, float] = {}  # when the latest announcement of each server arrived
         self._asked = trio.Event()
         self._listens = False
-        self._strangers: dict[str, Announcement] = {}
+        self._strangers: dict[str, ServerAnnouncement] = {}
         self._changed = trio.Event()
         self._logged: set[str] = set()  # what was logged about other servers
 
     @property
-    def announced(self) -> Mapping[str, Announcement]:
+    def announced(self) -> Mapping[str, ServerAnnouncement]:
         """The latest announcement of each other server by its id. This is a live view."""
         return MappingProxyType(self._announced)
 
-    def heard_since(self, time: float) -> dict[str, Announcement]:
+    def heard_since(self, time: float) -> dict[str, ServerAnnouncement]:
         """Return the latest announcement of each server that has sent one since `time`."""
         return {name: each for name, each in self._announced.items() if self._heard[name] >= time}
 
     @property
-    def strangers(self) -> Mapping[str, Announcement]:
+    def strangers(self) -> Mapping[str, ServerAnnouncement]:
         """The latest announcements of servers without the cluster secret. Any NATS client can forge them."""
         return MappingProxyType(self._strangers)
 
@@ -229,7 +229,7 @@ class Discovery:
         with trio.move_on_after(DISCOVERY_INTERVAL):
             await self.wait_for_announcement()
 
-    async def announce_and_check_alone(self, presence: PresenceProbe) -> bool | None:
+    async def announce_and_check_alone(self, presence: SubscriberPresenceProbe) -> bool | None:
         """Announce this server and return whether NATS found no subscriber; None if NATS does not report it.
 
         Call this before `start`, or this server's own subscription would count.
@@ -276,7 +276,7 @@ class Discovery:
             elif not announcement.incarnation and own.incarnation:
                 self._note_duplicate(announcement)
 
-    def _remember(self, announcement: Announcement) -> None:
+    def _remember(self, announcement: ServerAnnouncement) -> None:
         server_id = announcement.server_id
         if server_id not in self._announced and len(self._announced) >= MAX_SERVERS:
             self._ignore(AnnouncementError(f"more than {MAX_SERVERS} servers announce themselves"))
@@ -288,14 +288,14 @@ class Discovery:
         self._warn_foreign(announcement)
         self._notify()
 
-    def _remember_stranger(self, stranger: Announcement | None) -> None:
+    def _remember_stranger(self, stranger: ServerAnnouncement | None) -> None:
         if stranger is None or self._strangers.get(stranger.server_id) == stranger:
             return
         if stranger.server_id in self._strangers or len(self._strangers) < MAX_SERVERS:
             self._strangers[stranger.server_id] = stranger
             self._notify()
 
-    def _warn_foreign(self, other: Announcement) -> None:
+    def _warn_foreign(self, other: ServerAnnouncement) -> None:
         """Warn about a server of another cluster in the namespace."""
         own = self._own().cluster_id
         if own is not None and other.cluster_id not in (None, own) and not other.seeds:
@@ -306,7 +306,7 @@ class Discovery:
                 "own"
             )
 
-    def _note_duplicate(self, announcement: Announcement) -> None:
+    def _note_duplicate(self, announcement: ServerAnnouncement) -> None:
         if self.duplicate is None:
             logger.error(
                 "another server runs under the id of this one, %s, at %s:%d: each receives only some of the "

@@ -33,7 +33,7 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.metadata.initial_journal import BootstrapError
-from liftbridge.native._wire import CollectingSink
+from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection, NatsPermissionError, NatsUnavailableError
 from liftbridge.proto import internal_pb2
 from liftbridge.util.printable import printable
@@ -86,8 +86,8 @@ class DuplicateIdDetector:
         self._since = time.time_ns()
         self._subject = f"{namespace}.servers.id.{server_id}"
         self._inboxes = f"{namespace}.servers.run."
-        self._requests = CollectingSink(self)
-        self._answers = CollectingSink(self)
+        self._requests = MessageCollectingSink(self)
+        self._answers = MessageCollectingSink(self)
         self._claimed = False
         self._nobody = False
         self._other: internal_pb2.ServerRun | None = None  # the duplicate that this process must yield to

@@ -18,7 +18,7 @@ import trio
 
 from liftbridge.broker.cluster.clock_skew import CLOCK, ClockSkewMonitor
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
+from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.brokers import BrokerState
 
 POLL_INTERVAL = 1.0
@@ -31,7 +31,7 @@ DOWN_POLLS = 2
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class ClusterHealth(Service):
+class ClusterHealthService(BaseServerService):
     """The service that polls the state of the controller and the other servers, and logs their failures."""
 
     def __init__(self, services: ServiceRegistry) -> None:

@@ -11,24 +11,24 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from liftbridge.broker.cluster.discovery import Discovery
+from liftbridge.broker.cluster.discovery import ServerDiscovery
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import NodeId
 
 
-class KnownServers:
+class ServerAddressBook:
     """The `AddressBook` of the connections to other servers. `state` is None until the metadata is loaded."""
 
-    def __init__(self, data: DataDirectory, discovery: Discovery) -> None:
+    def __init__(self, data: DataDirectory, discovery: ServerDiscovery) -> None:
         self.state: ClusterState | None = None
         self._data = data
         self._discovery = discovery
 
     @property
-    def _brokers(self) -> Mapping[str, Broker]:
+    def _brokers(self) -> Mapping[str, RegisteredBroker]:
         return {} if self.state is None else self.state.brokers
 
     def by_node(self, node: NodeId) -> tuple[str, Sequence[Address]] | None:

@@ -28,10 +28,10 @@ from typing import TypeAlias
 import trio
 
 from liftbridge.broker.metadata.journal import JournalError
-from liftbridge.broker.metadata.raft_node import MembershipChangeError, NotLeadingError, RaftNode
-from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.broker.metadata.raft_node import MembershipChangeError, NotRaftLeaderError, RaftNode
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.raft import Members, MembershipRefusal, NodeId, Raft
+from liftbridge.core.raft import MembershipRefusal, NodeId, RaftMembership, RaftStateMachine
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -42,36 +42,36 @@ CATCH_UP_POLL_INTERVAL = 0.05
 
 
 @dataclass(frozen=True)
-class AddLearner:
+class AddLearnerAction:
     """The membership change that adds a node as a Raft learner."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
-class PromoteLearner:
+class PromoteLearnerAction:
     """The membership change that makes a learner a voter once it has caught up with the Raft log."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
-class DemoteVoter:
+class DemoteVoterAction:
     """The membership change that makes a voter a learner, to free its vote or keep the voter count odd."""
 
     node: NodeId
 
 
 @dataclass(frozen=True)
-class RemoveNode:
+class RemoveRaftNodeAction:
     node: NodeId
 
 
-Change: TypeAlias = AddLearner | PromoteLearner | DemoteVoter | RemoveNode
+Change: TypeAlias = AddLearnerAction | PromoteLearnerAction | DemoteVoterAction | RemoveRaftNodeAction
 
 
 def changes(
-    members: Members, brokers: Mapping[str, Broker], max_voters: int, own: NodeId
+    members: RaftMembership, brokers: Mapping[str, RegisteredBroker], max_voters: int, own: NodeId
 ) -> Sequence[Change]:
     """Return the required changes, the most important first. Recompute the list after making any of them.
 
@@ -85,18 +85,18 @@ def changes(
         if broker.node_id and broker.state is not BrokerState.REMOVED
     }
     nodes = members.voters | members.learners
-    found: list[Change] = [RemoveNode(node) for node in sorted(nodes - present.keys() - {own})]
-    found += [AddLearner(node) for node in sorted(present.keys() - nodes)]
+    found: list[Change] = [RemoveRaftNodeAction(node) for node in sorted(nodes - present.keys() - {own})]
+    found += [AddLearnerAction(node) for node in sorted(present.keys() - nodes)]
     staying = {own, *present}
     votes = _vote_changes(
-        Members(members.voters & staying, members.learners & staying), present, max_voters, own
+        RaftMembership(members.voters & staying, members.learners & staying), present, max_voters, own
     )
     # Keep promotions, since a removal may need another voter first. Demote only after all adds and removals.
-    return found + [each for each in votes if isinstance(each, PromoteLearner) or not found]
+    return found + [each for each in votes if isinstance(each, PromoteLearnerAction) or not found]
 
 
 def _vote_changes(
-    members: Members, present: Mapping[NodeId, Broker], max_voters: int, own: NodeId
+    members: RaftMembership, present: Mapping[NodeId, RegisteredBroker], max_voters: int, own: NodeId
 ) -> Sequence[Change]:
     """Return the promotions or demotions that lead to an odd number of voters, the best first."""
     count, limit = len(members.voters), max_voters - 1 + max_voters % 2 if max_voters else math.inf
@@ -109,25 +109,25 @@ def _vote_changes(
     dead = [node for node in others if not present[node].alive]
     if count % 2 and count <= limit:
         if len(waiting) > 1 and count < limit:
-            return [PromoteLearner(node) for node in waiting]
+            return [PromoteLearnerAction(node) for node in waiting]
         # A voter that is being drained or removed needs a successor, or the rest must form a majority.
         leaving = marked & members.voters
         if leaving and (fresh := [node for node in waiting if node not in marked]):
-            return [PromoteLearner(node) for node in fresh]
+            return [PromoteLearnerAction(node) for node in fresh]
         if (waiting and count == limit) or 2 * len(leaving.union(dead)) > count:
-            return [DemoteVoter(node) for node in dead]
+            return [DemoteVoterAction(node) for node in dead]
         return []
     if waiting and count < limit:
-        return [PromoteLearner(node) for node in waiting]
+        return [PromoteLearnerAction(node) for node in waiting]
     spare = dead + [node for node in others if node in marked and node not in dead]
     # Avoid demoting a healthy voter if the count may become odd anyway: this leader is being drained or
     # removed, or an inactive learner may be about to start.
     if not spare and own not in marked and (count > limit or not members.learners):
         spare = others[::-1]
-    return [DemoteVoter(node) for node in spare]
+    return [DemoteVoterAction(node) for node in spare]
 
 
-def successors(brokers: Iterable[Broker]) -> Sequence[NodeId]:
+def successors(brokers: Iterable[RegisteredBroker]) -> Sequence[NodeId]:
     """Return the candidates for the next Raft leader, with brokers being drained or removed last."""
     alive = [broker for broker in brokers if broker.alive]
     return [broker.node_id for broker in sorted(alive, key=lambda broker: not broker.serves)]
@@ -148,7 +148,7 @@ class RaftMembershipManager:
     async def run(self) -> None:
         """Check the members until cancelled."""
         consensus = self._consensus
-        with suppress(NotLeadingError):  # the server stops
+        with suppress(NotRaftLeaderError):  # the server stops
             while True:
                 if not consensus.leads:
                     await consensus.wait_role_change(consensus.role)
@@ -187,7 +187,7 @@ class RaftMembershipManager:
                 if error.refusal is MembershipRefusal.TOO_FEW:
                     logger.warning("%s is not possible: %s", change, error)
                 continue
-            except (NotLeadingError, JournalError) as error:
+            except (NotRaftLeaderError, JournalError) as error:
                 logger.info("%s was not committed: %s", change, error)
                 return False
             logger.info("Raft members changed: %s", change)
@@ -195,11 +195,11 @@ class RaftMembershipManager:
         return False
 
 
-def _ask_core(core: Raft, change: Change) -> int | MembershipRefusal:
-    if isinstance(change, AddLearner):
+def _ask_core(core: RaftStateMachine, change: Change) -> int | MembershipRefusal:
+    if isinstance(change, AddLearnerAction):
         return core.add_learner(change.node)
-    if isinstance(change, PromoteLearner):
+    if isinstance(change, PromoteLearnerAction):
         return core.promote(change.node)
-    if isinstance(change, DemoteVoter):
+    if isinstance(change, DemoteVoterAction):
         return core.demote(change.node)
     return core.remove(change.node)

@@ -18,7 +18,7 @@ from uuid import UUID
 
 import trio
 
-from liftbridge.broker.cluster.discovery import Discovery
+from liftbridge.broker.cluster.discovery import ServerDiscovery
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import replace_journal
 
@@ -31,7 +31,7 @@ logger = logging.getLogger("liftbridge.cluster")
 
 async def replace_metadata(
     data: DataDirectory,
-    discovery: Discovery,
+    discovery: ServerDiscovery,
     cluster_of: Callable[[str], Awaitable[UUID | None]],
     reason: str,
 ) -> bool:
@@ -55,7 +55,7 @@ async def replace_metadata(
     return True
 
 
-async def _only_cluster(discovery: Discovery) -> UUID | None:
+async def _only_cluster(discovery: ServerDiscovery) -> UUID | None:
     """Return the cluster of the other servers in the namespace. None if there are several, or none."""
     with trio.move_on_after(SEARCH_TIMEOUT):
         while not discovery.nobody and not discovery.announced:
@@ -67,7 +67,7 @@ async def _only_cluster(discovery: Discovery) -> UUID | None:
 async def _others(
     own_id: str,
     cluster_id: UUID,
-    discovery: Discovery,
+    discovery: ServerDiscovery,
     cluster_of: Callable[[str], Awaitable[UUID | None]],
 ) -> tuple[str, ...]:
     """Return the other servers that confirm that they belong to the cluster."""

@@ -24,7 +24,7 @@ from dataclasses import dataclass
 import trio
 
 from liftbridge.broker.metadata.forwarding import NoResponseError
-from liftbridge.native._wire import CollectingSink
+from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.gaps import DeliveryGap, DeliveryGapTracker
 
@@ -37,7 +37,7 @@ logger = logging.getLogger("liftbridge.nats")
 
 
 @dataclass
-class _NatsRoute:
+class _NatsRouteStatus:
     """The state of the route from another broker's NATS server to this broker's."""
 
     arrived: int  # when a message last arrived, ns since the epoch
@@ -73,8 +73,8 @@ class NatsRouteMonitor:
         self._inbox = f"{inboxes}.{secrets.token_hex(11)}"
         self._ask = ask
         self._gaps = gaps
-        self._paths: dict[str, _NatsRoute] = {}
-        self._sink = CollectingSink(self)
+        self._paths: dict[str, _NatsRouteStatus] = {}
+        self._sink = MessageCollectingSink(self)
         self._numbers = itertools.count(1)
         self._waiting: dict[bytes, trio.Event] = {}
 
@@ -138,14 +138,14 @@ class NatsRouteMonitor:
 
     def _works(self, broker: str) -> None:
         now = time.time_ns()
-        path = self._paths.setdefault(broker, _NatsRoute(now))
+        path = self._paths.setdefault(broker, _NatsRouteStatus(now))
         if path.reason:
             logger.info("NATS delivers again: the route from the NATS server of %s has recovered", broker)
             self._gaps.add(DeliveryGap(path.arrived, now, path.reason))
         path.arrived, path.misses, path.reason = now, 0, ""
 
     def _fails(self, broker: str, server: str) -> None:
-        path = self._paths.setdefault(broker, _NatsRoute(time.time_ns()))
+        path = self._paths.setdefault(broker, _NatsRouteStatus(time.time_ns()))
         path.misses += 1
         if path.misses < MAX_LOST_PROBES or path.reason:
             return

@@ -18,10 +18,10 @@ from typing import TypeAlias
 
 import trio
 
-from liftbridge.broker.cluster.bootstrap import ClusterSearch
-from liftbridge.broker.cluster.discovery import Discovery
+from liftbridge.broker.cluster.bootstrap import ClusterSearchStatus
+from liftbridge.broker.cluster.discovery import ServerDiscovery
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.datadir.revision import REVISION_FILE, RevisionStore
+from liftbridge.broker.datadir.revision import REVISION_FILE, DataDirRevisionStore
 from liftbridge.broker.metadata.initial_journal import replace_journal
 from liftbridge.broker.peers import ServerIdentity
 
@@ -37,10 +37,10 @@ Identify: TypeAlias = Callable[[str], Awaitable[ServerIdentity | None]]
 
 async def replace_old_copy(
     data: DataDirectory,
-    revisions: RevisionStore,
-    discovery: Discovery,
+    revisions: DataDirRevisionStore,
+    discovery: ServerDiscovery,
     identify: Identify,
-    search: ClusterSearch,
+    search: ClusterSearchStatus,
 ) -> None:
     """Replace the metadata if another server knows a newer revision of this data directory.
 
@@ -83,7 +83,9 @@ async def replace_old_copy(
     revisions.begin_anew()
 
 
-async def _wait_controller(cluster_id: uuid.UUID | None, discovery: Discovery, identify: Identify) -> None:
+async def _wait_controller(
+    cluster_id: uuid.UUID | None, discovery: ServerDiscovery, identify: Identify
+) -> None:
     """Wait until the others report a controller for long enough to rule out this server's previous run."""
     since = None
     while True:
@@ -97,7 +99,7 @@ async def _wait_controller(cluster_id: uuid.UUID | None, discovery: Discovery, i
 
 
 async def _others_have_controller(
-    cluster_id: uuid.UUID | None, discovery: Discovery, identify: Identify
+    cluster_id: uuid.UUID | None, discovery: ServerDiscovery, identify: Identify
 ) -> bool:
     for server_id in [*discovery.announced]:
         found = await identify(server_id)

@@ -22,10 +22,10 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.config import Config
-from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.raft_node import NotLeadingError
-from liftbridge.core.metadata.broker_operations import UnregisterBroker
+from liftbridge.broker.config import ServerConfig
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
+from liftbridge.core.metadata.broker_operations import UnregisterBrokerOperation
 from liftbridge.core.metadata.moves import is_anything_wanted, next_moves
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
@@ -43,7 +43,7 @@ INTERNAL_REPLICATION_FACTOR = 3
 logger = logging.getLogger("liftbridge.cluster")
 
 
-def replication_factors(config: Config) -> Mapping[str, int]:
+def replication_factors(config: ServerConfig) -> Mapping[str, int]:
     """Return the replication factor of each internal stream by name, for a cluster with enough servers."""
     configured = config.cursors.stream_replication_factor
     return {
@@ -58,7 +58,7 @@ class ReplicaReassigner:
     `own` has the replication factor of each internal stream by name.
     """
 
-    def __init__(self, controller: Controller, own: Mapping[str, int]) -> None:
+    def __init__(self, controller: MetadataController, own: Mapping[str, int]) -> None:
         self._controller = controller
         self._own = own
         self._refusal = ""
@@ -78,7 +78,7 @@ class ReplicaReassigner:
                     await consensus.wait_applied(seen + 1)
                 else:
                     await consensus.wait_role_change(role)
-            except NotLeadingError:
+            except NotRaftLeaderError:
                 return  # the server stops
 
     async def _next(self) -> Operation | None:
@@ -89,7 +89,9 @@ class ReplicaReassigner:
         found = await trio.to_thread.run_sync(
             partial(next_moves, streams, brokers, balancing=state.balancing, own=self._own)
         )
-        return None if isinstance(found, UnregisterBroker) and self._is_needed(found.broker) else found
+        return (
+            None if isinstance(found, UnregisterBrokerOperation) and self._is_needed(found.broker) else found
+        )
 
     def _is_needed(self, broker: str) -> bool:
         """Whether a broker is the controller or is needed for the Raft majority."""

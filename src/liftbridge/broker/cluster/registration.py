@@ -20,10 +20,10 @@ from dataclasses import replace
 
 import trio
 
-from liftbridge.broker.metadata.controller import Controller
-from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
-from liftbridge.util.backoff import Backoff
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.util.backoff import ExponentialBackoff
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -32,7 +32,7 @@ FIRST_RETRY_DELAY = 0.05
 MAX_RETRY_DELAY = 0.5
 
 
-class Registration:
+class BrokerRegistrationTask:
     """Registers this broker with `record`. Call `run`.
 
     Attributes:
@@ -40,7 +40,7 @@ class Registration:
         hindrance: why it is not registered yet. Empty when it is.
     """
 
-    def __init__(self, controller: Controller, record: RegisterBroker) -> None:
+    def __init__(self, controller: MetadataController, record: RegisterBrokerOperation) -> None:
         self._controller = controller
         self._record = record
         self.refusal = self.hindrance = ""
@@ -55,13 +55,13 @@ class Registration:
 
     async def run(self) -> None:
         """Keep this broker registered until cancelled."""
-        backoff = Backoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
+        backoff = ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         while True:
             if self.epoch is None:
                 try:
                     await self._controller.register(self._record)
                 except MetadataError as error:
-                    if error.code is MetadataCode.FAILED_PRECONDITION:
+                    if error.code is MetadataErrorCode.FAILED_PRECONDITION:
                         if self._record.ended is ShutdownKind.LOST and not self._record.returns:
                             self._record = replace(self._record, returns=True)
                             continue
@@ -70,5 +70,5 @@ class Registration:
                 else:
                     self.hindrance = ""
                     # `epoch` stays None until the registration is applied here, so do not retry too soon.
-                    backoff = Backoff(MAX_RETRY_DELAY, MAX_RETRY_DELAY)
+                    backoff = ExponentialBackoff(MAX_RETRY_DELAY, MAX_RETRY_DELAY)
             await trio.sleep(backoff.next_delay())

@@ -13,7 +13,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.broker.datadir.revision import RevisionStore
+from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.proto import internal_pb2
@@ -26,12 +26,12 @@ POLL_INTERVAL = 5.0
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class RevisionExchange:
+class DataDirRevisionBroadcaster:
     """Keeps `revisions` up to date. Call `run`. `linked` returns the ids of the connected servers."""
 
     def __init__(
         self,
-        revisions: RevisionStore,
+        revisions: DataDirRevisionStore,
         ask: Callable[[str, str, bytes], Awaitable[bytes]],
         linked: Callable[[], Collection[str]],
     ) -> None:

@@ -6,12 +6,12 @@ import uuid
 
 import trio
 
-from liftbridge.broker.cluster.discovery import Discovery
-from liftbridge.broker.cluster.seed_election import SEED_EXPIRY, SeedAction, SeedElection
-from liftbridge.net.nats.presence import PresenceProbe
+from liftbridge.broker.cluster.discovery import ServerDiscovery
+from liftbridge.broker.cluster.seed_election import SEED_EXPIRY, SeedElectionAction, SeedElectionStateMachine
+from liftbridge.net.nats.presence import SubscriberPresenceProbe
 
 
-class SeedCandidate:
+class SeedElectionRunner:
     """Runs the seed election for this server over NATS.
 
     Call `begin` before subscribing to announcements, then `step` until a cluster is found or created.
@@ -20,12 +20,12 @@ class SeedCandidate:
         claim: the id of the cluster that it is about to create, or None.
     """
 
-    def __init__(self, own_id: str, presence: PresenceProbe, discovery: Discovery) -> None:
+    def __init__(self, own_id: str, presence: SubscriberPresenceProbe, discovery: ServerDiscovery) -> None:
         self.claim: uuid.UUID | None = None
         self._own_id = own_id
         self._presence = presence
         self._discovery = discovery
-        self._election: SeedElection | None = None
+        self._election: SeedElectionStateMachine | None = None
         self._listens = False
         self._sole: bool | None = None
         self._resubscribe_at = 0.0  # when to resubscribe
@@ -35,14 +35,14 @@ class SeedCandidate:
         self._sole = await self._presence.hold()
         self._listens = True
         alone = self._sole and await self._discovery.announce_and_check_alone(self._presence)
-        self._election = SeedElection(
+        self._election = SeedElectionStateMachine(
             self._own_id,
             trio.current_time(),
             crowded=not alone,
             clustered=self._presence.is_clustered,
         )
 
-    async def step(self) -> SeedAction:
+    async def step(self) -> SeedElectionAction:
         """Check for other seeds and return the next action."""
         assert self._election is not None, "begin() must be called first"
         now = trio.current_time()

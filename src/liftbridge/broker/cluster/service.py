@@ -11,21 +11,21 @@ from __future__ import annotations
 from collections.abc import Iterable
 from functools import partial
 
-from liftbridge.broker.cluster.cluster import Cluster
+from liftbridge.broker.cluster.cluster import ClusterMembershipManager
 from liftbridge.broker.cluster.nats_paths import NATS_PATH, NatsRouteMonitor
-from liftbridge.broker.cluster.sessions import LocalPartitions
-from liftbridge.broker.cluster.stop_wait import STOPS, ShutdownDelay
+from liftbridge.broker.cluster.sessions import LocalPartitionCallbacks
+from liftbridge.broker.cluster.stop_wait import STOPS, SafeShutdownWaiter
 from liftbridge.broker.cluster.upgrade import UPGRADE, UpgradeManager
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
-from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
 from liftbridge.util.prometheus import MetricFamilies
 
 
-class MetadataService(Service):
+class MetadataService(BaseServerService):
     """The service that owns the cluster membership and the metadata controller.
 
     Attributes:
@@ -34,15 +34,15 @@ class MetadataService(Service):
         upgrade: finishes or holds an upgrade.
     """
 
-    controller: Controller
-    stop_wait: ShutdownDelay
+    controller: MetadataController
+    stop_wait: SafeShutdownWaiter
     upgrade: UpgradeManager
     _is_open = False
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._config, self._data = services.config, services.data
         connections = services[ConnectionService]
-        self.cluster = cluster = Cluster(services)
+        self.cluster = cluster = ClusterMembershipManager(services)
         connections.rpc.add([cluster.peers.service], starting=True)
         self._nats_paths = NatsRouteMonitor(
             services.data.server_id,
@@ -61,7 +61,7 @@ class MetadataService(Service):
         """
         cluster = self.cluster
         self.controller = await cluster.open()
-        self.stop_wait = ShutdownDelay(cluster, self.controller)
+        self.stop_wait = SafeShutdownWaiter(cluster, self.controller)
         delay = self._config.clustering.upgrade_finish_delay / 1e9
         self.upgrade = UpgradeManager(self.controller, self._data, cluster.ask_any, delay)
         cluster.answers |= {
@@ -71,7 +71,7 @@ class MetadataService(Service):
         }
         self._is_open = True
 
-    async def join(self, partitions: LocalPartitions, storage: StorageService) -> None:
+    async def join(self, partitions: LocalPartitionCallbacks, storage: StorageService) -> None:
         """Start participating in the cluster. Returns when the other servers can connect to this one."""
         await self.tasks.start(
             partial(

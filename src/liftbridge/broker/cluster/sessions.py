@@ -37,24 +37,29 @@ from typing import Any
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.cluster.registration import Registration
-from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.metadata.forwarding import BrokerLinks, NoResponseError, answer, answer_not_controller
-from liftbridge.broker.metadata.raft_node import NotLeadingError, TooManyWaitersError
-from liftbridge.broker.timeouts import Timeouts
-from liftbridge.core.metadata.broker_operations import RegisterBroker
+from liftbridge.broker.cluster.registration import BrokerRegistrationTask
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.metadata.forwarding import (
+    BrokerRequestSender,
+    NoResponseError,
+    answer,
+    answer_not_controller,
+)
+from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, TooManyWaitersError
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
-from liftbridge.core.metadata.controller_decisions import FORCED, ControllerDecisions, HeartbeatResult
-from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.core.metadata.controller_decisions import FORCED, ControllerDecisionMaker, HeartbeatResult
+from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
-from liftbridge.core.metadata.operations import Operation, ResumeStream
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange
-from liftbridge.core.metadata.replicas import Changed
-from liftbridge.core.metadata.stalled import StalledLeaderReports
+from liftbridge.core.metadata.operations import Operation, ResumeStreamOperation
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
+from liftbridge.core.metadata.replicas import ClusterOperationResult
+from liftbridge.core.metadata.stalled import StalledLeaderTracker
 from liftbridge.core.metadata.state import Outcome
-from liftbridge.core.replication.lease import Lease
+from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 HEARTBEAT = "session.heartbeat"
 FORCE = "leaders.force"
@@ -66,12 +71,12 @@ STALLED_PER_HEARTBEAT = 1024
 
 Positions = Callable[[Collection[PartitionKey]], Mapping[PartitionKey, LogEndPosition]]
 # Asks the current leaders to hand over their partitions. Raises MetadataError.
-Move = Callable[[ChangeLeaders], Awaitable[None]]
+Move = Callable[[ChangeLeadersOperation], Awaitable[None]]
 
 
 @dataclass(frozen=True)
-class LocalPartitions:
-    """The callbacks through which `BrokerSessions` inspects and moves this broker's partitions.
+class LocalPartitionCallbacks:
+    """The callbacks through which `BrokerSessionManager` inspects and moves this broker's partitions.
 
     Attributes:
         positions: returns where the logs of the given replicas end.
@@ -89,7 +94,7 @@ class LocalPartitions:
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class BrokerSessions:
+class BrokerSessionManager:
     """The session of this broker, and those of all brokers while it is the controller. Call `run`.
 
     Attributes:
@@ -102,13 +107,13 @@ class BrokerSessions:
 
     def __init__(
         self,
-        controller: Controller,
-        registration: Registration,
-        links: BrokerLinks,
-        lease: Lease,
-        roles: LocalPartitions,
+        controller: MetadataController,
+        registration: BrokerRegistrationTask,
+        links: BrokerRequestSender,
+        lease: PartitionLeaderLease,
+        roles: LocalPartitionCallbacks,
         *,
-        timeouts: Timeouts,
+        timeouts: FailureDetectionTimeouts,
         rebalance_leaders: bool,
     ) -> None:
         self._timeouts = timeouts
@@ -121,8 +126,8 @@ class BrokerSessions:
         self._consensus = controller.consensus
         self._registration = registration
         self._links = links
-        self._control: ControllerDecisions | None = None
-        self._stalled: StalledLeaderReports | None = None
+        self._control: ControllerDecisionMaker | None = None
+        self._stalled: StalledLeaderTracker | None = None
         self._wanted: Collection[PartitionKey] = ()
         self._beat_now = trio.Event()
         self._wakeup = trio.Event()
@@ -239,7 +244,7 @@ class BrokerSessions:
         await self._force(self._control, list(map(_decode_replica, message.partitions)))
         return answer(self._controller.state.applied_index)
 
-    async def _force(self, control: ControllerDecisions, partitions: Collection[PartitionKey]) -> None:
+    async def _force(self, control: ControllerDecisionMaker, partitions: Collection[PartitionKey]) -> None:
         control.force(partitions, trio.current_time())
         self._wake()
         with trio.move_on_after(FORCED * self._timeouts.session):
@@ -284,7 +289,7 @@ class BrokerSessions:
             return True
         try:
             await self._consensus.read_index()
-        except (NotLeadingError, TooManyWaitersError):
+        except (NotRaftLeaderError, TooManyWaitersError):
             return False
         return True
 
@@ -297,15 +302,15 @@ class BrokerSessions:
             else:
                 try:
                     await self._consensus.wait_role_change(role)
-                except NotLeadingError:
+                except NotRaftLeaderError:
                     return  # the server stops
 
     async def _lead(self, term: int, nursery: trio.Nursery) -> None:
         state, session = self._controller.state, self._timeouts.session
-        control = self._control = ControllerDecisions(
+        control = self._control = ControllerDecisionMaker(
             state, trio.current_time(), session=session, rebalance_leaders=self._rebalance_leaders
         )
-        stalled = self._stalled = StalledLeaderReports(state, session=session)
+        stalled = self._stalled = StalledLeaderTracker(state, session=session)
         self._beat_now.set()
         try:
             while self._consensus.leads and self._consensus.core.term == term:
@@ -334,19 +339,19 @@ class BrokerSessions:
 
     def _split_transfers(
         self, operations: Iterable[Operation]
-    ) -> tuple[list[Operation], list[ChangeLeaders]]:
+    ) -> tuple[list[Operation], list[ChangeLeadersOperation]]:
         """Split operations into those to propose at once, and leadership transfers. A transfer needs the
         current leader and takes a while, and nothing else should wait for it."""
         urgent: list[Operation] = []
         moves = []
         for operation in operations:
-            if not isinstance(operation, ChangeLeaders):
+            if not isinstance(operation, ChangeLeadersOperation):
                 urgent.append(operation)
                 continue
             given_up = tuple(change for change in operation.changes if self._is_led(change))
             rest = tuple(change for change in operation.changes if change not in given_up)
-            moves += [ChangeLeaders(given_up)] if given_up else []
-            urgent += [ChangeLeaders(rest)] if rest else []
+            moves += [ChangeLeadersOperation(given_up)] if given_up else []
+            urgent += [ChangeLeadersOperation(rest)] if rest else []
         return urgent, moves
 
     def _is_led(self, change: LeaderChange) -> bool:
@@ -357,7 +362,7 @@ class BrokerSessions:
 
     async def _propose(
         self,
-        control: ControllerDecisions,
+        control: ControllerDecisionMaker,
         operations: Iterable[Operation],
         carry_out: Callable[[Any], Awaitable[object]],
     ) -> None:
@@ -366,22 +371,22 @@ class BrokerSessions:
                 await carry_out(operation)
             except MetadataError as error:
                 logger.warning("%s was refused: %s", type(operation).__name__, error.text)
-                if error.code is MetadataCode.INTERNAL:
+                if error.code is MetadataErrorCode.INTERNAL:
                     continue  # the result is unknown
             control.resolved(operation, trio.current_time())
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        if isinstance(outcome, Changed):
+        if isinstance(outcome, ClusterOperationResult):
             self._note_unclean(index, outcome)
-        if isinstance(operation, RegisterBroker) or (
-            isinstance(operation, ResumeStream)
-            and isinstance(outcome, Stream)
+        if isinstance(operation, RegisterBrokerOperation) or (
+            isinstance(operation, ResumeStreamOperation)
+            and isinstance(outcome, StreamRecord)
             and any(not outcome.partitions[each].leader for each in operation.partitions)
         ):
             self._beat_now.set()  # the response will request the log end offsets of the partitions
         self._on_restored()
 
-    def _note_unclean(self, index: int, outcome: Changed) -> None:
+    def _note_unclean(self, index: int, outcome: ClusterOperationResult) -> None:
         for result in outcome.results:
             partition, stream = result.partition, self._controller.state.stream_by_id(result.stream_id)
             if partition is None or stream is None or partition.unclean_epoch != index:

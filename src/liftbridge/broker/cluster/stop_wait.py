@@ -16,8 +16,8 @@ import logging
 
 import trio
 
-from liftbridge.broker.cluster.cluster import Cluster
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.cluster.cluster import ClusterMembershipManager
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import NoResponseError, ResponseLostError
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
@@ -32,10 +32,10 @@ REQUEST_TIMEOUT = 1.0
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class ShutdownDelay:
+class SafeShutdownWaiter:
     """Delays this server's shutdown until all servers are active and all replicas are in sync."""
 
-    def __init__(self, cluster: Cluster, controller: Controller) -> None:
+    def __init__(self, cluster: ClusterMembershipManager, controller: MetadataController) -> None:
         self._cluster = cluster
         self._broker = controller.broker
         self._state = controller.state

@@ -20,12 +20,12 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.broker.cluster.sessions import BrokerSessions, Move
+from liftbridge.broker.cluster.sessions import BrokerSessionManager, Move
 from liftbridge.broker.datadir.free_space import lack_of_room
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.core.metadata.handovers import successors
-from liftbridge.core.metadata.replica_operations import ChangeLeaders
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation
 from liftbridge.protocol.metadata_errors import MetadataError
 
 STORAGE = "storage.problem"
@@ -36,7 +36,7 @@ MAX_LEADER_CHANGES = 256
 logger = logging.getLogger("liftbridge.disk")
 
 
-class StorageFailover:
+class DiskFailoverMonitor:
     """Probes this server's disk and hands over its partitions if writes fail. Call `run`.
 
     Arguments:
@@ -46,8 +46,8 @@ class StorageFailover:
 
     def __init__(
         self,
-        controller: Controller,
-        sessions: BrokerSessions,
+        controller: MetadataController,
+        sessions: BrokerSessionManager,
         path: Path,
         min_free: int | None,
         ask: Callable[[str, str, bytes], Awaitable[bytes]],
@@ -87,7 +87,7 @@ class StorageFailover:
             if changes:
                 logger.warning("handing over %d partitions to other servers: %s", len(changes), self._problem)
                 try:
-                    await self._move(ChangeLeaders(tuple(changes)))
+                    await self._move(ChangeLeadersOperation(tuple(changes)))
                 except MetadataError as error:
                     logger.warning("the partitions could not be handed over: %s", error.text)
 

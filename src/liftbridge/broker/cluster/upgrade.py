@@ -2,8 +2,9 @@
 
 An upgrade is open while this release supports a higher feature level than the one in effect. Finishing it has
 two steps. First each running server is sealed: it stores the new format version, which keeps the previous
-release out of its data directory. Then `FinishUpgrade` puts the level into effect. If the level came first, a
-follower could receive data in a new format before it knows the level. The servers retry a failed second step.
+release out of its data directory. Then `FinishUpgradeOperation` puts the level into effect. If the level came
+first, a follower could receive data in a new format before it knows the level. The servers retry a failed
+second step.
 
 The metadata cannot record a hold, because the previous release has to replay the journal after a rollback. So
 each server keeps the hold in its file `upgrade`, together with the time at which it saw that all servers were
@@ -32,15 +33,15 @@ import trio
 from liftbridge import __version__
 from liftbridge.broker.datadir.format_version import store_format_version
 from liftbridge.broker.datadir.identity import DataDirectory
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import NoResponseError
-from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.features import FEATURE_LEVEL, disabled_features, first_release_with
 from liftbridge.core.metadata.operation_format import decode_message
-from liftbridge.core.metadata.operations import FinishUpgrade
+from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.proto import cluster_pb2
 from liftbridge.proto.internal_pb2 import UpgradeReport, UpgradeRequest
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 from liftbridge.util.durable_files import replace_file
 
 UPGRADE = "cluster.upgrade"
@@ -81,7 +82,7 @@ class UpgradeManager:
 
     def __init__(
         self,
-        controller: Controller,
+        controller: MetadataController,
         data: DataDirectory,
         ask: Callable[[str, str, bytes], Awaitable[bytes]],
         delay: float,
@@ -101,7 +102,7 @@ class UpgradeManager:
     def _finished(self) -> bool:
         return self._state.in_effect(FEATURE_LEVEL)
 
-    def _brokers(self) -> list[Broker]:
+    def _brokers(self) -> list[RegisteredBroker]:
         brokers = (each for each in self._state.brokers.values() if each.state is not BrokerState.REMOVED)
         return sorted(brokers, key=lambda broker: broker.id)
 
@@ -140,7 +141,7 @@ class UpgradeManager:
         if silent := [each.id for each in self._brokers() if each.alive and each.id not in reports]:
             raise _refusal(f"the upgrade was not finished: no answer from {', '.join(silent)}; try again")
         await self._seal(reports, UpgradeRequest(seal=FEATURE_LEVEL, override_hold=True))
-        await self._controller.propose(FinishUpgrade(FEATURE_LEVEL))
+        await self._controller.propose(FinishUpgradeOperation(FEATURE_LEVEL))
 
     async def hold(self) -> None:
         """Keep the upgrade open until an operator finishes it."""
@@ -158,7 +159,7 @@ class UpgradeManager:
     # -- finishing without an operator
 
     async def obstacle_to(self, level: int) -> str:
-        """Return why `Controller.require_level` would fail now, or "". This changes nothing."""
+        """Return why `MetadataController.require_level` would fail now, or "". This changes nothing."""
         if level <= self._state.usable_level:
             return ""
         if outdated := [broker.id for broker in self._brokers() if broker.feature_level < level]:
@@ -226,7 +227,7 @@ class UpgradeManager:
             await self.finish()
         elif not self._obstacle(reports) and not _remaining(reports.values()):
             await self._seal(reports, UpgradeRequest(seal=FEATURE_LEVEL))
-            await self._controller.propose(FinishUpgrade(FEATURE_LEVEL))
+            await self._controller.propose(FinishUpgradeOperation(FEATURE_LEVEL))
 
     # -- requests to the servers
 
@@ -332,4 +333,4 @@ def _remaining(reports: Iterable[UpgradeReport]) -> float:
 
 
 def _refusal(text: str) -> MetadataError:
-    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)

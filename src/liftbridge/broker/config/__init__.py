@@ -1,7 +1,8 @@
 """The configuration of a server.
 
 - `keys.py` declares every key, with its type, default and description.
-- `loading.py` combines the sources into a checked `Config`. `reference.py` lists the keys for the manual.
+- `loading.py` combines the sources into a checked `ServerConfig`. `reference.py` lists the keys for the
+  manual.
 - `values.py` parses values, after `written_values.py` has normalized them.
 - `sources.py` reads the YAML file, the environment and the command line.
 - `secret_files.py` reads secrets from files, and `image_defaults.py` adds the defaults of a container image.
@@ -16,10 +17,10 @@ from liftbridge.broker.config.keys import (
     SECRET_VARIABLES,
     ActivityConfig,
     ClusteringConfig,
-    Config,
     CursorsConfig,
     GroupsConfig,
     NatsConfig,
+    ServerConfig,
     TlsConfig,
     all_keys,
 )
@@ -28,7 +29,7 @@ from liftbridge.broker.config.values import ConfigError
 
 __all__ = [
     "SECRET_VARIABLES",
-    "Config",
+    "ServerConfig",
     "ConfigError",
     "all_keys",
     "load",

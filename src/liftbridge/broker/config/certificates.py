@@ -29,7 +29,7 @@ logger = logging.getLogger("liftbridge")
 
 
 @dataclass(frozen=True)
-class Certificate:
+class CertificateInfo:
     """A certificate in use. `key` is the configuration key that names its file."""
 
     key: str
@@ -54,7 +54,7 @@ def _shown(time: datetime) -> str:
     return f"{time:%Y-%m-%d %H:%M} UTC"
 
 
-def read_certificate(key: str, path: Path, *, authorities: bool = False) -> Certificate | None:
+def read_certificate(key: str, path: Path, *, authorities: bool = False) -> CertificateInfo | None:
     """Return the certificate in a PEM file, or None if it cannot be read here. This blocks.
 
     For a chain, this is the server's certificate. For a file of `authorities`, it is the one that expires
@@ -63,7 +63,7 @@ def read_certificate(key: str, path: Path, *, authorities: bool = False) -> Cert
     try:
         found = x509.load_pem_x509_certificates(read_certificates(path))
         chosen = max(found, key=lambda each: each.not_valid_after_utc) if authorities else found[0]
-        return Certificate(
+        return CertificateInfo(
             key, path, chosen.serial_number, chosen.not_valid_before_utc, chosen.not_valid_after_utc
         )
     except (OSError, ValueError) as error:
@@ -89,14 +89,14 @@ class CertificateMonitor:
                 "clustering.tls.ca": clustering.tls_ca,
             }
         self.refusal = ""
-        self.found: dict[str, Certificate] = {}
-        self._warned: dict[Certificate, datetime] = {}  # when each was last warned about
+        self.found: dict[str, CertificateInfo] = {}
+        self._warned: dict[CertificateInfo, datetime] = {}  # when each was last warned about
 
     def read(self) -> None:
         """Read all files. This blocks."""
         self.found = _read(self._own | self._nats)
 
-    def read_again(self) -> Mapping[str, Certificate]:
+    def read_again(self) -> Mapping[str, CertificateInfo]:
         """Reread the server's certificate and CA files, except those for NATS. This blocks.
 
         Raises ConfigError rather than replace a valid certificate with an invalid one.
@@ -109,7 +109,7 @@ class CertificateMonitor:
                 raise ConfigError(fault)
         return new
 
-    def use(self, new: Mapping[str, Certificate]) -> None:
+    def use(self, new: Mapping[str, CertificateInfo]) -> None:
         """Record that the reloaded certificates are now in use."""
         self.refusal = ""
         self.found = {key: each for key, each in self.found.items() if key in self._nats} | dict(new)
@@ -139,7 +139,7 @@ class CertificateMonitor:
             )
 
 
-def _read(files: Mapping[str, Path | None]) -> dict[str, Certificate]:
+def _read(files: Mapping[str, Path | None]) -> dict[str, CertificateInfo]:
     found = {}
     for key, path in files.items():
         if path is not None:

@@ -16,14 +16,14 @@ import os
 from collections.abc import Mapping
 
 from liftbridge.broker.config import sources
-from liftbridge.broker.config.values import Setting
+from liftbridge.broker.config.values import RawConfigValue
 
 DATA_DIR = "data.dir"
 KEYS = (DATA_DIR, "http.listen")
 
 
 def apply_image_defaults(
-    settings: dict[str, Setting], from_file: Mapping[str, Setting], environ: Mapping[str, str]
+    settings: dict[str, RawConfigValue], from_file: Mapping[str, RawConfigValue], environ: Mapping[str, str]
 ) -> list[str]:
     """Add the defaults for keys that have no value in `settings`, and return warnings. Raises ConfigError.
 
@@ -55,10 +55,10 @@ def apply_image_defaults(
     ]
 
 
-def _has_data(directory: Setting) -> bool:
+def _has_data(directory: RawConfigValue) -> bool:
     # Unlike Path.is_dir, this raises nothing. The server reports an unusable directory when it opens it.
     return any(os.path.isdir(f"{directory.value}/{name}") for name in ("metadata", "streams"))  # noqa: PTH112
 
 
-def _same_directory(one: Setting, other: Setting) -> bool:
+def _same_directory(one: RawConfigValue, other: RawConfigValue) -> bool:
     return os.path.samefile(str(one.value), str(other.value))  # noqa: PTH121

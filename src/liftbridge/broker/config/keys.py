@@ -7,7 +7,8 @@ Each key is declared once, by the dataclass field that holds its value: `Cluster
 configuration files load unchanged; † marks keys that the original does not have.
 
 Invariants:
-- A `Config` is frozen and has passed the checks in `loading.py`. Later code does not check its values again.
+- A `ServerConfig` is frozen and has passed the checks in `loading.py`. Later code does not check its values
+  again.
 - Durations are nanoseconds.
 """
 
@@ -21,9 +22,9 @@ from pathlib import Path
 from typing import Any, TypeVar, cast
 
 from liftbridge.broker.config import sources, values
-from liftbridge.broker.config.values import EVERYWHERE, INT32_MAX, ListenAddress, ValueType
+from liftbridge.broker.config.values import EVERYWHERE, INT32_MAX, ConfigValueParser, ListenAddress
 from liftbridge.broker.timeouts import MAX_SESSION_SECONDS, MIN_SESSION_SECONDS
-from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, Keyring
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, MasterKeyring
 from liftbridge.log.options import MIN_COMPACT_MEMORY_BYTES
 from liftbridge.protocol.stream_settings import SETTINGS
 from liftbridge.util.quantities import HOUR, MICROSECOND, MILLISECOND, MINUTE, SECOND
@@ -40,7 +41,7 @@ SECRET_VARIABLES = (MASTER_KEY_VARIABLE, *sources.variables("clustering.secret")
 T = TypeVar("T")
 
 
-def _option(kind: ValueType[T], default: T, *, show: bool = True) -> T:
+def _option(kind: ConfigValueParser[T], default: T, *, show: bool = True) -> T:
     """Declare the field that holds the value of a key. `show=False` hides the value in the repr."""
     declared: T = field(default=default, repr=show, metadata={"kind": kind})
     return declared
@@ -48,7 +49,7 @@ def _option(kind: ValueType[T], default: T, *, show: bool = True) -> T:
 
 def _default(name: str, default: T, *, minimum: int = 0) -> T:
     """Declare the field that holds the server's default for a stream setting."""
-    kind: ValueType[T] = values.stream_setting(SETTINGS[name], minimum)
+    kind: ConfigValueParser[T] = values.stream_setting(SETTINGS[name], minimum)
     return _option(kind, default)
 
 
@@ -76,7 +77,7 @@ class StreamsConfig:
     scrub_rate: int = _option(values.size(note="; 0 means no limit"), 8 << 20)
     """† Bytes per second that scrubbing may read in total. 0 means no limit."""
     disk_min_free: int | None = _option(
-        cast("ValueType[int | None]", values.size(note="; 0 means no floor")), None
+        cast("ConfigValueParser[int | None]", values.size(note="; 0 means no floor")), None
     )
     """† Refuse messages when the disk of `data.dir` has fewer free bytes. 0 means never. The default is 1 GiB
     or 5% of the disk, whichever is less."""
@@ -147,7 +148,9 @@ class ClusteringConfig:
     server_id: str | None = _option(values.name(), None)
     """This server's id, unique in its namespace: at most 128 characters, without spaces, dots, slashes, `*`
     or `>`. An id stored in the data directory takes precedence."""
-    namespace: str = _option(cast("ValueType[str]", values.name(DEFAULT_NAMESPACE)), DEFAULT_NAMESPACE)
+    namespace: str = _option(
+        cast("ConfigValueParser[str]", values.name(DEFAULT_NAMESPACE)), DEFAULT_NAMESPACE
+    )
     """Separates clusters that share a NATS system. Allows the same characters as a server id."""
     host: str | None = _option(values.host_name(), None)
     """† This server's host for connections from other servers. They try it before the client address."""
@@ -429,7 +432,7 @@ class HttpConfig:
 
 
 @dataclass(frozen=True)
-class Config:
+class ServerConfig:
     """A complete and checked configuration, as returned by `load`.
 
     Attributes:
@@ -447,7 +450,7 @@ class Config:
     external_addresses: tuple[tuple[str, tuple[str, int]], ...] = _option(values.server_addresses(), ())
     """† The addresses of all servers for clients outside their network, as `ID=HOST:PORT`."""
     data_dir: Path = _option(
-        cast("ValueType[Path]", values.file_path()), DEFAULT_DATA_ROOT / DEFAULT_NAMESPACE
+        cast("ConfigValueParser[Path]", values.file_path()), DEFAULT_DATA_ROOT / DEFAULT_NAMESPACE
     )
     """The data directory, created if missing. By default it is named after the namespace. Set this key,
     because many systems empty `/tmp`."""
@@ -471,7 +474,7 @@ class Config:
     limits: LimitsConfig = field(default_factory=LimitsConfig)
     quotas: QuotasConfig = field(default_factory=QuotasConfig)
     http: HttpConfig = field(default_factory=HttpConfig)
-    keyring: Keyring | None = None
+    keyring: MasterKeyring | None = None
     keyring_problem: str = ""
     warnings: tuple[str, ...] = ()
 
@@ -503,13 +506,13 @@ class Config:
 
 # The dataclass of each section, by the first word of its keys.
 SECTIONS: dict[str, Any] = {
-    item.name: item.default_factory for item in fields(Config) if is_dataclass(item.default_factory)
+    item.name: item.default_factory for item in fields(ServerConfig) if is_dataclass(item.default_factory)
 }
 
 
 def section_fields(section: str) -> Iterator[tuple[str, Field[Any]]]:
     """Yield the keys of a section, each with its dataclass field. The section "" has the top-level keys."""
-    for item in fields(SECTIONS.get(section, Config)):
+    for item in fields(SECTIONS.get(section, ServerConfig)):
         if "kind" in item.metadata:
             yield f"{section}_{item.name}".strip("_").replace("_", "."), item
 

@@ -1,4 +1,4 @@
-"""Combines the file, the environment and the command line into a complete and checked `Config`.
+"""Combines the file, the environment and the command line into a complete and checked `ServerConfig`.
 
 Invariant: a setting that this server cannot honor is refused, never ignored.
 """
@@ -15,15 +15,20 @@ from liftbridge.broker.config.keys import (
     DEFAULT_DATA_ROOT,
     SECTIONS,
     ClusteringConfig,
-    Config,
+    ServerConfig,
     TlsConfig,
     all_keys,
     section_fields,
 )
 from liftbridge.broker.config.secret_files import with_secrets
-from liftbridge.broker.config.values import ConfigError, Setting
+from liftbridge.broker.config.values import ConfigError, RawConfigValue
 from liftbridge.broker.config.written_values import SECRETS, separate_ports
-from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, OLD_KEYS_SETTING, Keyring, MasterKeyError
+from liftbridge.log.encryption_keys import (
+    MASTER_KEY_VARIABLE,
+    OLD_KEYS_SETTING,
+    MasterKeyError,
+    MasterKeyring,
+)
 from liftbridge.log.options import MAX_SEGMENT_BYTES
 from liftbridge.protocol.credentials import is_loopback
 from liftbridge.util.quantities import MINUTE, SECOND
@@ -31,7 +36,7 @@ from liftbridge.util.quantities import MINUTE, SECOND
 _KEYS = frozenset(all_keys())
 
 
-def load(path: str | None, flags: Mapping[str, object], environ: Mapping[str, str]) -> Config:
+def load(path: str | None, flags: Mapping[str, object], environ: Mapping[str, str]) -> ServerConfig:
     """Return the configuration. The command line overrides the environment, which overrides the file.
 
     Args:
@@ -72,12 +77,12 @@ def namespace_of(path: str | None, environ: Mapping[str, str]) -> str:
     return ClusteringConfig(**_read("clustering", given)).namespace
 
 
-def _build(given: Mapping[str, Setting]) -> Config:
+def _build(given: Mapping[str, RawConfigValue]) -> ServerConfig:
     sections = {name: section(**_read(name, given)) for name, section in SECTIONS.items()}
-    return Config(**_read("", given), **sections)
+    return ServerConfig(**_read("", given), **sections)
 
 
-def _read(section: str, given: Mapping[str, Setting]) -> dict[str, Any]:
+def _read(section: str, given: Mapping[str, RawConfigValue]) -> dict[str, Any]:
     return {
         item.name: item.metadata["kind"].read(key, given[key])
         for key, item in section_fields(section)
@@ -88,7 +93,7 @@ def _read(section: str, given: Mapping[str, Setting]) -> dict[str, Any]:
 # Defaults that depend on other values
 
 
-def _complete(config: Config, given: Mapping[str, Setting]) -> Config:
+def _complete(config: ServerConfig, given: Mapping[str, RawConfigValue]) -> ServerConfig:
     """Fill in defaults that depend on other values, and replace each zero that means "default"."""
     streams, clustering, nats = config.streams, config.clustering, config.nats
     age = streams.segment_max_age if "streams.segment.max.age" in given else 0
@@ -118,7 +123,7 @@ def _complete(config: Config, given: Mapping[str, Setting]) -> Config:
 # Checks across keys
 
 
-def _check_combinations(config: Config) -> None:
+def _check_combinations(config: ServerConfig) -> None:
     tls, nats = config.tls, config.nats
     _check_pair("tls.key", tls.key, "tls.cert", tls.cert)
     _check_pair("nats.tls.key", nats.tls_key, "nats.tls.cert", nats.tls_cert)
@@ -164,7 +169,7 @@ def _check_authorization(tls: TlsConfig) -> None:
             )
 
 
-def _check_http(config: Config) -> None:
+def _check_http(config: ServerConfig) -> None:
     http, tls = config.http, config.tls
     if not http.authz_enabled:
         return
@@ -186,24 +191,26 @@ def _check_pair(one: str, one_value: object, other: str, other_value: object) ->
         raise ConfigError(f"{given} is set without {missing}; TLS needs both files")
 
 
-def _with_keys(config: Config, environ: Mapping[str, str]) -> Config:
+def _with_keys(config: ServerConfig, environ: Mapping[str, str]) -> ServerConfig:
     """Load the encryption master keys. Unlike settings, they are never normalized or shown in errors."""
     streams = config.streams
     try:
-        keyring = Keyring.load(environ)
+        keyring = MasterKeyring.load(environ)
     except MasterKeyError as error:
         if streams.encryption:
             raise ConfigError(f"streams.encryption: true needs a master key: {error}") from None
         return replace(config, keyring_problem=str(error))
     if streams.encryption_old_keys_file is not None:
         try:
-            keyring = Keyring.load(environ, streams.encryption_old_keys_file)
+            keyring = MasterKeyring.load(environ, streams.encryption_old_keys_file)
         except MasterKeyError as error:
             raise ConfigError(f"{OLD_KEYS_SETTING} cannot be used: {error}") from None
     return replace(config, keyring=keyring)
 
 
-def _warnings(config: Config, given: Mapping[str, Setting], environ: Mapping[str, str]) -> list[str]:
+def _warnings(
+    config: ServerConfig, given: Mapping[str, RawConfigValue], environ: Mapping[str, str]
+) -> list[str]:
     found = []
     listen, host = config.listen, config.client_host
     if host is not None and listen is not None and "port" not in given and listen.port != config.port:

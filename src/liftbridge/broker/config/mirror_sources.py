@@ -19,7 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from liftbridge.broker.config import sources, values
-from liftbridge.broker.config.values import ConfigError, Raw, Setting, ValueType, shown
+from liftbridge.broker.config.values import ConfigError, ConfigValueParser, Raw, RawConfigValue, shown
 from liftbridge.client._connections.connection import split_address
 
 KEY = "mirrors.sources.file"
@@ -44,7 +44,7 @@ class MirrorSource:
 
 def read_sources(path: Path) -> dict[str, MirrorSource]:
     """Return the sources in a file, by name. Raises ConfigError."""
-    found: dict[str, dict[str, Setting]] = {}
+    found: dict[str, dict[str, RawConfigValue]] = {}
     for key, setting in sources.from_file(str(path)).items():
         name, _, rest = key.partition(".")
         if not _NAME.fullmatch(name):
@@ -59,10 +59,12 @@ def read_sources(path: Path) -> dict[str, MirrorSource]:
     return {name: _source(name, given, path) for name, given in found.items()}
 
 
-def _source(name: str, given: Mapping[str, Setting], path: Path) -> MirrorSource:
+def _source(name: str, given: Mapping[str, RawConfigValue], path: Path) -> MirrorSource:
     if "servers" not in given:
         raise ConfigError(f"{path}: source {name} has no servers; add `servers: [HOST:PORT]`")
-    servers = ValueType("a list such as [logs-eu:9292]", _addresses).read(f"{name}.servers", given["servers"])
+    servers = ConfigValueParser("a list such as [logs-eu:9292]", _addresses).read(
+        f"{name}.servers", given["servers"]
+    )
     named = [values.file_path().read(f"{name}.{key}", given[key]) if key in given else None for key in _FILES]
     ca, certificate, key, token_file = (file and path.parent / file for file in named)
     if key is not None and certificate is None:

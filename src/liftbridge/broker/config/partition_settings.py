@@ -6,8 +6,8 @@ import uuid
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
-from liftbridge.broker.config.keys import Config, StreamsConfig
-from liftbridge.core.metadata.model import Guarantees, Stream, StreamSettings
+from liftbridge.broker.config.keys import ServerConfig, StreamsConfig
+from liftbridge.core.metadata.model import DurabilitySettings, StreamRecord, StreamSettings
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, records_requests
 from liftbridge.log import LogOptions
 from liftbridge.log.options import MAX_SEGMENT_BYTES
@@ -44,7 +44,7 @@ class PartitionSettings:
     own: Collection[str]  # the names of the settings that the stream overrides
 
 
-def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
+def partition_settings(config: ServerConfig, stream: StreamRecord) -> PartitionSettings:
     """Apply the overrides of a stream to the settings of the server."""
     own, server = stream.settings, config.streams
     reserved = stream.name in RESERVED_NAMES
@@ -77,7 +77,7 @@ def partition_settings(config: Config, stream: Stream) -> PartitionSettings:
     )
 
 
-def has_nats_acks(config: Config, stream: Stream) -> bool:
+def has_nats_acks(config: ServerConfig, stream: StreamRecord) -> bool:
     """Whether a stream acks plain NATS messages that have a reply subject."""
     own = stream.settings.nats_acks
     return (
@@ -103,7 +103,7 @@ def _own(server: StreamsConfig, own: StreamSettings) -> Collection[str]:
     return tuple(name for name, value in own.given().items() if value != getattr(defaults, name))
 
 
-def in_effect(stream: Stream, settings: PartitionSettings) -> StreamSettings:
+def in_effect(stream: StreamRecord, settings: PartitionSettings) -> StreamSettings:
     """Express the effective settings of a partition as complete `StreamSettings`."""
     log = settings.log
     return StreamSettings(
@@ -131,10 +131,10 @@ def in_effect(stream: Stream, settings: PartitionSettings) -> StreamSettings:
 
 
 def complete_settings(
-    config: Config, own: StreamSettings, guarantees: Guarantees, subjects: Sequence[str]
+    config: ServerConfig, own: StreamSettings, guarantees: DurabilitySettings, subjects: Sequence[str]
 ) -> StreamSettings:
     """Return the effective settings that a new stream with the overrides `own` would have."""
-    stream = Stream(
+    stream = StreamRecord(
         "",
         subjects[0],
         "",
@@ -148,7 +148,7 @@ def complete_settings(
     return in_effect(stream, partition_settings(config, stream))
 
 
-def _auto_pause_time(config: Config, stream: Stream) -> int:
+def _auto_pause_time(config: ServerConfig, stream: StreamRecord) -> int:
     if stream.name == CURSORS_STREAM:
         return config.cursors.stream_auto_pause_time
     # The cursors stream is the only internal stream that may be paused.
@@ -156,7 +156,7 @@ def _auto_pause_time(config: Config, stream: Stream) -> int:
     return _time(stream.settings.auto_pause_time_ms, of_server)
 
 
-def _has_tombstones(server: StreamsConfig, stream: Stream) -> bool:
+def _has_tombstones(server: StreamsConfig, stream: StreamRecord) -> bool:
     """Whether a message without a value deletes its key. Cursors are deleted that way."""
     own = stream.settings.compact_tombstones
     return stream.name == CURSORS_STREAM or (server.compact_tombstones if own is None else own)

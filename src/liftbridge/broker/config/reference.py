@@ -12,10 +12,10 @@ from collections.abc import Iterator
 from itertools import pairwise
 from typing import Any, NamedTuple
 
-from liftbridge.broker.config.keys import SECTIONS, Config, section_fields
+from liftbridge.broker.config.keys import SECTIONS, ServerConfig, section_fields
 from liftbridge.util.quantities import HOUR, MILLISECOND, MINUTE, NANOSECOND, SECOND
 
-# The headings of the reference, each with its sections of `Config`.
+# The headings of the reference, each with its sections of `ServerConfig`.
 _HEADINGS = {
     "General": ("", "batch", "logging"),
     "Metrics and health": ("http",),
@@ -31,7 +31,7 @@ _HEADINGS = {
 _UNITS = {"h": HOUR, "m": MINUTE, "s": SECOND, "ms": MILLISECOND, "ns": NANOSECOND}
 
 
-class DocumentedKey(NamedTuple):
+class ConfigReferenceEntry(NamedTuple):
     """A row of the configuration reference. `default` and `description` are Markdown on one line."""
 
     key: str
@@ -40,14 +40,14 @@ class DocumentedKey(NamedTuple):
     description: str
 
 
-def documented_keys() -> Iterator[tuple[str, list[DocumentedKey]]]:
+def documented_keys() -> Iterator[tuple[str, list[ConfigReferenceEntry]]]:
     """Yield each heading of the configuration reference with its keys."""
     for heading, sections in _HEADINGS.items():
         yield heading, [row for section in sections for row in _rows(section)]
 
 
-def _rows(section: str) -> Iterator[DocumentedKey]:
-    (definition,) = ast.parse(inspect.getsource(SECTIONS.get(section, Config))).body
+def _rows(section: str) -> Iterator[ConfigReferenceEntry]:
+    (definition,) = ast.parse(inspect.getsource(SECTIONS.get(section, ServerConfig))).body
     assert isinstance(definition, ast.ClassDef), definition
     descriptions = {
         ast.unparse(declaration.target): " ".join(ast.literal_eval(docstring.value).split())
@@ -57,7 +57,7 @@ def _rows(section: str) -> Iterator[DocumentedKey]:
     for key, item in section_fields(section):
         type_name = item.metadata["kind"].name
         default = "random" if key == "clustering.server.id" else _format_default(item.default, type_name)
-        yield DocumentedKey(key, type_name, default, descriptions[item.name])
+        yield ConfigReferenceEntry(key, type_name, default, descriptions[item.name])
 
 
 def _format_default(value: Any, type_name: str) -> str:

@@ -11,9 +11,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
-from liftbridge.broker.config.values import ConfigError, Setting, file_path
+from liftbridge.broker.config.values import ConfigError, RawConfigValue, file_path
 from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextError, decode
+from liftbridge.util.user_text import TextDecodingError, decode
 
 MAX_BYTES = 4096
 
@@ -25,7 +25,7 @@ SECRET_FILES = {
 }
 
 
-def with_secrets(settings: Mapping[str, Setting]) -> dict[str, Setting]:
+def with_secrets(settings: Mapping[str, RawConfigValue]) -> dict[str, RawConfigValue]:
     """Return one source's settings plus the secrets from the files that they name. Raises ConfigError."""
     found = dict(settings)
     for key, secret in SECRET_FILES.items():
@@ -37,7 +37,7 @@ def with_secrets(settings: Mapping[str, Setting]) -> dict[str, Setting]:
     return found
 
 
-def _read(key: str, setting: Setting) -> Setting:
+def _read(key: str, setting: RawConfigValue) -> RawConfigValue:
     path = file_path().read(key, setting)
     assert path is not None, "the value is not empty"
     try:
@@ -46,8 +46,8 @@ def _read(key: str, setting: Setting) -> Setting:
         raise ConfigError(f"{key}: cannot read {path}: {error.strerror or error}") from None
     try:
         lines = [line for line in decode(data, secret=True).split("\n") if line.strip()]
-    except TextError as error:
+    except TextDecodingError as error:
         raise ConfigError(f"{key}: {path}: {error}") from None
     if not lines:
         raise ConfigError(f"{key}: {path} is empty; write the secret into it")
-    return Setting("\n".join(lines), f"file {path}")
+    return RawConfigValue("\n".join(lines), f"file {path}")

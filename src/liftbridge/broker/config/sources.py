@@ -1,7 +1,7 @@
 """Reads settings from the YAML file, the environment and the command line.
 
-Each source returns a mapping of dotted lower-case keys to `Setting`, so a dictionary update applies their
-precedence.
+Each source returns a mapping of dotted lower-case keys to `RawConfigValue`, so a dictionary update applies
+their precedence.
 
 A file may nest its keys in any way (`a: {b.c: 1}`, `a.b: {c: 1}`, `a.b.c: 1`) and write them in any case. The
 file is parsed into YAML *nodes*, not into Python objects. This keeps each text as written, finds duplicate
@@ -19,10 +19,10 @@ from typing import Any
 
 import yaml
 
-from liftbridge.broker.config.values import ConfigError, Raw, Setting, shown
+from liftbridge.broker.config.values import ConfigError, Raw, RawConfigValue, shown
 from liftbridge.broker.config.written_values import prepared
 from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextError, decode
+from liftbridge.util.user_text import TextDecodingError, decode
 
 MAX_FILE_BYTES = 64 * 1024
 MAX_VALUES = 10_000
@@ -57,7 +57,7 @@ class _StrictYamlLoader(yaml.SafeLoader):
 # The file
 
 
-def from_file(path: str) -> dict[str, Setting]:
+def from_file(path: str) -> dict[str, RawConfigValue]:
     """Return the settings of the YAML file at `path`. Raises ConfigError if it cannot be read or parsed."""
     try:
         data = read_limited(Path(path), MAX_FILE_BYTES)
@@ -68,16 +68,16 @@ def from_file(path: str) -> dict[str, Setting]:
     return from_yaml(data, path)
 
 
-def from_yaml(data: bytes, origin: str) -> dict[str, Setting]:
+def from_yaml(data: bytes, origin: str) -> dict[str, RawConfigValue]:
     """Return the settings in the content of a YAML file. `origin` names the file in errors.
 
     Raises ConfigError if it is not a YAML mapping, repeats a key, or is too large once aliases are expanded.
     """
     try:
         root = _compose(decode(data), origin)
-    except TextError as error:
+    except TextDecodingError as error:
         raise ConfigError(f"{origin}: not valid YAML: {error}") from None
-    settings: dict[str, Setting] = {}
+    settings: dict[str, RawConfigValue] = {}
     lines: dict[str, int] = {}
     if root is None or root.tag == _NULL_TAG:
         return settings
@@ -88,7 +88,7 @@ def from_yaml(data: bytes, origin: str) -> dict[str, Setting]:
     for key, line, value in _YamlWalker(origin).leaves(root, "", 0):
         if key in settings:
             raise ConfigError(f"{origin}: the key {key} is given twice, in lines {lines[key]} and {line}")
-        settings[key] = Setting(value, f"{origin}, line {line}")
+        settings[key] = RawConfigValue(value, f"{origin}, line {line}")
         lines[key] = line
     return prepared(settings)
 
@@ -171,7 +171,7 @@ def variables(key: str) -> tuple[str, str]:
 
 def from_environment(
     environ: Mapping[str, str], keys: Collection[str]
-) -> tuple[dict[str, Setting], list[str]]:
+) -> tuple[dict[str, RawConfigValue], list[str]]:
     """Return the settings in `LIFTBRIDGE_...` variables, and warnings about ignored variables.
 
     A variable is named after its key in upper case, with dots or underscores. An empty value counts as unset.
@@ -182,7 +182,7 @@ def from_environment(
     Raises:
         ConfigError: both spellings of a variable are set to different values.
     """
-    settings: dict[str, Setting] = {}
+    settings: dict[str, RawConfigValue] = {}
     ignored = []
     environ = {name: text.rstrip("\r\n") for name, text in environ.items()}
     for key in keys:
@@ -196,13 +196,13 @@ def from_environment(
             raise ConfigError(
                 f"{key}: the environment variables {found[0]} and {found[1]} differ; set one of them"
             )
-        settings[key] = Setting(environ[found[0]], f"environment variable {found[0]}")
+        settings[key] = RawConfigValue(environ[found[0]], f"environment variable {found[0]}")
     return prepared(settings), ignored
 
 
-def from_flags(flags: Mapping[str, object]) -> dict[str, Setting]:
+def from_flags(flags: Mapping[str, object]) -> dict[str, RawConfigValue]:
     """Return the settings of the command line: texts, numbers, booleans or lists of texts by key."""
-    return prepared({key: Setting(_as_text(value), COMMAND_LINE) for key, value in flags.items()})
+    return prepared({key: RawConfigValue(_as_text(value), COMMAND_LINE) for key, value in flags.items()})
 
 
 def _as_text(value: object) -> Raw:
@@ -216,7 +216,7 @@ def _as_text(value: object) -> Raw:
 # Unknown keys
 
 
-def check_keys(settings: Mapping[str, Setting], keys: Collection[str]) -> None:
+def check_keys(settings: Mapping[str, RawConfigValue], keys: Collection[str]) -> None:
     """Raise ConfigError for the first unknown key, and suggest the closest known key.
 
     An empty section is accepted.

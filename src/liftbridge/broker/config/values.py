@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Generic, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
-from liftbridge.protocol.stream_settings import Setting as StreamSetting
+from liftbridge.protocol.stream_settings import StreamSettingSpec as StreamSetting
 from liftbridge.util.printable import hide_users
 from liftbridge.util.quantities import (
     INT64_MAX,
@@ -40,7 +40,7 @@ class ConfigError(Exception):
 
 
 @dataclass(frozen=True)
-class Setting:
+class RawConfigValue:
     """One configured value and its source.
 
     Attributes:
@@ -53,7 +53,7 @@ class Setting:
 
 
 @dataclass(frozen=True)
-class ValueType(Generic[T]):
+class ConfigValueParser(Generic[T]):
     """The type of a configuration value, with its parser.
 
     Attributes:
@@ -68,7 +68,7 @@ class ValueType(Generic[T]):
     hide: Callable[[str], str] = str
     name: str = "text"
 
-    def read(self, key: str, setting: Setting) -> T:
+    def read(self, key: str, setting: RawConfigValue) -> T:
         """Return the parsed value of `setting`, which was given for `key`. Raises ConfigError."""
         assert setting.value is not None, key
         try:
@@ -90,7 +90,7 @@ def shown(text: str) -> str:
 
 def _single(raw: Raw) -> str:
     if not isinstance(raw, str):
-        raise ValueError("a list")  # noqa: TRY004  # `ValueType.read` converts it to ConfigError
+        raise ValueError("a list")  # noqa: TRY004  # `ConfigValueParser.read` converts it to ConfigError
     return raw.strip()
 
 
@@ -100,7 +100,7 @@ _TRUE = frozenset({"1", "t", "true", "y", "yes", "on"})
 _FALSE = frozenset({"0", "f", "false", "n", "no", "off"})
 
 
-def boolean() -> ValueType[bool]:
+def boolean() -> ConfigValueParser[bool]:
     """Return the parser for booleans: YAML's words and the short forms t, f, 1 and 0, in any case."""
 
     def parse(raw: Raw) -> bool:
@@ -111,22 +111,22 @@ def boolean() -> ValueType[bool]:
             return False
         raise ValueError
 
-    return ValueType("true or false", parse, name="bool")
+    return ConfigValueParser("true or false", parse, name="bool")
 
 
-def integer(minimum: int = 0, maximum: int = INT64_MAX, note: str = "") -> ValueType[int]:
+def integer(minimum: int = 0, maximum: int = INT64_MAX, note: str = "") -> ConfigValueParser[int]:
     """Return the parser for integers from `minimum` to `maximum`. `note` is appended to error messages."""
     return _bounded("a whole number of", parse_whole, minimum, maximum, note)
 
 
-def size(minimum: int = 0, maximum: int = INT64_MAX, note: str = "") -> ValueType[int]:
+def size(minimum: int = 0, maximum: int = INT64_MAX, note: str = "") -> ConfigValueParser[int]:
     """Return the parser for sizes in bytes, with an optional unit. The arguments are those of `integer`."""
     return _bounded(f"{SIZE_FORMS},", parse_size, minimum, maximum, note)
 
 
 def _bounded(
     forms: str, parse_number: Callable[[str], int], minimum: int, maximum: int, note: str
-) -> ValueType[int]:
+) -> ConfigValueParser[int]:
     upper = f" and at most {maximum}" if maximum < INT64_MAX else ""
 
     def parse(raw: Raw) -> int:
@@ -135,19 +135,19 @@ def _bounded(
             raise ValueError
         return number
 
-    return ValueType(f"{forms} at least {minimum}{upper}{note}", parse, name="int")
+    return ConfigValueParser(f"{forms} at least {minimum}{upper}{note}", parse, name="int")
 
 
-def limit(kind: ValueType[int]) -> ValueType[int]:
+def limit(kind: ConfigValueParser[int]) -> ConfigValueParser[int]:
     """Extend the parser of a limit to accept -1 as a synonym for 0, which means "no limit"."""
 
     def parse(raw: Raw) -> int:
         return 0 if raw == "-1" else kind.parse(raw)
 
-    return ValueType(f"{kind.accepts}; 0 or -1 means no limit", parse, name=kind.name)
+    return ConfigValueParser(f"{kind.accepts}; 0 or -1 means no limit", parse, name=kind.name)
 
 
-def duration(shortest: int, minimum: int = 0) -> ValueType[int]:
+def duration(shortest: int, minimum: int = 0) -> ConfigValueParser[int]:
     """Return the parser for durations, which yields integer nanoseconds.
 
     In files of the original Liftbridge, a number without a unit is nanoseconds. People who write one usually
@@ -175,10 +175,10 @@ def duration(shortest: int, minimum: int = 0) -> ValueType[int]:
             )
         return nanoseconds
 
-    return ValueType(accepts, parse, name="duration")
+    return ConfigValueParser(accepts, parse, name="duration")
 
 
-def duration_between(min_seconds: int, max_seconds: int) -> ValueType[int]:
+def duration_between(min_seconds: int, max_seconds: int) -> ConfigValueParser[int]:
     """Return the parser for durations within the given limits, which yields integer nanoseconds."""
 
     def parse(raw: Raw) -> int:
@@ -187,7 +187,7 @@ def duration_between(min_seconds: int, max_seconds: int) -> ValueType[int]:
             raise ValueError
         return nanoseconds
 
-    return ValueType(f"a duration from {min_seconds}s to {max_seconds}s", parse, name="duration")
+    return ConfigValueParser(f"a duration from {min_seconds}s to {max_seconds}s", parse, name="duration")
 
 
 # Strings
@@ -196,7 +196,7 @@ _CONTROL = re.compile(r"[\x00-\x1f\x7f]")
 _NAME = re.compile(r"[^\s.*>/\\\x00-\x1f\x7f]{1,255}")
 
 
-def text() -> ValueType[str | None]:
+def text() -> ConfigValueParser[str | None]:
     """Return the parser for single-line strings. An empty string counts as unset."""
 
     def parse(raw: Raw) -> str | None:
@@ -205,10 +205,10 @@ def text() -> ValueType[str | None]:
             raise ValueError
         return value or None
 
-    return ValueType("a text on one line", parse)
+    return ConfigValueParser("a text on one line", parse)
 
 
-def secret(shortest: int = 0) -> ValueType[str | None]:
+def secret(shortest: int = 0) -> ConfigValueParser[str | None]:
     """Return the parser for passwords and tokens. It keeps spaces, and its errors never show the value."""
 
     def parse(raw: Raw) -> str | None:
@@ -217,10 +217,10 @@ def secret(shortest: int = 0) -> ValueType[str | None]:
         return raw or None
 
     accepts = "a text on one line" + (f" of at least {shortest} characters" if shortest else "")
-    return ValueType(accepts, parse, lambda value: "(hidden)")
+    return ConfigValueParser(accepts, parse, lambda value: "(hidden)")
 
 
-def name(default: str | None = None) -> ValueType[str | None]:
+def name(default: str | None = None) -> ConfigValueParser[str | None]:
     """Return the parser for server ids and namespaces, which become parts of NATS subjects and paths.
 
     An empty string yields `default`.
@@ -234,10 +234,10 @@ def name(default: str | None = None) -> ValueType[str | None]:
             raise ValueError
         return value
 
-    return ValueType("a name of at most 255 characters without blanks, dots, slashes, * and >", parse)
+    return ConfigValueParser("a name of at most 255 characters without blanks, dots, slashes, * and >", parse)
 
 
-def file_path() -> ValueType[Path | None]:
+def file_path() -> ConfigValueParser[Path | None]:
     """Return the parser for paths. An empty string counts as unset. The file system is not accessed."""
 
     def parse(raw: Raw) -> Path | None:
@@ -246,11 +246,11 @@ def file_path() -> ValueType[Path | None]:
             raise ValueError
         return Path(value) if value else None
 
-    return ValueType("a path", parse, name="file")
+    return ConfigValueParser("a path", parse, name="file")
 
 
-def stream_setting(setting: StreamSetting, minimum: int = 0) -> ValueType[Any]:
-    kinds: dict[str, Callable[[], ValueType[Any]]] = {
+def stream_setting(setting: StreamSetting, minimum: int = 0) -> ConfigValueParser[Any]:
+    kinds: dict[str, Callable[[], ConfigValueParser[Any]]] = {
         "size": size,
         "number": lambda: integer(minimum, setting.maximum),
         "duration": lambda: duration(setting.shortest),
@@ -261,7 +261,7 @@ def stream_setting(setting: StreamSetting, minimum: int = 0) -> ValueType[Any]:
     return limit(kind) if setting.unlimited else kind
 
 
-def choice(*words: str, any_case: bool = False) -> ValueType[str]:
+def choice(*words: str, any_case: bool = False) -> ConfigValueParser[str]:
     """Return the parser for one of the lower-case `words`. `any_case` also accepts upper case."""
 
     def parse(raw: Raw) -> str:
@@ -271,7 +271,7 @@ def choice(*words: str, any_case: bool = False) -> ValueType[str]:
             raise ValueError
         return word
 
-    return ValueType("one of " + ", ".join(words), parse)
+    return ConfigValueParser("one of " + ", ".join(words), parse)
 
 
 # Addresses and lists
@@ -292,7 +292,7 @@ class ListenAddress:
     port: int
 
 
-def listen_address() -> ValueType[ListenAddress | None]:
+def listen_address() -> ConfigValueParser[ListenAddress | None]:
     """Return the parser for `host:port`, `[ipv6]:port`, `:port` and `port`."""
 
     def parse(raw: Raw) -> ListenAddress | None:
@@ -310,10 +310,10 @@ def listen_address() -> ValueType[ListenAddress | None]:
         return ListenAddress(host, port)
 
     accepts = "host:port with a port from 0 to 65535, such as :9292 or 127.0.0.1:9292"
-    return ValueType(accepts, parse, name="host:port")
+    return ConfigValueParser(accepts, parse, name="host:port")
 
 
-def host_name() -> ValueType[str | None]:
+def host_name() -> ConfigValueParser[str | None]:
     """Return the parser for host names and IP addresses (IPv6 with or without brackets)."""
 
     def parse(raw: Raw) -> str | None:
@@ -323,10 +323,10 @@ def host_name() -> ValueType[str | None]:
             raise ValueError
         return value or None
 
-    return ValueType("a host name or an IP address, without a port", parse)
+    return ConfigValueParser("a host name or an IP address, without a port", parse)
 
 
-def server_addresses() -> ValueType[tuple[tuple[str, tuple[str, int]], ...]]:
+def server_addresses() -> ConfigValueParser[tuple[tuple[str, tuple[str, int]], ...]]:
     """Return the parser for lists of `ID=HOST:PORT`. The id `*` marks an address that reaches any server."""
 
     def parse(raw: Raw) -> tuple[tuple[str, tuple[str, int]], ...]:
@@ -342,7 +342,7 @@ def server_addresses() -> ValueType[tuple[tuple[str, tuple[str, int]], ...]]:
         return tuple(found)
 
     accepts = "a list such as logs-0=logs-0.example.org:9292, logs-1=logs-1.example.org:9292"
-    return ValueType(accepts, parse, name="list")
+    return ConfigValueParser(accepts, parse, name="list")
 
 
 def split_list(raw: Raw) -> tuple[str, ...]:
@@ -351,7 +351,7 @@ def split_list(raw: Raw) -> tuple[str, ...]:
     return tuple(item.strip() for item in items if item.strip())
 
 
-def list_of_names() -> ValueType[tuple[str, ...]]:
+def list_of_names() -> ConfigValueParser[tuple[str, ...]]:
     """Return the parser for lists of server ids."""
 
     def parse(raw: Raw) -> tuple[str, ...]:
@@ -360,10 +360,10 @@ def list_of_names() -> ValueType[tuple[str, ...]]:
             raise ValueError
         return items
 
-    return ValueType("a list of server ids", parse, name="list")
+    return ConfigValueParser("a list of server ids", parse, name="list")
 
 
-def nats_urls() -> ValueType[tuple[str, ...]]:
+def nats_urls() -> ConfigValueParser[tuple[str, ...]]:
     """Return the parser for lists of NATS URLs. An item without a scheme gets `nats://`."""
 
     def parse(raw: Raw) -> tuple[str, ...]:
@@ -373,7 +373,7 @@ def nats_urls() -> ValueType[tuple[str, ...]]:
         return urls
 
     accepts = "a list of NATS servers such as nats://127.0.0.1:4222 or tls://host:4222"
-    return ValueType(accepts, parse, hide_users, name="list")
+    return ConfigValueParser(accepts, parse, hide_users, name="list")
 
 
 def _nats_url(item: str) -> str:

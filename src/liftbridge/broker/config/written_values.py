@@ -15,7 +15,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from pathlib import Path
 
-from liftbridge.broker.config.values import ConfigError, Raw, Setting
+from liftbridge.broker.config.values import ConfigError, Raw, RawConfigValue
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, OLD_KEYS_SETTING
 from liftbridge.util.user_text import is_variable, path_in, suspicion, unwrapped
 
@@ -46,18 +46,18 @@ PATHS = frozenset(
 _HOST_AND_PORT = re.compile(r"([^\s:\[\]]+|\[[^\[\]]+\]):([0-9]{1,5})")
 
 
-def prepared(settings: Mapping[str, Setting]) -> dict[str, Setting]:
+def prepared(settings: Mapping[str, RawConfigValue]) -> dict[str, RawConfigValue]:
     """Return the normalized settings of one source. Raises ConfigError."""
     found = {key: _prepared(key, setting) for key, setting in settings.items()}
     host, port = found.get("host"), found.get("port")
     match = _host_and_port(host)
     if host is not None and match is not None and (port is None or port.value in (match[2], None, "")):
-        found["host"] = Setting(match[1], host.origin)
-        found["port"] = Setting(match[2], host.origin)
+        found["host"] = RawConfigValue(match[1], host.origin)
+        found["port"] = RawConfigValue(match[2], host.origin)
     return found
 
 
-def separate_ports(given: dict[str, Setting]) -> list[str]:
+def separate_ports(given: dict[str, RawConfigValue]) -> list[str]:
     """Remove a port from `host` that conflicts with `port`, which takes precedence, and return a warning.
 
     The conflict is not an error, because released servers accept it.
@@ -66,18 +66,18 @@ def separate_ports(given: dict[str, Setting]) -> list[str]:
     match = _host_and_port(host)
     if host is None or port is None or match is None:
         return []
-    given["host"] = Setting(match[1], host.origin)
+    given["host"] = RawConfigValue(match[1], host.origin)
     return [
         f"host: {host.value} ({host.origin}) has another port than port: {port.value} ({port.origin}); "
         f"clients are told {port.value}, so remove the port from host"
     ]
 
 
-def _host_and_port(host: Setting | None) -> re.Match[str] | None:
+def _host_and_port(host: RawConfigValue | None) -> re.Match[str] | None:
     return _HOST_AND_PORT.fullmatch(host.value) if host and isinstance(host.value, str) else None
 
 
-def _prepared(key: str, setting: Setting) -> Setting:
+def _prepared(key: str, setting: RawConfigValue) -> RawConfigValue:
     value = setting.value
     if value is None or key in EXACT:
         return setting
@@ -87,11 +87,12 @@ def _prepared(key: str, setting: Setting) -> Setting:
             clean = str(path_in(value))
         except ValueError as error:
             raise ConfigError(f"{key}: {error} ({setting.origin})") from None
-    return Setting(clean, setting.origin)
+    return RawConfigValue(clean, setting.origin)
 
 
 def suspicions(config: object, environ: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning for each value in a `Config` that is probably a mistake, such as an unexpanded $VAR."""
+    """Yield a warning for each value in a `ServerConfig` that is probably a mistake, such as an unexpanded
+    $VAR."""
     if (reason := suspicion(environ.get(MASTER_KEY_VARIABLE, ""))) and is_variable(
         environ[MASTER_KEY_VARIABLE]
     ):

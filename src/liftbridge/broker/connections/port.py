@@ -12,7 +12,7 @@ import socket
 
 import trio
 
-from liftbridge.broker.config import Config
+from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.services import ServerStartError
 from liftbridge.net.listening import open_listeners
 from liftbridge.net.rpc import RpcLimits
@@ -20,7 +20,7 @@ from liftbridge.net.rpc import RpcLimits
 logger = logging.getLogger("liftbridge")
 
 
-async def listen(config: Config) -> tuple[list[trio.SocketListener], str]:
+async def listen(config: ServerConfig) -> tuple[list[trio.SocketListener], str]:
     """Listen for clients. Returns the sockets, and the host to which they belong. Raises ServerStartError."""
     host, port = config.bind_address
     try:
@@ -63,7 +63,7 @@ def _is_foreign(error: OSError) -> bool:
     return isinstance(error, socket.gaierror) or error.errno == errno.EADDRNOTAVAIL
 
 
-def limits_of(config: Config) -> RpcLimits:
+def limits_of(config: ServerConfig) -> RpcLimits:
     """Return the configured limits for clients."""
     limits = config.limits
     return RpcLimits(

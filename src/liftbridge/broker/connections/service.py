@@ -23,7 +23,7 @@ from liftbridge.broker.config import SECRET_VARIABLES, NatsConfig
 from liftbridge.broker.config.tls import nats_ssl_context
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses, find_own_addresses
 from liftbridge.broker.connections.port import limits_of, listen
-from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
+from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.nats.embedded import EmbeddedNats
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.gaps import DeliveryGapTracker
@@ -35,7 +35,7 @@ from liftbridge.util.prometheus import MetricFamilies
 logger = logging.getLogger("liftbridge")
 
 
-class EmbeddedNatsService(Service):
+class EmbeddedNatsService(BaseServerService):
     """The service that runs the embedded NATS server, if it is enabled.
 
     `host` and `port` are passed to `EmbeddedNats` unless there is a NATS configuration file.
@@ -69,7 +69,7 @@ class EmbeddedNatsService(Service):
                 self.urls, self.is_exposed = [url], self._server.is_exposed
 
 
-class ConnectionService(Service):
+class ConnectionService(BaseServerService):
     """The service that owns this server's NATS connections and its gRPC port.
 
     Attributes:

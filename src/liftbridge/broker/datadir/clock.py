@@ -27,7 +27,7 @@ import trio
 
 from liftbridge._log import CLOCK_TOLERANCE_NS
 from liftbridge.broker.datadir.boot_marker import boot_id
-from liftbridge.log.clock import ClockError, ClockHistory, machine_clock
+from liftbridge.log.clock import ClockSkewHistory, ClockSkewPeriod, machine_clock
 from liftbridge.util.durable_files import replace_file
 
 CLOCK_FILE = "clock"
@@ -53,10 +53,10 @@ class _StoredClockState:
 
     boot: str
     ahead: int
-    history: ClockHistory
+    history: ClockSkewHistory
 
 
-class ClockWatch:
+class ClockJumpDetector:
     """Detects jumps of the wall clock by comparing it with the boot clock. Call `open`, then `run`.
 
     Attributes:
@@ -76,14 +76,14 @@ class ClockWatch:
         self._clock = clock or time.time_ns
         self._steady = steady
         self._boot = boot_id() if boot is None else boot
-        self._history = ClockHistory()
+        self._history = ClockSkewHistory()
         self._ahead = 0
         self._noted: _StoredClockState | None = None
         self.jumps = 0
         self.last_jump_ns = 0
 
     @classmethod
-    def open(cls, data_dir: Path) -> ClockWatch:
+    def open(cls, data_dir: Path) -> ClockJumpDetector:
         """Create the watch and detect jumps since a server last used the directory. This blocks."""
         watch = cls(data_dir / CLOCK_FILE)
         watch.begin()
@@ -209,11 +209,11 @@ def _read(path: Path) -> _StoredClockState | None:
             raise ValueError(f"its format is {stored['format']}")  # noqa: TRY301
         history = stored["history"]
         errors = tuple(
-            ClockError(int(each["first"]), int(each["last"]), int(each["behind"]), bool(each["certain"]))
+            ClockSkewPeriod(int(each["first"]), int(each["last"]), int(each["behind"]), bool(each["certain"]))
             for each in history["errors"]
         )
         return _StoredClockState(
-            str(stored["boot"]), int(stored["ahead"]), ClockHistory(int(history["since"]), errors)
+            str(stored["boot"]), int(stored["ahead"]), ClockSkewHistory(int(history["since"]), errors)
         )
     except FileNotFoundError:
         return None

@@ -27,7 +27,7 @@ from pathlib import Path
 import trio
 
 from liftbridge.broker.datadir.reserve import fill, is_short
-from liftbridge.broker.partition_health import Problem, ProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 
 INTERVAL_SECONDS = 1.0
 # The size of a trial write. It is a little larger than a batch of messages.
@@ -38,7 +38,7 @@ DEFAULT_FLOOR_BYTES = 1 << 30
 DEFAULT_FLOOR_PART = 20
 
 
-class DiskSpace:
+class DiskSpaceMonitor:
     """Watches the file system of a directory.
 
     Arguments:
@@ -60,7 +60,7 @@ class DiskSpace:
         min_free = _limit(status, min_free)
         self.min_free = min_free
         self.free = _free(status)
-        self.problem: Problem | None = None
+        self.problem: PartitionHealthProblem | None = None
         self._enough = min_free + min_free // 10
         self._step = min(STEP_BYTES, min_free // 16)
         self._stored = 0  # bytes since the last check
@@ -104,8 +104,8 @@ class DiskSpace:
 
     def _judge(self) -> None:
         if not self.low and self.free < self.min_free:
-            self.problem = Problem(
-                ProblemCause.DISK_FULL,
+            self.problem = PartitionHealthProblem(
+                PartitionProblemCause.DISK_FULL,
                 f"the disk of the server has {self.free} bytes free, less than the {self.min_free} of "
                 "streams.disk.min.free",
                 "free some space, shorten the retention, or lower that setting",
@@ -133,7 +133,8 @@ def _limit(status: os.statvfs_result, min_free: int | None) -> int:
 def lack_of_room(path: Path, min_free: int | None, lacked: bool) -> str:
     """Return why the disk of a directory cannot store messages, or "". This blocks.
 
-    `lacked` is whether the previous call found a problem. If so, 10% more must be free, as in `DiskSpace`.
+    `lacked` is whether the previous call found a problem. If so, 10% more must be free, as in
+    `DiskSpaceMonitor`.
     """
     try:
         status = os.statvfs(path)

@@ -193,14 +193,14 @@ def _establish_anew(
 ) -> tuple[str, uuid.UUID | None]:
     """Recover or choose the identity and store it. `damage` is the file's error, or None if it is missing."""
     # Imported late: commands that only inspect files use this module without the metadata.
-    from liftbridge.broker.datadir.identity_recovery import LostIdentityError, identity_in
+    from liftbridge.broker.datadir.identity_recovery import ServerIdentityLostError, identity_in
 
     state_path = path / STATE_FILE
     fault = "missing" if damage is None else "damaged"
     known: tuple[str, uuid.UUID | None] | None
     try:
         known = identity_in(path / METADATA_DIRECTORY)
-    except LostIdentityError as error:
+    except ServerIdentityLostError as error:
         stored_id = server_id_in(path)
         if not stored_id:
             raise DataDirectoryError(

@@ -14,15 +14,15 @@ from __future__ import annotations
 import uuid
 from pathlib import Path
 
-from liftbridge.broker.metadata.journal import Journal, JournalError, RecoveredJournal
+from liftbridge.broker.metadata.journal import JournalError, MetadataJournal, RecoveredJournal
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.broker_operations import RegisterBroker
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.operations import OperationError
 from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.core.raft import EntryKind
 
 
-class LostIdentityError(Exception):
+class ServerIdentityLostError(Exception):
     """The metadata does not reveal the identity of the server. The text has the reason."""
 
 
@@ -31,16 +31,16 @@ def identity_in(directory: Path) -> tuple[str, uuid.UUID] | None:
 
     The server id is "" for a server that never registered.
 
-    Raises LostIdentityError.
+    Raises ServerIdentityLostError.
     """
     try:
-        if not Journal.exists(directory):
+        if not MetadataJournal.exists(directory):
             return None
-        journal, recovered = Journal.open(directory)
+        journal, recovered = MetadataJournal.open(directory)
         journal.close()
         return _server_id(recovered, journal.node_id), journal.cluster_id
     except (JournalError, SnapshotError, OSError) as error:
-        raise LostIdentityError(str(error)) from error
+        raise ServerIdentityLostError(str(error)) from error
 
 
 def _server_id(recovered: RecoveredJournal, node_id: int) -> str:
@@ -52,7 +52,7 @@ def _server_id(recovered: RecoveredJournal, node_id: int) -> str:
             operation = operations.decode(entry.data)
         except OperationError:
             continue  # an operation of a newer version, so it is not a registration
-        if isinstance(operation, RegisterBroker) and operation.node_id == node_id:
+        if isinstance(operation, RegisterBrokerOperation) and operation.node_id == node_id:
             return operation.broker
     if recovered.snapshot is None:
         return ""

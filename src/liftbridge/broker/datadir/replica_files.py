@@ -21,14 +21,14 @@ from collections.abc import Collection, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge.core.metadata.brokers import Broker
-from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
+from liftbridge.core.metadata.brokers import RegisteredBroker
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.log import delete_log
 
 logger = logging.getLogger("liftbridge.streams")
 
 
-def held_elsewhere(partition: Partition, brokers: Mapping[str, Broker], own: str) -> bool:
+def held_elsewhere(partition: PartitionRecord, brokers: Mapping[str, RegisteredBroker], own: str) -> bool:
     """Whether the metadata shows a complete replica of the partition on an active broker other than `own`.
 
     Inactive brokers do not count: such a broker may have lost its disk, or be this server under an earlier
@@ -39,7 +39,7 @@ def held_elsewhere(partition: Partition, brokers: Mapping[str, Broker], own: str
     return any(broker.alive and broker.node_id != node for broker in others)
 
 
-class ReplicaFiles:
+class ReplicaDirectoryManager:
     """The files of the partition replicas that `broker` stores below the directory `root`."""
 
     def __init__(self, root: Path, broker: str) -> None:
@@ -55,7 +55,7 @@ class ReplicaFiles:
         directory = self._root / str(stream_id)
         return directory if partition_id is None else directory / str(partition_id)
 
-    def clean_up(self, streams: Mapping[str, Stream], deleted: Collection[str]) -> list[PartitionKey]:
+    def clean_up(self, streams: Mapping[str, StreamRecord], deleted: Collection[str]) -> list[PartitionKey]:
         """Delete the directories of deleted streams. Returns the moved replicas that still have files here.
 
         Arguments:

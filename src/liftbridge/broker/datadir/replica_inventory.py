@@ -20,14 +20,14 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from liftbridge.broker.datadir.replica_files import ReplicaFiles
-from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
+from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.util.durable_files import replace_file
 
 INVENTORY_FILE = "replicas"
 
 
-class ReplicaInventory:
+class ReplicaFileInventory:
     """The stored list of the replicas that have files in a data directory.
 
     Arguments:
@@ -38,9 +38,9 @@ class ReplicaInventory:
         lost: the replicas whose files are gone, with their replication factors.
     """
 
-    def __init__(self, data_dir: Path, broker: str, streams: Iterable[Stream]) -> None:
+    def __init__(self, data_dir: Path, broker: str, streams: Iterable[StreamRecord]) -> None:
         self._file = data_dir / INVENTORY_FILE
-        self._files = ReplicaFiles(data_dir / "streams", broker)
+        self._files = ReplicaDirectoryManager(data_dir / "streams", broker)
         self._broker = broker
         stored = self._read()
         if stored is None:
@@ -51,7 +51,7 @@ class ReplicaInventory:
         self._known = stored
         self.lost = {replica: count for replica, count in self._known.items() if self._is_missing(*replica)}
 
-    def look(self, streams: Iterable[Stream]) -> bool:
+    def look(self, streams: Iterable[StreamRecord]) -> bool:
         """Store which local replicas of `streams` have files. Returns whether all do. Raises OSError."""
         held = self._held(streams)
         found = {
@@ -65,7 +65,7 @@ class ReplicaInventory:
             self._known = found
         return len(found) == len(held)
 
-    def _held(self, streams: Iterable[Stream]) -> dict[PartitionKey, int]:
+    def _held(self, streams: Iterable[StreamRecord]) -> dict[PartitionKey, int]:
         """Return the replicas that the metadata assigns to this server, with their replication factors."""
         return {
             (stream.stream_id, partition.id): len(partition.replicas)

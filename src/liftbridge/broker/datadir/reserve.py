@@ -3,7 +3,7 @@
 Deleting a stream is the usual way to free space, and a deletion is an entry in the metadata journal. A server
 that starts also writes such an entry. Both would fail on a full disk. The file `reserve` in the data
 directory therefore occupies some blocks, and shrinks whenever an entry finds no space. It grows again when
-enough space is free (`DiskSpace.run`).
+enough space is free (`DiskSpaceMonitor.run`).
 
 The reserve helps, but it guarantees nothing. Another process may take the released blocks first, and a disk
 that never had free space has no reserve. The content of the file has no meaning.

@@ -26,7 +26,7 @@ REVISION_FILE = "revision"
 _MAX_SERVERS = 4096
 
 
-class RevisionStore(DataDirectoryRevision):
+class DataDirRevisionStore(DataDirectoryRevision):
     """The revisions of this server's data directory and of those of other servers."""
 
     def __init__(self, data_dir: Path, server_id: str) -> None:

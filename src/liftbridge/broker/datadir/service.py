@@ -11,29 +11,29 @@ from collections.abc import Iterable
 import trio
 
 from liftbridge.broker.datadir.boot_marker import BOOT_FILE, power_may_be_lost, remember_boot
-from liftbridge.broker.datadir.clock import ClockWatch
-from liftbridge.broker.datadir.free_space import DiskSpace
-from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
-from liftbridge.log import Flusher
+from liftbridge.broker.datadir.clock import ClockJumpDetector
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
+from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
+from liftbridge.log import GroupCommitFlusher
 from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.util.prometheus import MetricFamilies
 
 logger = logging.getLogger("liftbridge")
 
 
-class StorageService(Service):
+class StorageService(BaseServerService):
     """The storage service. `power_lost` is whether the machine may have rebooted since the last run."""
 
-    clock: ClockWatch
+    clock: ClockJumpDetector
     power_lost: bool
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._path = services.data.path
-        self.flusher = Flusher(services.read_cycle)
-        self.space = DiskSpace(self._path, services.config.streams.disk_min_free)
+        self.flusher = GroupCommitFlusher(services.read_cycle)
+        self.space = DiskSpaceMonitor(self._path, services.config.streams.disk_min_free)
 
     async def start(self) -> None:
-        self.clock = await trio.to_thread.run_sync(ClockWatch.open, self._path)
+        self.clock = await trio.to_thread.run_sync(ClockJumpDetector.open, self._path)
         self.tasks.start_soon(self.clock.run)
         for role in (self.flusher, self.space):
             await self.tasks.start(role.run)

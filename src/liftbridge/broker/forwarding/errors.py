@@ -9,7 +9,7 @@ from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.protocol.reasons import NOT_LEADER_PHRASE, Reason
 
 
-class NotResponsibleError(RpcFailedError):  # type: ignore[misc]  # purerpc is untyped
+class WrongServerError(RpcFailedError):  # type: ignore[misc]  # purerpc is untyped
     """This server cannot serve the call, and has done nothing that prevents repeating it elsewhere.
 
     The client gets FAILED_PRECONDITION if the call is not forwarded. `server` is the id of the responsible
@@ -22,6 +22,6 @@ class NotResponsibleError(RpcFailedError):  # type: ignore[misc]  # purerpc is u
         self.server = server
 
 
-def not_leader(leader: str, explanation: str) -> NotResponsibleError:
+def not_leader(leader: str, explanation: str) -> WrongServerError:
     """Return the error for a partition that this server does not lead. Clients match its first words."""
-    return NotResponsibleError(leader, f"{NOT_LEADER_PHRASE}: {explanation}", Reason.NOT_LEADER)
+    return WrongServerError(leader, f"{NOT_LEADER_PHRASE}: {explanation}", Reason.NOT_LEADER)

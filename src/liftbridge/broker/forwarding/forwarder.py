@@ -29,21 +29,28 @@ from google.protobuf.message import Message
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding.callers import FORWARDED, ForwardedIdentityVerifier, metadata_value
-from liftbridge.broker.forwarding.errors import NotResponsibleError
+from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.forwarding.go_subscriptions import GoSubscriptionTracker
 from liftbridge.broker.forwarding.redirects import RedirectPolicy
-from liftbridge.broker.forwarding.upstreams import UpstreamPool
+from liftbridge.broker.forwarding.upstreams import UpstreamConnectionPool
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.client._connections.connection import Call
+from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.relays import UNREACHABLE
 from liftbridge.client.errors import RpcError
 from liftbridge.native._wire import whole_messages
-from liftbridge.net.rpc import CallContext, MessageFrames, Request, RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import (
+    CallContext,
+    EncodedGrpcMessages,
+    RpcFailedError,
+    RpcRequest,
+    StatusCode,
+    rpc_error,
+)
 from liftbridge.net.rpc import Metadata as CallMetadata
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.prometheus import MetricFamilies
 
 FIRST_BACKOFF, MAX_BACKOFF = 0.02, 0.5
@@ -56,7 +63,7 @@ T = TypeVar("T")
 Handler = TypeVar("Handler", bound=Callable[..., Awaitable[Message]])
 
 
-class Forwarder:
+class RpcForwarder:
     """The dispatcher that serves a call locally or relays it to the responsible server.
 
     `servers_at` returns the servers that are advertised under an address. Methods raise RpcFailedError and
@@ -72,7 +79,7 @@ class Forwarder:
     ) -> None:
         self._broker = services[MetadataService].controller.broker
         self._callers = callers
-        self.upstreams = UpstreamPool(services, tasks)
+        self.upstreams = UpstreamConnectionPool(services, tasks)
         self.redirects = RedirectPolicy(self._broker, servers_at)
         self.go_subscriptions = GoSubscriptionTracker(services[MetadataService].cluster, servers_at)
         self._state = services[MetadataService].controller.state
@@ -80,14 +87,14 @@ class Forwarder:
         self._election_seconds = 2 * services[MetadataService].cluster.timeouts.session
         self._total = self._running = 0
 
-    def identify(self, request: Request) -> CallContext:
+    def identify(self, request: RpcRequest) -> CallContext:
         """Replace the context of a forwarded call with that of its original client, and return it."""
         request.context = self._callers.original(request.context)
         return request.context
 
     async def unary(
-        self, request: Request, message: Message, local: Callable[[], Awaitable[T]], *, waits: bool = True
-    ) -> T | MessageFrames:
+        self, request: RpcRequest, message: Message, local: Callable[[], Awaitable[T]], *, waits: bool = True
+    ) -> T | EncodedGrpcMessages:
         """Return the response of `local`, or that of the responsible server.
 
         `waits` is whether the call waits for a successor if the responsible server is gone.
@@ -95,11 +102,11 @@ class Forwarder:
         return await self._serve(request, local, partial(_relay_unary, request, message), waits=waits)
 
     async def subscription(
-        self, request: Request, message: Message, local: Callable[[], Awaitable[None]], partition: Hashable
+        self, request: RpcRequest, message: Message, local: Callable[[], Awaitable[None]], partition: Hashable
     ) -> None:
         """Serve a subscription with `local`, or relay it from the responsible server."""
 
-        async def relay(call: Call) -> None:
+        async def relay(call: GrpcClientCall) -> None:
             with self.go_subscriptions.forwarding(request):
                 await call.send(message_frame(message.SerializeToString()), last=True)
                 await _relay_responses(request, call, await call.receive_bytes())
@@ -109,9 +116,9 @@ class Forwarder:
 
     async def bidirectional(
         self,
-        request: Request,
-        first: MessageFrames,
-        later: AsyncIterator[MessageFrames],
+        request: RpcRequest,
+        first: EncodedGrpcMessages,
+        later: AsyncIterator[EncodedGrpcMessages],
         local: Callable[[], Awaitable[None]],
     ) -> None:
         """Serve or relay a bidirectional call. `local` must read `later` only if it does serve the call."""
@@ -119,19 +126,19 @@ class Forwarder:
 
     async def _serve(
         self,
-        request: Request,
+        request: RpcRequest,
         local: Callable[[], Awaitable[T]],
-        relay: Callable[[Call], Awaitable[T | MessageFrames]],
+        relay: Callable[[GrpcClientCall], Awaitable[T | EncodedGrpcMessages]],
         partition: Hashable = None,
         *,
         waits: bool = True,
-    ) -> T | MessageFrames:
+    ) -> T | EncodedGrpcMessages:
         context = self.identify(request)
-        backoff, began = Backoff(FIRST_BACKOFF, MAX_BACKOFF), trio.current_time()
+        backoff, began = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF), trio.current_time()
         while True:
             try:
                 return await local()
-            except NotResponsibleError as error:
+            except WrongServerError as error:
                 refusal = error
             if request.outlet.responding or not self._may_forward(context, refusal.server):
                 raise refusal
@@ -163,7 +170,9 @@ class Forwarder:
             return 0.0  # the client retries by itself, and may be able to reach the server when it is back
         return min(self._election_seconds, LEADER_WAIT_FRACTION * (context.deadline - began))
 
-    async def _forward(self, server: str, context: CallContext, relay: Callable[[Call], Awaitable[T]]) -> T:
+    async def _forward(
+        self, server: str, context: CallContext, relay: Callable[[GrpcClientCall], Awaitable[T]]
+    ) -> T:
         async with self.upstreams.call(server, context) as call:
             self._total += 1
             self._running += 1
@@ -186,11 +195,13 @@ class Forwarder:
 
 
 def forwarded(handler: Handler) -> Handler:
-    """Decorate a unary handler to run through `Forwarder.unary`. The servicer must have a `forwarder`."""
+    """Decorate a unary handler to run through `RpcForwarder.unary`. The servicer must have a `forwarder`."""
 
     @wraps(handler)
-    async def serve(servicer: Any, input_message: Message, request: Request) -> Message | MessageFrames:
-        forwarder: Forwarder = servicer.forwarder
+    async def serve(
+        servicer: Any, input_message: Message, request: RpcRequest
+    ) -> Message | EncodedGrpcMessages:
+        forwarder: RpcForwarder = servicer.forwarder
         local = partial(handler, servicer, input_message, request)
         return await forwarder.unary(request, input_message, local)
 
@@ -207,17 +218,20 @@ def _own_metadata(headers: Mapping[str, str]) -> CallMetadata:
     return tuple((name, value) for name, value in headers.items() if name.startswith("liftbridge-"))
 
 
-async def _relay_unary(request: Request, message: Message, call: Call) -> MessageFrames:
+async def _relay_unary(request: RpcRequest, message: Message, call: GrpcClientCall) -> EncodedGrpcMessages:
     await call.send(message_frame(message.SerializeToString()), last=True)
     response = bytearray()
     while received := await call.receive_bytes():
         response += received
     request.trailing = _own_metadata(call.trailing)
-    return MessageFrames(response)
+    return EncodedGrpcMessages(response)
 
 
 async def _relay_bidirectional(
-    request: Request, first: MessageFrames, later: AsyncIterator[MessageFrames], call: Call
+    request: RpcRequest,
+    first: EncodedGrpcMessages,
+    later: AsyncIterator[EncodedGrpcMessages],
+    call: GrpcClientCall,
 ) -> None:
     await call.send(memoryview(first.data))
     # Relay later requests only after the first response. Until then, the call can be retried elsewhere.
@@ -234,14 +248,14 @@ async def _relay_bidirectional(
         raise failure
 
 
-async def _relay_requests(requests: AsyncIterator[MessageFrames], call: Call) -> None:
+async def _relay_requests(requests: AsyncIterator[EncodedGrpcMessages], call: GrpcClientCall) -> None:
     with suppress(RpcError):  # `_relay_responses` gets the same error after the last response
         async for frames in requests:
             await call.send(memoryview(frames.data))
         await call.send(b"", last=True)
 
 
-async def _relay_responses(request: Request, call: Call, received: bytearray) -> None:
+async def _relay_responses(request: RpcRequest, call: GrpcClientCall, received: bytearray) -> None:
     """Relay the responses of a call, starting with the bytes in `received`. Raises RpcError."""
     request.begin_response(_own_metadata(call.leading))
     pending = received
@@ -249,7 +263,7 @@ async def _relay_responses(request: Request, call: Call, received: bytearray) ->
         end = whole_messages(pending, _LARGEST_MESSAGE)[0]
         if end:
             whole, pending = memoryview(pending)[:end], pending[end:]
-            await request.send(MessageFrames(whole))
+            await request.send(EncodedGrpcMessages(whole))
         received = await call.receive_bytes()
         if pending:
             pending += received

@@ -23,10 +23,10 @@ from contextlib import asynccontextmanager, contextmanager, suppress
 
 import trio
 
-from liftbridge.broker.cluster.cluster import Cluster
+from liftbridge.broker.cluster.cluster import ClusterMembershipManager
 from liftbridge.broker.forwarding.callers import FORWARDED, is_go_program, metadata_value
 from liftbridge.broker.metadata.forwarding import NoResponseError
-from liftbridge.net.rpc import Request, Status, StatusCode, rpc_error
+from liftbridge.net.rpc import RpcRequest, Status, StatusCode, rpc_error
 
 INTERRUPT = "forwarding.interrupt"
 # The timeout for asking other servers to end their Go subscriptions, and how long each server then waits for
@@ -44,18 +44,20 @@ class GoSubscriptionTracker:
     `servers_at` returns the servers that are advertised under an address.
     """
 
-    def __init__(self, cluster: Cluster, servers_at: Callable[[str], Collection[str]]) -> None:
+    def __init__(
+        self, cluster: ClusterMembershipManager, servers_at: Callable[[str], Collection[str]]
+    ) -> None:
         self._cluster = cluster
         self._servers_at = servers_at
-        self._shared: set[Request] = set()
+        self._shared: set[RpcRequest] = set()
         # Forwarded subscriptions that came through this server's own address.
-        self._forwarded: set[Request] = set()
+        self._forwarded: set[RpcRequest] = set()
         self._held_until = 0.0
         self._stopping = False
         cluster.answers[INTERRUPT] = self._interrupt_shared
 
     @asynccontextmanager
-    async def serving(self, request: Request) -> AsyncIterator[None]:
+    async def serving(self, request: RpcRequest) -> AsyncIterator[None]:
         """Track a Go client's subscription if it came through an address that several servers share."""
         if self._servers_dialled(request) > 1:
             while trio.current_time() < self._held_until:  # noqa: ASYNC110  # the time may be extended
@@ -67,7 +69,7 @@ class GoSubscriptionTracker:
             self._shared.discard(request)
 
     @contextmanager
-    def forwarding(self, request: Request) -> Iterator[None]:
+    def forwarding(self, request: RpcRequest) -> Iterator[None]:
         """Track a subscription while it is forwarded. Raises UNAVAILABLE if the server is stopping."""
         if self._servers_dialled(request) == 1:
             if self._stopping:
@@ -78,7 +80,7 @@ class GoSubscriptionTracker:
         finally:
             self._forwarded.discard(request)
 
-    def _servers_dialled(self, request: Request) -> int:
+    def _servers_dialled(self, request: RpcRequest) -> int:
         """Return how many servers share the address that a Go client dialled, or 0 for other clients."""
         context = request.context
         if not is_go_program(context) or metadata_value(context, FORWARDED) is not None:
@@ -112,6 +114,6 @@ class GoSubscriptionTracker:
         return b""
 
 
-def _interrupt(requests: Collection[Request]) -> None:
+def _interrupt(requests: Collection[RpcRequest]) -> None:
     for request in tuple(requests):
         request.abort(Status(StatusCode.UNAVAILABLE, _STOPPING))

@@ -21,7 +21,7 @@ from collections.abc import Callable, Hashable
 import trio
 
 from liftbridge.broker.forwarding.callers import is_go_program, is_python_client, metadata_value
-from liftbridge.broker.forwarding.errors import NotResponsibleError
+from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.client._connections.relays import UNREACHABLE
 from liftbridge.net.rpc import CallContext, StatusCode, rpc_error
 
@@ -51,7 +51,7 @@ class RedirectPolicy:
         self._interrupted[context.peer, partition] = now + RESUBSCRIBE_WINDOW
         self._interrupted.move_to_end((context.peer, partition))
 
-    def check(self, context: CallContext, refusal: NotResponsibleError, partition: Hashable = None) -> None:
+    def check(self, context: CallContext, refusal: WrongServerError, partition: Hashable = None) -> None:
         """Raise an error if the client should call the responsible server itself.
 
         `partition` is given for subscriptions only.

@@ -24,12 +24,17 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding.callers import GET_KEY, forwarded_metadata
 from liftbridge.broker.metadata.forwarding import NoResponseError
-from liftbridge.broker.peers import HandshakeError, LinkError, LinkPurpose, link_limits
-from liftbridge.broker.peers.call_pipe import SERVICE, DialedCall, HandshakeMessages
+from liftbridge.broker.peers import HandshakeError, LinkError, PeerLinkKind, link_limits
+from liftbridge.broker.peers.call_pipe import SERVICE, HandshakeChannel, OutgoingPeerCall
 from liftbridge.broker.peers.handshake import LinkHandshake
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.client._connections.connection import Call, Connection, open_connection, split_address
+from liftbridge.client._connections.connection import (
+    GrpcClientCall,
+    GrpcClientConnection,
+    open_connection,
+    split_address,
+)
 from liftbridge.client.errors import RpcError, StatusCode, UnavailableError
 from liftbridge.client.options import Options
 from liftbridge.net.rpc import CallContext
@@ -50,7 +55,7 @@ NEXT_ADDRESS_DELAY = 0.25
 class _UpstreamConnection:
     """A verified connection, with the numbers of its open and cancelled calls."""
 
-    connection: Connection
+    connection: GrpcClientConnection
     key: str
     open: int = 0
     cancelled: int = 0
@@ -62,7 +67,7 @@ class _UpstreamConnection:
         return usable and self.open + self.cancelled < MAX_CALLS
 
 
-class UpstreamPool:
+class UpstreamConnectionPool:
     """The pool of connections on which calls are forwarded to other servers. They run in `tasks`."""
 
     def __init__(self, services: ServiceRegistry, tasks: trio.Nursery) -> None:
@@ -94,7 +99,7 @@ class UpstreamPool:
         return broker is not None and broker.feature_level >= FORWARDING_LEVEL
 
     @asynccontextmanager
-    async def call(self, server: str, context: CallContext) -> AsyncIterator[Call]:
+    async def call(self, server: str, context: CallContext) -> AsyncIterator[GrpcClientCall]:
         """Open a client's call at another server, and cancel it when the block exits. Raises RpcError."""
         while (upstream := self._with_room(server)) is None:
             await self._connecting.setdefault(server, CoalescedCall(partial(self._connect, server))).ask()
@@ -177,10 +182,10 @@ class UpstreamPool:
         connection.close("the handshake has timed out")
         raise LinkError(f"{address} accepts connections but does not answer")
 
-    async def _verify(self, server: str, connection: Connection) -> None:
+    async def _verify(self, server: str, connection: GrpcClientConnection) -> None:
         await connection.ready()
-        with await connection.call(f"/{SERVICE}/{LinkPurpose.CLUSTER.value}") as call:
-            messages = HandshakeMessages(DialedCall(split_address(connection.address), connection, call))
-            other = await LinkHandshake(messages, LinkPurpose.CLUSTER, None, self._secret).connect(server, 0)
+        with await connection.call(f"/{SERVICE}/{PeerLinkKind.CLUSTER.value}") as call:
+            messages = HandshakeChannel(OutgoingPeerCall(split_address(connection.address), connection, call))
+            other = await LinkHandshake(messages, PeerLinkKind.CLUSTER, None, self._secret).connect(server, 0)
         if other is None or other.cluster_id != self._data.cluster_id:
             raise LinkError(f"the server at {connection.address} does not belong to this cluster")

@@ -34,24 +34,24 @@ from google.protobuf.message import DecodeError
 from liftbridge.broker.config import ActivityConfig
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.internal_streams.creation import (
-    InternalPartitions,
+    InternalPartitionAccessor,
     NotPartitionLeaderError,
     messages_in,
 )
 from liftbridge.broker.internal_streams.publisher import (
-    InternalPublisher,
+    InternalStreamPublisher,
     MessageNotStoredError,
     MessageTooLargeError,
 )
-from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.core.metadata.activity import abridged, event_of
 from liftbridge.core.metadata.operations import Operation, OperationError
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM
 from liftbridge.log import CorruptBatchError, LogError
 from liftbridge.proto import api_pb2
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 from liftbridge.util.durable_files import replace_file
 
 # The name of the position file, in the metadata directory.
@@ -74,9 +74,9 @@ class ActivityPublisher:
         self,
         config: ActivityConfig,
         data_dir: Path,
-        controller: Controller,
-        partitions: InternalPartitions,
-        publisher: InternalPublisher,
+        controller: MetadataController,
+        partitions: InternalPartitionAccessor,
+        publisher: InternalStreamPublisher,
     ) -> None:
         self._timeout = config.stream_publish_timeout / 1e9
         self._policy = _POLICIES[config.stream_publish_ack_policy]
@@ -143,7 +143,7 @@ class ActivityPublisher:
             await self._wakeup.wait()
 
     async def _from_journal(self, last: int) -> Sequence[tuple[int, Operation | None]]:
-        backoff = Backoff(FIRST_BACKOFF, MAX_BACKOFF)
+        backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
         while True:
             try:
                 found = await self._controller.operations_after(self._position, last)
@@ -170,7 +170,7 @@ class ActivityPublisher:
         event = event_of(index, operation)
         if event is None:
             return True
-        backoff = Backoff(FIRST_BACKOFF, MAX_BACKOFF)
+        backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
         while True:
             try:
                 with trio.move_on_after(self._timeout):
@@ -208,8 +208,8 @@ class ActivityPublisher:
     async def _find_position(self) -> int | None:
         """Return the index of the last operation whose event was published, or 0. None on a leader change."""
         stored = await trio.to_thread.run_sync(self._load)
-        partition: Partition | None = None
-        backoff = Backoff(FIRST_BACKOFF, MAX_BACKOFF)
+        partition: PartitionReplica | None = None
+        backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
         while True:
             try:
                 partition = await self._partitions.leading(ACTIVITY_STREAM, 0)
@@ -249,7 +249,7 @@ class ActivityPublisher:
         self._saved = position
 
 
-def _newest_event(partition: Partition, applied: int) -> int:
+def _newest_event(partition: PartitionReplica, applied: int) -> int:
     """Return the greatest event id at the end of the stream, or 0. This blocks.
 
     Anybody who can publish to the subject can store other messages there. Invalid events, and events of

@@ -20,14 +20,14 @@ from functools import partial
 import trio
 
 from liftbridge.broker.cluster.reassignment import replication_factors
-from liftbridge.broker.config import Config, CursorsConfig
-from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.config import CursorsConfig, ServerConfig
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.pausing import PartitionLimitError
-from liftbridge.broker.partitions.readiness import PartitionReadiness
+from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.core.metadata.model import StreamSettings
-from liftbridge.core.metadata.operations import CreateStream
+from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
 from liftbridge.net.rpc import StatusCode, rpc_error
@@ -67,7 +67,10 @@ class NotPartitionLeaderError(Exception):
 
 
 async def create_internal_streams(
-    config: Config, controller: Controller, streams: ReplicaManager, readiness: PartitionReadiness
+    config: ServerConfig,
+    controller: MetadataController,
+    streams: ReplicaManager,
+    readiness: LeaderReadinessWaiter,
 ) -> None:
     """Create the enabled internal streams that do not exist yet, and wait for their leaders.
 
@@ -100,9 +103,9 @@ async def create_internal_streams(
 
 
 async def _create(
-    controller: Controller,
+    controller: MetadataController,
     streams: ReplicaManager,
-    readiness: PartitionReadiness,
+    readiness: LeaderReadinessWaiter,
     name: str,
     token: str,
     partitions: int,
@@ -114,7 +117,7 @@ async def _create(
     if lack := streams.lack_of_room(partitions):
         raise InternalStreamError(f"stream {name} cannot have {partitions} partitions: {lack}")
 
-    def creation(state: ClusterState) -> CreateStream | None:
+    def creation(state: ClusterState) -> CreateStreamOperation | None:
         if name in state.streams:  # another server has created it
             return None
         return controller.creation(
@@ -141,7 +144,7 @@ Ready = Callable[[str, int], Awaitable[None]]
 """A function that resumes a partition if it is paused. Raises MetadataError."""
 
 
-class InternalPartitions:
+class InternalPartitionAccessor:
     """Access to the partitions of the internal streams. `ready` resumes a paused partition."""
 
     def __init__(self, state: ClusterState, streams: ReplicaManager, ready: Ready) -> None:
@@ -149,7 +152,7 @@ class InternalPartitions:
         self._streams = streams
         self._ready = ready
 
-    def find(self, name: str, partition_id: int) -> Partition | None:
+    def find(self, name: str, partition_id: int) -> PartitionReplica | None:
         """Return the replica of a partition on this server, or None."""
         return self._streams.partition(name, partition_id)
 
@@ -161,7 +164,7 @@ class InternalPartitions:
             text = f"partition {partition_id} of stream {CURSORS_STREAM} does not receive messages: {error}"
             raise rpc_error(StatusCode.UNAVAILABLE, text) from error
 
-    async def leading(self, name: str, partition_id: int) -> Partition:
+    async def leading(self, name: str, partition_id: int) -> PartitionReplica:
         """Wait until a locally led partition receives messages from NATS, resuming it if it is paused.
 
         Raises LookupError if the partition does not exist, and NotPartitionLeaderError if this server does

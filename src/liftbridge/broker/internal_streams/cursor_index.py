@@ -34,7 +34,7 @@ from google.protobuf.message import DecodeError
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, decode
 from liftbridge.broker.internal_streams.cursor_table import CACHE_BYTES, CursorTable, CursorTableError
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.log import CorruptBatchError, Log
 
 # The memory that one entry uses, excluding its key, measured with CPython 3.11.
@@ -64,7 +64,7 @@ class CursorIndex:
         table: the cursors that do not fit into memory, or None while all fit.
     """
 
-    def __init__(self, partition: Partition, max_bytes: int, directory: Path) -> None:
+    def __init__(self, partition: PartitionReplica, max_bytes: int, directory: Path) -> None:
         self.log: Log = partition.data.log
         self.next_offset = self.log.start_offset
         self.reads = 0
@@ -83,7 +83,7 @@ class CursorIndex:
     def __len__(self) -> int:
         return len(self._cursors)
 
-    def is_of(self, partition: Partition) -> bool:
+    def is_of(self, partition: PartitionReplica) -> bool:
         """Return whether the index is still valid: this server leads the partition and has the same log."""
         return partition.state is ReplicaState.LEADING and self.log is partition.data.log and not self._broken
 

@@ -40,7 +40,7 @@ StreamPartition = tuple[str, int]  # name of a stream, and partition id
 
 
 @dataclass
-class GroupPositions:
+class ConsumerGroupPositions:
     """The stored positions of groups.
 
     Attributes:
@@ -52,7 +52,7 @@ class GroupPositions:
     problems: list[str] = field(default_factory=list)
 
 
-class CursorListing:
+class ClusterCursorLister:
     """The cluster-wide listing of cursors. `ask` sends a request to another server."""
 
     def __init__(self, broker: str, state: ClusterState, cursors: CursorStore, ask: Ask) -> None:
@@ -66,9 +66,9 @@ class CursorListing:
         query = decode_message(internal_pb2.CursorQuery, payload, "a question about cursors")
         return (await self._own_page(query)).SerializeToString()
 
-    async def of_groups(self, groups: Collection[str] = ()) -> GroupPositions:
+    async def of_groups(self, groups: Collection[str] = ()) -> ConsumerGroupPositions:
         """Return the positions of the given groups, by default of all groups."""
-        found = GroupPositions()
+        found = ConsumerGroupPositions()
         stream = self._state.streams.get(CURSORS_STREAM)
         if stream is None:
             found.problems.append(f"this cluster stores no positions; {ENABLE_CURSORS_ADVICE}")
@@ -78,7 +78,7 @@ class CursorListing:
 
     async def of_cursor(self, cursor_id: str) -> tuple[dict[StreamPartition, int], list[str]]:
         """Return the positions of one cursor id, and the reasons why some may be missing."""
-        found = GroupPositions()
+        found = ConsumerGroupPositions()
         stream = self._state.streams.get(CURSORS_STREAM)
         for partition in () if stream is None else stream.partitions:
             query = internal_pb2.CursorQuery(
@@ -87,13 +87,15 @@ class CursorListing:
             await self._add_pages(found, query, lambda each: each if each == cursor_id else "")
         return found.by_group[cursor_id], found.problems
 
-    async def of_partition(self, number: int) -> GroupPositions:
+    async def of_partition(self, number: int) -> ConsumerGroupPositions:
         """Return the positions of all groups in one partition of `__cursors`."""
-        found = GroupPositions()
+        found = ConsumerGroupPositions()
         await self._add_positions(found, number, frozenset())
         return found
 
-    async def _add_positions(self, found: GroupPositions, number: int, groups: frozenset[str]) -> None:
+    async def _add_positions(
+        self, found: ConsumerGroupPositions, number: int, groups: frozenset[str]
+    ) -> None:
         (only,) = groups if len(groups) == 1 else ("",)
         prefix = f"{GROUP_CURSORS}{only}," if only else GROUP_CURSORS
         query = internal_pb2.CursorQuery(partition=number, prefix=prefix.encode(), most=PAGE_SIZE)
@@ -105,7 +107,7 @@ class CursorListing:
         await self._add_pages(found, query, group_of)
 
     async def _add_pages(
-        self, found: GroupPositions, query: internal_pb2.CursorQuery, name_of: Callable[[str], str]
+        self, found: ConsumerGroupPositions, query: internal_pb2.CursorQuery, name_of: Callable[[str], str]
     ) -> None:
         """Add all pages of a query to `found`, keyed by `name_of(cursor_id)` unless that is empty."""
         while True:

@@ -35,7 +35,7 @@ from typing import TypeVar
 import trio
 
 from liftbridge.broker.forwarding.errors import not_leader
-from liftbridge.broker.internal_streams.creation import InternalPartitions, NotPartitionLeaderError
+from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, NotPartitionLeaderError
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex, CursorsDamagedError
 from liftbridge.broker.internal_streams.cursor_positions import (
     CursorKey,
@@ -45,11 +45,11 @@ from liftbridge.broker.internal_streams.cursor_positions import (
     is_obsolete,
     new_position,
 )
-from liftbridge.broker.internal_streams.publisher import InternalPublisher, MessageNotStoredError
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher, MessageNotStoredError
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.request_coalescing import CoalescedCall
-from liftbridge.core.metadata.groups import Group
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.groups import ConsumerGroupRecord
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.log import LogClosedError, LogError
@@ -99,8 +99,8 @@ class CursorStore:
         self,
         state: ClusterState,
         refresh: Callable[[], Awaitable[None]],
-        partitions: InternalPartitions,
-        publisher: InternalPublisher,
+        partitions: InternalPartitionAccessor,
+        publisher: InternalStreamPublisher,
         max_bytes: int,
         directory: Path,
     ) -> None:
@@ -144,7 +144,7 @@ class CursorStore:
                 await self._store_led(cursors, number, CursorKey(cursor_id, stream, partition), offset)
 
     async def _store_led(
-        self, cursors: Stream, number: int, cursor: CursorKey, offset: int, *, copied: bool = False
+        self, cursors: StreamRecord, number: int, cursor: CursorKey, offset: int, *, copied: bool = False
     ) -> None:
         """Store a position in a locally led partition. The caller must hold the cursor's lock."""
         cursor_id, stream, partition = cursor
@@ -235,7 +235,7 @@ class CursorStore:
             raise rpc_error(StatusCode.ABORTED, text)
 
     def _may_store(self, group_id: str, instance: str) -> bool:
-        group: Group | None = self._state.groups.get(group_id)
+        group: ConsumerGroupRecord | None = self._state.groups.get(group_id)
         # Members that use other client libraries have no instance id.
         return group is None or any(each.instance in ("", instance) for each in group.members.values())
 
@@ -283,7 +283,7 @@ class CursorStore:
                 # The first fetch retries and returns the error to its client.
                 _logger.warning("cursors in partition %d could not be read: %s", model.id, error)
 
-    def _find(self, key: bytes) -> tuple[Stream, int]:
+    def _find(self, key: bytes) -> tuple[StreamRecord, int]:
         """Return the stream `__cursors` and the partition that stores a key."""
         cursors = self._state.streams.get(CURSORS_STREAM)
         if cursors is None:
@@ -293,7 +293,7 @@ class CursorStore:
             )
         return cursors, zlib.crc32(key) % len(cursors.partitions)
 
-    async def _leading(self, number: int) -> Partition:
+    async def _leading(self, number: int) -> PartitionReplica:
         try:
             return await self._partitions.leading(CURSORS_STREAM, number)
         except LookupError as error:
@@ -301,7 +301,7 @@ class CursorStore:
         except NotPartitionLeaderError as error:
             raise not_leader(self._state.partition(CURSORS_STREAM, number).leader, str(error)) from error
 
-    def _index(self, partition: Partition) -> CursorIndex:
+    def _index(self, partition: PartitionReplica) -> CursorIndex:
         """Return the index for the current log of a partition that this server leads."""
         number = partition.model.id
         index = self._indexes.get(number)
@@ -312,7 +312,7 @@ class CursorStore:
 
     async def _store(
         self,
-        cursors: Stream,
+        cursors: StreamRecord,
         number: int,
         key: bytes,
         value: bytes,

@@ -21,8 +21,8 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.partitions.publisher import NatsPublisher, NatsUnavailableError, PublishRefusedError
-from liftbridge.core.metadata.model import Stream
-from liftbridge.native._wire import CollectingSink, decode_ack_envelope
+from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.native._wire import MessageCollectingSink, decode_ack_envelope
 from liftbridge.proto import api_pb2
 
 
@@ -41,13 +41,13 @@ class _PendingAck:
     ack: api_pb2.Ack | None = None
 
 
-class InternalPublisher:
+class InternalStreamPublisher:
     """The publisher of messages to internal streams. It uses the NATS connection of `publisher`."""
 
     def __init__(self, publisher: NatsPublisher, namespace: str) -> None:
         self._publisher = publisher
         self._prefix = f"{namespace}.ack.{secrets.token_hex(11)}"
-        self._sink = CollectingSink(self)
+        self._sink = MessageCollectingSink(self)
         self._numbers = itertools.count(1)
         self._waiting: dict[bytes, _PendingAck] = {}
 
@@ -66,7 +66,7 @@ class InternalPublisher:
 
     async def publish(
         self,
-        stream: Stream,
+        stream: StreamRecord,
         partition_id: int,
         *,
         key: bytes = b"",

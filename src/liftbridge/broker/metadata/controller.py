@@ -7,7 +7,8 @@ operations, then builds the operation from its own copy of the metadata and forw
 (`controller_client.py`), which checks it again. Subscribers on each broker are called for every applied
 operation.
 
-`Controller.change` implements these steps and has the only retry loop, which handles a change of controller.
+`MetadataController.change` implements these steps and has the only retry loop, which handles a change of
+controller.
 
 Invariants:
 - An operation that the controller refuses never reaches the journal. The refusal is based on current
@@ -43,18 +44,22 @@ from liftbridge.broker.metadata.controller_client import ControllerClient
 from liftbridge.broker.metadata.forwarding import (
     PROPOSE,
     READ,
-    BrokerLinks,
+    BrokerRequestSender,
     answer,
     answer_not_controller,
     answer_refused,
     repeatable,
 )
-from liftbridge.broker.metadata.initial_journal import BootstrapError, CreateCluster, create_initial_journal
-from liftbridge.broker.metadata.journal import Journal, JournalError, RecoveredJournal, read_entries
+from liftbridge.broker.metadata.initial_journal import (
+    BootstrapError,
+    CreateClusterDecision,
+    create_initial_journal,
+)
+from liftbridge.broker.metadata.journal import JournalError, MetadataJournal, RecoveredJournal, read_entries
 from liftbridge.broker.metadata.journal_format import snapshot_path
-from liftbridge.broker.metadata.raft_node import NotLeadingError, RaftNode, TooManyWaitersError
+from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, RaftNode, TooManyWaitersError
 from liftbridge.core.metadata import operations
-from liftbridge.core.metadata.broker_operations import RegisterBroker
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import (
     EXPLICIT_UPGRADE_LEVEL,
@@ -64,23 +69,29 @@ from liftbridge.core.metadata.features import (
     level_of,
     supported_level,
 )
-from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, Guarantees, Mirror, Stream, StreamSettings
+from liftbridge.core.metadata.model import (
+    DEFAULT_GUARANTEES,
+    DurabilitySettings,
+    MirrorRecord,
+    StreamRecord,
+    StreamSettings,
+)
 from liftbridge.core.metadata.operations import (
-    CreateStream,
-    DeleteStream,
-    FinishUpgrade,
+    CreateStreamOperation,
+    DeleteStreamOperation,
+    FinishUpgradeOperation,
     Operation,
     OperationError,
 )
-from liftbridge.core.metadata.placement import Placement, place
+from liftbridge.core.metadata.placement import ReplicaPlacement, place
 from liftbridge.core.metadata.state import ClusterState, Outcome, SnapshotError
 from liftbridge.core.metadata.validation import (
     check_create_stream,
     check_delete_stream,
     resolve_replication_factor,
 )
-from liftbridge.core.raft import EntryKind, Message, Options, Snapshot
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.core.raft import EntryKind, RaftMessageBase, RaftNodeOptions, RaftStateSnapshot
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 logger = logging.getLogger("liftbridge.metadata")
 
@@ -101,7 +112,7 @@ Subscriber = Callable[[int, Operation, Outcome], None]
 Decide: TypeAlias = Callable[[ClusterState], Operation | None]
 
 
-def no_guarantees(settings: StreamSettings) -> Guarantees:
+def no_guarantees(settings: StreamSettings) -> DurabilitySettings:
     """Return the guarantees of streams on a server without a configuration."""
     del settings
     return DEFAULT_GUARANTEES
@@ -111,7 +122,7 @@ class ControllerStartError(Exception):
     """The metadata cannot be loaded. The text has the reason and the remedy."""
 
 
-class Controller:
+class MetadataController:
     """The cluster's metadata and the operations that change it. Create it with `start`.
 
     Attributes:
@@ -133,8 +144,8 @@ class Controller:
         clock: Callable[[], int],
         encryption_refusal: str,
         stream_defaults: StreamSettings | None,
-        links: BrokerLinks | None,
-        guarantees: Callable[[StreamSettings], Guarantees],
+        links: BrokerRequestSender | None,
+        guarantees: Callable[[StreamSettings], DurabilitySettings],
         reaches: Callable[[str], bool],
     ) -> None:
         self.state = metadata.state
@@ -163,12 +174,12 @@ class Controller:
         snapshot_entries: int = 8192,
         encryption_refusal: str = "",
         stream_defaults: StreamSettings | None = None,
-        send: Callable[[Message], None] | None = None,
-        links: BrokerLinks | None = None,
-        options: Options | None = None,
-        guarantees: Callable[[StreamSettings], Guarantees] = no_guarantees,
+        send: Callable[[RaftMessageBase], None] | None = None,
+        links: BrokerRequestSender | None = None,
+        options: RaftNodeOptions | None = None,
+        guarantees: Callable[[StreamSettings], DurabilitySettings] = no_guarantees,
         reaches: Callable[[str], bool] = lambda _: True,
-    ) -> Controller:
+    ) -> MetadataController:
         """Load the metadata from the data directory, or create a cluster.
 
         Arguments:
@@ -296,7 +307,7 @@ class Controller:
                     await self.consensus.wait_applied(index)
                     return self._metadata.outcome_at(index)
                 break  # there was no answer in time
-            except NotLeadingError as error:
+            except NotRaftLeaderError as error:
                 if error.begun:
                     begun = operation
                 if begun is not None and not repeatable(begun):
@@ -304,7 +315,7 @@ class Controller:
             except MetadataError as refusal:
                 if begun is None:
                     raise
-                if refusal.code is MetadataCode.RESOURCE_EXHAUSTED:
+                if refusal.code is MetadataErrorCode.RESOURCE_EXHAUSTED:
                     break  # this refusal does not show whether an earlier attempt succeeded
                 # The operation may be refused because an earlier attempt succeeded.
                 await self.refresh(deadline - trio.current_time())
@@ -314,15 +325,15 @@ class Controller:
                 return outcome
             # Retry when the controller changes, or after a short delay in case it was only unreachable.
             pause = trio.move_on_at(min(deadline, trio.current_time() + RETRY_DELAY))
-            with pause, suppress(NotLeadingError):
+            with pause, suppress(NotRaftLeaderError):
                 await self.consensus.wait_role_change(role)
             if trio.current_time() >= deadline:
                 raise _no_leader()
-        raise MetadataError(MetadataCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+        raise MetadataError(MetadataErrorCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
 
     def _needs_upgrade(self, operation: Operation) -> bool:
         """Whether all brokers support an operation, but using it would rule out a rollback."""
-        if isinstance(operation, FinishUpgrade) or self.state.permits(operation):
+        if isinstance(operation, FinishUpgradeOperation) or self.state.permits(operation):
             return False
         return level_of(operation) <= supported_level(self.state.brokers.values())
 
@@ -342,10 +353,11 @@ class Controller:
         target = min(supported_level(brokers), FEATURE_LEVEL)
         if self.prepare_upgrade is not None:
             await self.prepare_upgrade(target, feature)
-        await self.propose(FinishUpgrade(target))
+        await self.propose(FinishUpgradeOperation(target))
 
     async def _decide(self, decide: Decide, deadline: float = math.inf) -> Operation | None:
-        """Call `decide` on the current metadata and return its result. Raises MetadataError, NotLeadingError.
+        """Call `decide` on the current metadata and return its result. Raises MetadataError,
+        NotRaftLeaderError.
 
         The controller confirms its leadership with a majority only before it refuses or returns None, because
         a deposed controller could be deciding on stale metadata. An operation needs no such check, because a
@@ -364,7 +376,7 @@ class Controller:
     async def _catch_up(self, deadline: float) -> None:
         """Apply all operations that were committed before this call.
 
-        Raises NotLeadingError, and MetadataError on a refusal or at the deadline.
+        Raises NotRaftLeaderError, and MetadataError on a refusal or at the deadline.
         """
         with trio.CancelScope(deadline=deadline):
             index = await (self._read_index() if self.is_leader else self._client.ask(READ, b""))
@@ -375,17 +387,17 @@ class Controller:
     async def _read_index(self) -> int:
         """Return the Raft read index, which covers everything committed before this call.
 
-        Call it only on the controller. Raises NotLeadingError, MetadataError.
+        Call it only on the controller. Raises NotRaftLeaderError, MetadataError.
         """
         if self.consensus.alone:
             return self.consensus.applied
         try:
             return await self.consensus.read_index()
         except TooManyWaitersError as error:
-            raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
+            raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, str(error)) from error
 
     async def _commit(self, operation: Operation) -> _AppliedOperation:
-        """Check and commit an operation. Raises MetadataError, NotLeadingError.
+        """Check and commit an operation. Raises MetadataError, NotRaftLeaderError.
 
         The caller must hold the lock, and this server must be the controller.
         """
@@ -398,11 +410,11 @@ class Controller:
         try:
             applied = await self.consensus.propose(operation.encode())
         except TooManyWaitersError as error:
-            raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
+            raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, str(error)) from error
         except JournalError as error:
             # The text is complete, and a traceback would not help the operator.
             logger.error("a metadata operation was not stored: %s", error)  # noqa: TRY400
-            raise MetadataError(MetadataCode.INTERNAL, str(error)) from error
+            raise MetadataError(MetadataErrorCode.INTERNAL, str(error)) from error
         assert isinstance(applied, _AppliedOperation), applied
         return applied
 
@@ -413,7 +425,7 @@ class Controller:
         """
         await self.change(None, seconds=seconds)
 
-    async def register(self, operation: RegisterBroker) -> None:
+    async def register(self, operation: RegisterBrokerOperation) -> None:
         """Register a broker, which may be this one before it knows the controller.
 
         On return the registration is committed, but this server may still have to apply it. Raises
@@ -424,7 +436,7 @@ class Controller:
             return
         try:
             await self._client.register(operation)
-        except NotLeadingError:
+        except NotRaftLeaderError:
             raise _no_leader() from None
 
     async def ask_leader(self, kind: str, payload: bytes) -> None:
@@ -434,7 +446,7 @@ class Controller:
         """
         try:
             await self.consensus.wait_applied(await self._client.ask(kind, payload))
-        except NotLeadingError:
+        except NotRaftLeaderError:
             raise _no_leader() from None
 
     async def answer_register(self, payload: bytes) -> bytes:
@@ -442,7 +454,7 @@ class Controller:
         try:
             await self.propose(_registration(payload))
         except OperationError as error:
-            return answer_refused(MetadataError(MetadataCode.FAILED_PRECONDITION, str(error)))
+            return answer_refused(MetadataError(MetadataErrorCode.FAILED_PRECONDITION, str(error)))
         except MetadataError as error:
             return answer_refused(error)
         return answer(self.consensus.applied)
@@ -457,13 +469,13 @@ class Controller:
                 applied = await self._commit(operation)
                 applied.take()
         except OperationError as error:
-            return answer_refused(MetadataError(MetadataCode.FAILED_PRECONDITION, str(error)))
+            return answer_refused(MetadataError(MetadataErrorCode.FAILED_PRECONDITION, str(error)))
         except MetadataError as error:
             return answer_refused(error)
-        except NotLeadingError as error:
+        except NotRaftLeaderError as error:
             if not error.begun:
                 return answer_not_controller()
-            return answer_refused(MetadataError(MetadataCode.INTERNAL, OUTCOME_UNKNOWN_TEXT))
+            return answer_refused(MetadataError(MetadataErrorCode.INTERNAL, OUTCOME_UNKNOWN_TEXT))
         return answer(applied.index)
 
     async def answer_read(self, payload: bytes) -> bytes:
@@ -475,7 +487,7 @@ class Controller:
             return answer(await self._read_index())
         except MetadataError as error:
             return answer_refused(error)
-        except NotLeadingError:
+        except NotRaftLeaderError:
             return answer_not_controller()
 
     async def create_stream(
@@ -489,9 +501,9 @@ class Controller:
         settings: StreamSettings | None = None,
         stream_id: uuid.UUID | None = None,
         more_subjects: Sequence[str] = (),
-        mirror: Mirror | None = None,
+        mirror: MirrorRecord | None = None,
         is_copy: bool = False,
-    ) -> Stream:
+    ) -> StreamRecord:
         """Create a stream for a client.
 
         `stream_id` is a UUID that no stream has had, or None for a random one. `mirror` makes the stream a
@@ -508,7 +520,7 @@ class Controller:
             is_copy=is_copy,
         )
 
-        def creation(state: ClusterState) -> CreateStream:
+        def creation(state: ClusterState) -> CreateStreamOperation:
             operation = self.creation(
                 state,
                 name=name,
@@ -557,7 +569,7 @@ class Controller:
             text = f"this server has no master key to encrypt the stream with: {self._encryption_refusal}"
             if is_copy:
                 text += f". To store {name!r} as plain text instead, give --no-encryption"
-            raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+            raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
         return partitions
 
     def creation(
@@ -572,13 +584,13 @@ class Controller:
         settings: StreamSettings,
         stream_id: uuid.UUID | None = None,
         more_subjects: Sequence[str] = (),
-    ) -> CreateStream:
+    ) -> CreateStreamOperation:
         """Return the operation that creates a stream, with its partitions placed on available brokers.
 
         The arguments are those of `create_stream`, which has checked them. Raises MetadataError
         INVALID_ARGUMENT when there are too few brokers for the replication factor.
         """
-        return CreateStream(
+        return CreateStreamOperation(
             name=name,
             subject=subject,
             group=group,
@@ -590,7 +602,9 @@ class Controller:
             more_subjects=tuple(more_subjects),
         )
 
-    def placed(self, state: ClusterState, partitions: int, replication_factor: int) -> tuple[Placement, ...]:
+    def placed(
+        self, state: ClusterState, partitions: int, replication_factor: int
+    ) -> tuple[ReplicaPlacement, ...]:
         """Place new partitions of a stream on the available brokers.
 
         Raises MetadataError: INVALID_ARGUMENT when there are too few brokers for the replicas,
@@ -599,7 +613,7 @@ class Controller:
         brokers = self.serving_brokers
         if not brokers:
             raise MetadataError(
-                MetadataCode.FAILED_PRECONDITION,
+                MetadataErrorCode.FAILED_PRECONDITION,
                 "no broker accepts new partitions: each is fenced, drained or being removed",
             )
         marked = sum(broker.alive and broker.marked for broker in self.state.brokers.values())
@@ -623,7 +637,7 @@ class Controller:
         brokers = self.state.brokers.values()
         return max(1, sum(each.state is not BrokerState.REMOVED and not each.marked for each in brokers))
 
-    async def delete_stream(self, name: str) -> Stream:
+    async def delete_stream(self, name: str) -> StreamRecord:
         """Delete a stream for a client.
 
         Returns the deleted stream. Raises MetadataError: INVALID_ARGUMENT, NOT_FOUND, INTERNAL.
@@ -631,8 +645,8 @@ class Controller:
         check_delete_stream(name)
         request = secrets.randbits(64)
 
-        def deletion(state: ClusterState) -> DeleteStream:
-            operation = DeleteStream(name, state.stream(name).stream_id, request, noted=True)
+        def deletion(state: ClusterState) -> DeleteStreamOperation:
+            operation = DeleteStreamOperation(name, state.stream(name).stream_id, request, noted=True)
             # Omit the field `noted` while the cluster has older brokers that do not support it.
             return operation if state.permits(operation) else replace(operation, noted=False)
 
@@ -703,7 +717,7 @@ class _MetadataStateMachine:
         """Return the result of a recently applied operation by its index. Raises MetadataError."""
         applied = self._recent.get(index)
         if applied is None:  # it arrived in a snapshot, or has been evicted
-            raise MetadataError(MetadataCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+            raise MetadataError(MetadataErrorCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
         return applied.take()
 
     def outcome_of(self, operation: Operation, since: int) -> Outcome | None:
@@ -715,7 +729,7 @@ class _MetadataStateMachine:
             if applied.operation == operation and not isinstance(applied.outcome, MetadataError):
                 return applied.outcome
         if since < self._complete_after:
-            raise MetadataError(MetadataCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+            raise MetadataError(MetadataErrorCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
         return None
 
     def apply(self, index: int, data: bytes) -> _AppliedOperation:
@@ -757,7 +771,7 @@ class _MetadataStateMachine:
         self._snapshot_level = self.state.feature_level
         return self.state.snapshot()
 
-    def restore(self, snapshot: Snapshot) -> None:
+    def restore(self, snapshot: RaftStateSnapshot) -> None:
         """Replace the metadata with that of a snapshot. Raises ControllerStartError."""
         path = snapshot_path(self._directory, snapshot.meta.index)
         try:
@@ -775,7 +789,7 @@ class _MetadataStateMachine:
             restored()
 
 
-def _nobody(message: Message) -> None:
+def _nobody(message: RaftMessageBase) -> None:
     raise AssertionError(f"a server without other members sent {message}")
 
 
@@ -789,34 +803,34 @@ def _decode_supported(data: bytes) -> Operation:
     return operation
 
 
-def _registration(payload: bytes) -> RegisterBroker:
+def _registration(payload: bytes) -> RegisterBrokerOperation:
     operation = operations.decode(payload)
-    if not isinstance(operation, RegisterBroker):
+    if not isinstance(operation, RegisterBrokerOperation):
         raise OperationError("this request accepts only a registration")
     return operation
 
 
 def _no_leader() -> MetadataError:
-    return MetadataError(MetadataCode.INTERNAL, LEADER_UNKNOWN_TEXT)
+    return MetadataError(MetadataErrorCode.INTERNAL, LEADER_UNKNOWN_TEXT)
 
 
-def _stream(outcome: Outcome | None) -> Stream:
-    assert isinstance(outcome, Stream), outcome
+def _stream(outcome: Outcome | None) -> StreamRecord:
+    assert isinstance(outcome, StreamRecord), outcome
     return outcome
 
 
-def _open(data: DataDirectory, bootstrap: bool) -> tuple[Journal, RecoveredJournal]:
+def _open(data: DataDirectory, bootstrap: bool) -> tuple[MetadataJournal, RecoveredJournal]:
     """Open the journal of the data directory, or create one."""
     directory = data.path / METADATA_DIRECTORY
     try:
-        if not Journal.exists(directory):
+        if not MetadataJournal.exists(directory):
             if not bootstrap and data.cluster_id is None:
                 raise ControllerStartError(
                     f"data directory {data.path} belongs to no cluster yet; start the first server of a new "
                     "cluster with --raft-bootstrap-seed, or use `liftbridge dev` to try things out"
                 )
-            create_initial_journal(data, CreateCluster())
-        journal, recovered = Journal.open(directory)
+            create_initial_journal(data, CreateClusterDecision())
+        journal, recovered = MetadataJournal.open(directory)
         try:
             data.join_cluster(journal.cluster_id)
         except BaseException:

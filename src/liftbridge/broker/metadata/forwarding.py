@@ -17,44 +17,53 @@ from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
-from liftbridge.core.metadata.broker_operations import MarkBroker, RegisterBroker
-from liftbridge.core.metadata.mirror_operations import CheckMirror, PromoteMirror, StopMirror
-from liftbridge.core.metadata.operations import (
-    CreateStream,
-    DeleteStream,
-    FinishUpgrade,
-    Operation,
-    PauseStream,
-    ResumeStream,
-    SetStreamReadonly,
+from liftbridge.core.metadata.broker_operations import MarkBrokerOperation, RegisterBrokerOperation
+from liftbridge.core.metadata.mirror_operations import (
+    CheckMirrorOperation,
+    PromoteMirrorOperation,
+    StopMirrorOperation,
 )
-from liftbridge.core.metadata.replica_operations import Balance
-from liftbridge.core.metadata.stream_operations import EditStream, EraseMessages, PurgeStream
+from liftbridge.core.metadata.operations import (
+    CreateStreamOperation,
+    DeleteStreamOperation,
+    FinishUpgradeOperation,
+    Operation,
+    PauseStreamOperation,
+    ResumeStreamOperation,
+    SetStreamReadonlyOperation,
+)
+from liftbridge.core.metadata.replica_operations import RebalanceOperation
+from liftbridge.core.metadata.stream_operations import (
+    EditStreamOperation,
+    EraseMessagesOperation,
+    PurgeStreamOperation,
+)
 from liftbridge.core.raft import NodeId
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 PROPOSE = "metadata.propose"
 READ = "metadata.read"
 REGISTER = "metadata.register"
 
-# The operations that are safe to retry. A repeated RegisterBroker from the same process has no effect.
+# The operations that are safe to retry. A repeated RegisterBrokerOperation from the same process has no
+# effect.
 _REPEATABLE = (
-    CreateStream,
-    DeleteStream,
-    PauseStream,
-    ResumeStream,
-    SetStreamReadonly,
-    EditStream,
-    PurgeStream,
-    CheckMirror,
-    StopMirror,
-    PromoteMirror,
-    EraseMessages,
-    RegisterBroker,
-    MarkBroker,
-    Balance,
-    FinishUpgrade,
+    CreateStreamOperation,
+    DeleteStreamOperation,
+    PauseStreamOperation,
+    ResumeStreamOperation,
+    SetStreamReadonlyOperation,
+    EditStreamOperation,
+    PurgeStreamOperation,
+    CheckMirrorOperation,
+    StopMirrorOperation,
+    PromoteMirrorOperation,
+    EraseMessagesOperation,
+    RegisterBrokerOperation,
+    MarkBrokerOperation,
+    RebalanceOperation,
+    FinishUpgradeOperation,
 )
 
 
@@ -78,7 +87,7 @@ class NotControllerError(Exception):
     """The broker is not the controller, and has ignored the request."""
 
 
-class BrokerLinks(Protocol):
+class BrokerRequestSender(Protocol):
     """The connections to other brokers."""
 
     async def ask(self, node: NodeId, kind: str, payload: bytes) -> bytes:
@@ -114,7 +123,7 @@ def decode_answer(data: bytes) -> int:
     message = internal_pb2.MetadataAnswer()
     try:
         message.ParseFromString(data)
-        code = MetadataCode(message.code) if message.code else None
+        code = MetadataErrorCode(message.code) if message.code else None
     except (DecodeError, ValueError) as error:
         raise InvalidResponseError(f"the answer of the controller is not readable: {error}") from error
     if code is not None:

@@ -22,10 +22,10 @@ from itertools import count
 from pathlib import Path
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory, DataDirectoryError
-from liftbridge.broker.metadata.journal import Journal, JournalError
+from liftbridge.broker.metadata.journal import JournalError, MetadataJournal
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.operations import FinishUpgrade
-from liftbridge.core.raft import Entry, EntryKind, Members, encode_members
+from liftbridge.core.metadata.operations import FinishUpgradeOperation
+from liftbridge.core.raft import EntryKind, RaftLogEntry, RaftMembership, encode_members
 from liftbridge.util.durable_files import replace_file, sync_directory
 
 REFILL_FILE = "refill"
@@ -40,26 +40,28 @@ class BootstrapError(Exception):
 
 
 @dataclass(frozen=True)
-class CreateCluster:
+class CreateClusterDecision:
     """The bootstrap decision to create a cluster. It gets a new id if `cluster_id` is None."""
 
     cluster_id: uuid.UUID | None = None
 
 
 @dataclass(frozen=True)
-class JoinCluster:
+class JoinClusterDecision:
     """The bootstrap decision to join the cluster that `servers` belong to."""
 
     cluster_id: uuid.UUID
     servers: tuple[str, ...]
 
 
-def create_initial_journal(data: DataDirectory, decision: CreateCluster | JoinCluster) -> None:
+def create_initial_journal(
+    data: DataDirectory, decision: CreateClusterDecision | JoinClusterDecision
+) -> None:
     """Create the journal of a server that creates or joins a cluster. This blocks.
 
     Raises BootstrapError.
     """
-    joins_again = isinstance(decision, JoinCluster) and decision.cluster_id == data.cluster_id
+    joins_again = isinstance(decision, JoinClusterDecision) and decision.cluster_id == data.cluster_id
     if data.cluster_id is not None and not joins_again:
         raise BootstrapError(
             f"{data.path / METADATA_DIRECTORY} holds no metadata, but this server belongs to cluster "
@@ -69,20 +71,20 @@ def create_initial_journal(data: DataDirectory, decision: CreateCluster | JoinCl
         )
     node_id = secrets.randbelow(2**64 - 1) + 1
     entries = []
-    if isinstance(decision, CreateCluster):
+    if isinstance(decision, CreateClusterDecision):
         cluster_id = decision.cluster_id or uuid.uuid4()
         logger.info("creating cluster %s in %s", cluster_id, data.path)
-        members = encode_members(Members(voters=frozenset({node_id})))
-        entries.append(Entry(1, 1, EntryKind.MEMBERS, members))
+        members = encode_members(RaftMembership(voters=frozenset({node_id})))
+        entries.append(RaftLogEntry(1, 1, EntryKind.MEMBERS, members))
         # A new cluster cannot be rolled back, so it starts at the current feature level.
-        entries.append(Entry(2, 1, EntryKind.COMMAND, FinishUpgrade(FEATURE_LEVEL).encode()))
+        entries.append(RaftLogEntry(2, 1, EntryKind.COMMAND, FinishUpgradeOperation(FEATURE_LEVEL).encode()))
     else:
         cluster_id = decision.cluster_id
         logger.info("joining cluster %s of %s", cluster_id, ", ".join(decision.servers))
         lost = "data directory was empty" if data.cluster_id is None else "metadata was damaged"
         _expect_refill(data, f"its {lost}")
     try:
-        Journal.create(data.path / METADATA_DIRECTORY, cluster_id, node_id, entries=entries).close()
+        MetadataJournal.create(data.path / METADATA_DIRECTORY, cluster_id, node_id, entries=entries).close()
         data.join_cluster(cluster_id)
     except (JournalError, DataDirectoryError) as error:
         raise BootstrapError(str(error)) from error
@@ -100,7 +102,7 @@ def replace_journal(data: DataDirectory, reason: str) -> Path:
     try:
         _expect_refill(data, reason)
         shutil.rmtree(new, ignore_errors=True)
-        Journal.create(new, data.cluster_id, secrets.randbelow(2**64 - 1) + 1).close()
+        MetadataJournal.create(new, data.cluster_id, secrets.randbelow(2**64 - 1) + 1).close()
         present.rename(old)
         new.rename(present)
         sync_directory(data.path)

@@ -50,8 +50,8 @@ from liftbridge.broker.metadata.journal_format import (
     listed,
     snapshot_path,
 )
-from liftbridge.broker.metadata.journal_recovery import JournalRecovery, read_entries
-from liftbridge.core.raft import Entry, HardState, Snapshot, SnapshotMeta
+from liftbridge.broker.metadata.journal_recovery import JournalRecoveryReader, read_entries
+from liftbridge.core.raft import RaftHardState, RaftLogEntry, RaftStateSnapshot, SnapshotMeta
 from liftbridge.util.durable_files import (
     TEMPORARY_SUFFIX,
     StepHook,
@@ -66,7 +66,7 @@ from liftbridge.util.durable_files import (
 __all__ = [
     "KEPT_JOURNALS",
     "MAX_PAYLOAD_BYTES",
-    "Journal",
+    "MetadataJournal",
     "JournalDamagedError",
     "JournalError",
     "JournalIncompleteError",
@@ -89,13 +89,13 @@ class RecoveredJournal:
         entries: all entries after the snapshot, in order.
     """
 
-    hard_state: HardState
-    snapshot: Snapshot | None
-    entries: list[Entry]
+    hard_state: RaftHardState
+    snapshot: RaftStateSnapshot | None
+    entries: list[RaftLogEntry]
 
 
 @dataclass
-class Journal:
+class MetadataJournal:
     """An open journal, returned by `create` or `open`. Only one thread may use it at a time.
 
     Attributes:
@@ -117,8 +117,8 @@ class Journal:
     failed: str | None = None
     base: int = 0
     keep_after: int | None = None
-    _hard_state: HardState = field(default_factory=HardState)
-    _entries: list[Entry] = field(default_factory=list, repr=False)  # after the base
+    _hard_state: RaftHardState = field(default_factory=RaftHardState)
+    _entries: list[RaftLogEntry] = field(default_factory=list, repr=False)  # after the base
     _snapshot_index: int = 0  # of the latest valid snapshot, 0 without one
     _descriptor: int = -1
     _sequence: int = 0
@@ -137,9 +137,9 @@ class Journal:
         cluster_id: uuid.UUID,
         node_id: int,
         *,
-        entries: Sequence[Entry] = (),
+        entries: Sequence[RaftLogEntry] = (),
         hook: StepHook = no_hook,
-    ) -> Journal:
+    ) -> MetadataJournal:
         """Create and open a journal. A missing directory is created too.
 
         Arguments:
@@ -154,12 +154,12 @@ class Journal:
         hook("directory")
         journal = cls(directory, cluster_id, node_id, _hook=hook)
         if entries:
-            journal._hard_state = HardState(entries[-1].term, None)
+            journal._hard_state = RaftHardState(entries[-1].term, None)
         journal._begin(0, 0, list(entries))
         return journal
 
     @classmethod
-    def open(cls, directory: Path, *, hook: StepHook = no_hook) -> tuple[Journal, RecoveredJournal]:
+    def open(cls, directory: Path, *, hook: StepHook = no_hook) -> tuple[MetadataJournal, RecoveredJournal]:
         """Open the journal of a directory and read its content.
 
         Temporary files of an interrupted write are removed. Raises JournalError when there is no journal, or
@@ -171,7 +171,7 @@ class Journal:
         for leftover in directory.glob("*" + TEMPORARY_SUFFIX):
             leftover.unlink()
         hook("leftovers removed")
-        found = JournalRecovery(directory)
+        found = JournalRecoveryReader(directory)
         found.run()
         assert found.cluster_id is not None
         assert found.node_id is not None
@@ -196,7 +196,7 @@ class Journal:
     def last_index(self) -> int:
         return self.base + len(self._entries)
 
-    def save(self, hard_state: HardState | None, entries: Sequence[Entry] = ()) -> None:
+    def save(self, hard_state: RaftHardState | None, entries: Sequence[RaftLogEntry] = ()) -> None:
         """Store a term, a vote and entries. All of it is on disk when this returns.
 
         Arguments:
@@ -229,7 +229,7 @@ class Journal:
             self.last_index - self.base >= self.snapshot_entries or self._end >= self.snapshot_bytes
         ) and self.failed is None
 
-    def write_snapshot(self, snapshot: Snapshot) -> None:
+    def write_snapshot(self, snapshot: RaftStateSnapshot) -> None:
         """Create a new journal, store the snapshot, and delete files that are no longer needed.
 
         Raises JournalError. Unless `failed` is set, `save` continues to work, and the next snapshot is due
@@ -239,7 +239,7 @@ class Journal:
         assert self._has(snapshot.meta), (snapshot.meta, self.base, self.last_index)
         self._replace_log(snapshot, self._entries[index - self.base :])
 
-    def install(self, snapshot: Snapshot) -> None:
+    def install(self, snapshot: RaftStateSnapshot) -> None:
         """Replace the beginning of the log with a snapshot from the leader.
 
         Later entries are kept if the log contains the last entry of the snapshot. Otherwise the log becomes
@@ -261,7 +261,7 @@ class Journal:
         within = self.base < meta.index <= self.last_index
         return within and self._entries[meta.index - self.base - 1].term == meta.term
 
-    def _replace_log(self, snapshot: Snapshot, kept: list[Entry]) -> None:
+    def _replace_log(self, snapshot: RaftStateSnapshot, kept: list[RaftLogEntry]) -> None:
         if self.failed is not None:
             raise JournalError(self.failed)
         index = snapshot.meta.index
@@ -282,7 +282,7 @@ class Journal:
         self._delete_before(self._snapshot_index)
         self._snapshot_index = index
 
-    def _begin(self, base: int, base_term: int, entries: list[Entry]) -> None:
+    def _begin(self, base: int, base_term: int, entries: list[RaftLogEntry]) -> None:
         """Create a new journal file with the hard state and these entries, and append to it from now on."""
         path = journal_path(self.directory, base)
         header = JournalHeader(self.cluster_id, self.node_id, base, base_term)
@@ -377,14 +377,14 @@ class Journal:
         return {journals[base] for base in bases[first:][-KEPT_JOURNALS:]}
 
 
-def _payloads(hard_state: HardState | None, entries: Sequence[Entry]) -> Iterator[bytes]:
+def _payloads(hard_state: RaftHardState | None, entries: Sequence[RaftLogEntry]) -> Iterator[bytes]:
     """Yield the payloads of records: one record, or several if it would be too large.
 
     After a crash within a large write, recovery finds only the first few records. That is safe: the first
     record has the hard state, so the result is the same as if fewer entries had been written. Raises
     JournalError for an entry that is too large.
     """
-    group: list[Entry] = []
+    group: list[RaftLogEntry] = []
     size = 0
     for entry in entries:
         taken = ITEM_BYTES + len(entry.data)

@@ -37,11 +37,11 @@ from pathlib import Path
 from liftbridge._log import crc32c
 from liftbridge.broker.datadir.format_version import BARRIER_INDEX
 from liftbridge.core.raft import (
-    Entry,
     EntryKind,
-    HardState,
-    MembersError,
-    Snapshot,
+    MembershipDecodeError,
+    RaftHardState,
+    RaftLogEntry,
+    RaftStateSnapshot,
     SnapshotMeta,
     decode_members,
     encode_members,
@@ -131,7 +131,7 @@ class JournalHeader:
         return cls(uuid.UUID(bytes=cluster), node_id, base, base_term)
 
 
-def encode_snapshot(snapshot: Snapshot, cluster_id: uuid.UUID) -> bytes:
+def encode_snapshot(snapshot: RaftStateSnapshot, cluster_id: uuid.UUID) -> bytes:
     """Return the content of a snapshot file."""
     meta = snapshot.meta
     members = encode_members(meta.members)
@@ -148,7 +148,7 @@ def encode_snapshot(snapshot: Snapshot, cluster_id: uuid.UUID) -> bytes:
     return b"".join((header, _CRC.pack(crc), members, snapshot.state))
 
 
-def decode_snapshot(path: Path, data: bytes, index: int) -> tuple[Snapshot, uuid.UUID]:
+def decode_snapshot(path: Path, data: bytes, index: int) -> tuple[RaftStateSnapshot, uuid.UUID]:
     size = _SNAPSHOT_HEADER.size
     _check_version(path, data, _SNAPSHOT_MAGIC, "a snapshot", size + _CRC.size)
     _, _, cluster, stored_index, term, members_bytes, state_bytes = _SNAPSHOT_HEADER.unpack_from(data)
@@ -161,9 +161,11 @@ def decode_snapshot(path: Path, data: bytes, index: int) -> tuple[Snapshot, uuid
         )
     try:
         members = decode_members(body[:members_bytes])
-    except MembersError as error:
+    except MembershipDecodeError as error:
         raise JournalDamagedError(path, 0, str(error)) from error
-    return Snapshot(SnapshotMeta(index, term, members), body[members_bytes:]), uuid.UUID(bytes=cluster)
+    return RaftStateSnapshot(SnapshotMeta(index, term, members), body[members_bytes:]), uuid.UUID(
+        bytes=cluster
+    )
 
 
 def journal_path(directory: Path, base: int) -> Path:
@@ -185,7 +187,7 @@ def listed(directory: Path, prefix: str) -> dict[int, Path]:
     return dict(sorted(found.items()))
 
 
-def encode_items(hard_state: HardState | None, entries: Sequence[Entry]) -> bytes:
+def encode_items(hard_state: RaftHardState | None, entries: Sequence[RaftLogEntry]) -> bytes:
     """Return the payload of a record."""
     parts = []
     if hard_state is not None:
@@ -196,7 +198,7 @@ def encode_items(hard_state: HardState | None, entries: Sequence[Entry]) -> byte
     return b"".join(parts)
 
 
-def decode_items(payload: bytes) -> Iterator[HardState | Entry]:
+def decode_items(payload: bytes) -> Iterator[RaftHardState | RaftLogEntry]:
     """Yield the items of a record. Raises ValueError for an unknown format, as written by another version."""
     position = 0
     while position < len(payload):
@@ -209,9 +211,9 @@ def decode_items(payload: bytes) -> Iterator[HardState | Entry]:
         if len(data) != length:
             raise ValueError("an item is cut off")
         if number == _HARD_STATE:
-            yield HardState(term, _VOTE.unpack(data)[0] if data else None)
+            yield RaftHardState(term, _VOTE.unpack(data)[0] if data else None)
         elif number in _KINDS:
-            yield Entry(index, term, _KINDS[number], data)
+            yield RaftLogEntry(index, term, _KINDS[number], data)
         else:
             raise ValueError(
                 f"it holds an item of kind {number}, which this version does not know; start the version "

@@ -37,16 +37,16 @@ from liftbridge.broker.metadata.journal_format import (
     parse_record,
     record_bytes,
 )
-from liftbridge.core.raft import Entry, HardState, Snapshot
+from liftbridge.core.raft import RaftHardState, RaftLogEntry, RaftStateSnapshot
 from liftbridge.util.durable_files import sync_directory, sync_file
 
 logger = logging.getLogger("liftbridge.metadata")
 
-_NO_STATE = HardState()
+_NO_STATE = RaftHardState()
 
 
 @dataclass
-class JournalRecovery:
+class JournalRecoveryReader:
     """Reads a journal directory. The fields are valid after `run`.
 
     Attributes:
@@ -62,9 +62,9 @@ class JournalRecovery:
     directory: Path
     cluster_id: uuid.UUID | None = None
     node_id: int | None = None
-    hard_state: HardState = _NO_STATE
-    snapshot: Snapshot | None = None
-    entries: list[Entry] = field(default_factory=list)
+    hard_state: RaftHardState = _NO_STATE
+    snapshot: RaftStateSnapshot | None = None
+    entries: list[RaftLogEntry] = field(default_factory=list)
     base: int = 0
     sequence: int = 0
     end: int = 0
@@ -104,7 +104,7 @@ class JournalRecovery:
                 continue
             self._read_journal(journals[base], data, header, newest=newest)
 
-    def _newest_snapshot(self) -> Snapshot | None:
+    def _newest_snapshot(self) -> RaftStateSnapshot | None:
         damaged: JournalDamagedError | None = None
         for index, path in reversed(listed(self.directory, SNAPSHOT).items()):
             try:
@@ -142,9 +142,9 @@ class JournalRecovery:
                 path, self.end, "its first record is missing, with the term and the vote"
             )
 
-    def _add(self, item: HardState | Entry, base: int) -> None:
+    def _add(self, item: RaftHardState | RaftLogEntry, base: int) -> None:
         """Add the item of a record. Raises ValueError if no valid node could have written it."""
-        if isinstance(item, HardState):
+        if isinstance(item, RaftHardState):
             if item.term < self.hard_state.term:
                 raise ValueError(
                     f"it goes back from term {self.hard_state.term} to {item.term}, but Raft terms never "
@@ -194,7 +194,7 @@ class JournalRecovery:
         sync_directory(self.directory)
 
 
-def read_entries(directory: Path, after: int, last: int) -> list[Entry]:
+def read_entries(directory: Path, after: int, last: int) -> list[RaftLogEntry]:
     """Return the available entries after `after`, up to `last`.
 
     Arguments:
@@ -206,7 +206,7 @@ def read_entries(directory: Path, after: int, last: int) -> list[Entry]:
     while True:
         journals = listed(directory, JOURNAL)
         bases = list(journals)
-        entries: dict[int, Entry] = {}
+        entries: dict[int, RaftLogEntry] = {}
         try:
             for base in bases[max(bisect_right(bases, after) - 1, 0) :]:
                 if base < last:
@@ -216,14 +216,14 @@ def read_entries(directory: Path, after: int, last: int) -> list[Entry]:
         return [entries[index] for index in sorted(entries) if after < index <= last]
 
 
-def _read_into(entries: dict[int, Entry], data: bytes) -> None:
+def _read_into(entries: dict[int, RaftLogEntry], data: bytes) -> None:
     """Add the readable entries of a journal file. A later entry replaces an earlier one."""
     position, sequence = SECTOR, 1
     while True:
         payload, _ = parse_record(data, position, sequence)
         if payload is None:
             return
-        entries.update((item.index, item) for item in decode_items(payload) if isinstance(item, Entry))
+        entries.update((item.index, item) for item in decode_items(payload) if isinstance(item, RaftLogEntry))
         position += record_bytes(payload)
         sequence += 1
 

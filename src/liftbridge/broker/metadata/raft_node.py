@@ -34,18 +34,18 @@ from typing import Protocol
 
 import trio
 
-from liftbridge.broker.metadata.journal import Journal, JournalError, RecoveredJournal
+from liftbridge.broker.metadata.journal import JournalError, MetadataJournal, RecoveredJournal
 from liftbridge.core.raft import (
-    Entry,
     EntryKind,
-    HardState,
     MembershipRefusal,
-    Message,
     NodeId,
-    Options,
-    Raft,
-    Ready,
-    Snapshot,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMessageBase,
+    RaftNodeOptions,
+    RaftReadyBatch,
+    RaftStateMachine,
+    RaftStateSnapshot,
     SnapshotMeta,
     StoredRaftState,
 )
@@ -70,7 +70,7 @@ REPLAY_TO_SNAPSHOT = 5
 MAX_WAITING = 4096
 
 
-class NotLeadingError(Exception):
+class NotRaftLeaderError(Exception):
     """This node is not the leader, or lost leadership before the entry was committed. `ControllerClient`
     raises this too, when the leader on another node has not answered.
 
@@ -103,14 +103,14 @@ class RaftRole:
     leads: bool
 
 
-class StateMachine(Protocol):
+class ReplicatedStateMachine(Protocol):
     def apply(self, index: int, data: bytes) -> object:
         """Apply a command. The result, or a refusal, is returned to its proposer."""
 
     def snapshot(self) -> bytes:
         """Return the whole state. This runs in a worker thread, while nothing is applied."""
 
-    def restore(self, snapshot: Snapshot) -> None:
+    def restore(self, snapshot: RaftStateSnapshot) -> None:
         """Replace the state with that of a snapshot."""
 
 
@@ -128,11 +128,11 @@ class RaftNode:
 
     def __init__(
         self,
-        journal: Journal,
+        journal: MetadataJournal,
         recovered: RecoveredJournal,
-        machine: StateMachine,
-        send: Callable[[Message], None],
-        options: Options | None = None,
+        machine: ReplicatedStateMachine,
+        send: Callable[[RaftMessageBase], None],
+        options: RaftNodeOptions | None = None,
         replay_seconds: Callable[[], float] = lambda: 0.0,
         needs_snapshot: Callable[[], bool] = lambda: False,
     ) -> None:
@@ -140,13 +140,13 @@ class RaftNode:
         self.applied = 0
         self._machine = machine
         self._send = send
-        self._options = options or Options()
+        self._options = options or RaftNodeOptions()
         self._replay_seconds = replay_seconds
         self._needs_snapshot = needs_snapshot
         self._replay_before = 0.0  # the replay time at the last snapshot
         self._snapshot_seconds = 0.0  # the duration of the last snapshot
         self._lock = trio.Lock()
-        self._queue: list[Ready] = []  # work from the core that is not in the journal yet
+        self._queue: list[RaftReadyBatch] = []  # work from the core that is not in the journal yet
         self._wakeup = trio.Event()
         self._waiting: dict[int, _RaftWaiter] = {}  # callers that wait for an entry, by its index
         self._pending_reads: dict[object, _RaftWaiter] = {}  # callers that wait for the answer to a read
@@ -177,34 +177,34 @@ class RaftNode:
         return RaftRole(self.core.term, self.core.leader, self.leads)
 
     async def wait_role_change(self, known: RaftRole) -> RaftRole:
-        """Wait until the role differs from `known` and return it. Raises NotLeadingError once closed."""
+        """Wait until the role differs from `known` and return it. Raises NotRaftLeaderError once closed."""
         while self.role == known:
             await self.wait_moved()
         return self.role
 
     async def wait_applied(self, index: int) -> None:
-        """Wait until this node has applied an entry. Raises NotLeadingError when the node is closed."""
+        """Wait until this node has applied an entry. Raises NotRaftLeaderError when the node is closed."""
         while self.applied < index:
             await self.wait_moved()
 
     async def read_index(self) -> int:
         """Return an index that covers everything committed before this call, for linearizable reads.
 
-        Raises TooManyWaitersError. Raises NotLeadingError when this node is not the leader, loses leadership,
-        or cannot write to its journal.
+        Raises TooManyWaitersError. Raises NotRaftLeaderError when this node is not the leader, loses
+        leadership, or cannot write to its journal.
         """
         if len(self._pending_reads) >= MAX_WAITING:
             raise TooManyWaitersError(f"{MAX_WAITING} requests to the controller are waiting already")
         question = object()
         if not self.core.read_index(question):
-            raise NotLeadingError
+            raise NotRaftLeaderError
         waiter = self._pending_reads[question] = _RaftWaiter(self.core.term)
         try:
             with trio.CancelScope(shield=True):
                 await self.drain()
             index = await waiter.wait()
-        except (JournalError, NotLeadingError) as error:
-            raise NotLeadingError from error  # `begun` is False, since a read changes nothing
+        except (JournalError, NotRaftLeaderError) as error:
+            raise NotRaftLeaderError from error  # `begun` is False, since a read changes nothing
         finally:
             self._pending_reads.pop(question, None)
         assert isinstance(index, int)
@@ -229,10 +229,10 @@ class RaftNode:
                     await self.wait_role_change(self.role)
                 return
 
-    async def change_members(self, change: Callable[[Raft], int | MembershipRefusal]) -> None:
+    async def change_members(self, change: Callable[[RaftStateMachine], int | MembershipRefusal]) -> None:
         """Change the members. `change` proposes the change to the core.
 
-        Raises MembershipChangeError when the change is not possible now. Raises NotLeadingError and
+        Raises MembershipChangeError when the change is not possible now. Raises NotRaftLeaderError and
         JournalError as `propose` does.
         """
         with trio.CancelScope(shield=True):
@@ -257,8 +257,8 @@ class RaftNode:
         """Commit a command. Returns the result of applying it.
 
         Raises TooManyWaitersError, and JournalError when the command could not be stored here. Raises
-        NotLeadingError when this node is not the leader. If it lost leadership during the call, the command
-        may still take effect.
+        NotRaftLeaderError when this node is not the leader. If it lost leadership during the call, the
+        command may still take effect.
         """
         if len(self._waiting) >= MAX_WAITING:
             raise TooManyWaitersError(f"{MAX_WAITING} metadata changes are waiting for a majority already")
@@ -266,12 +266,12 @@ class RaftNode:
             await self._lead_alone()
             first = self.core.propose((data,))
             if first is None:
-                raise NotLeadingError
+                raise NotRaftLeaderError
             waiter = self._waiting[first] = _RaftWaiter(self.core.term)
             await self.drain()
         return await waiter.wait()
 
-    def deliver(self, message: Message) -> None:
+    def deliver(self, message: RaftMessageBase) -> None:
         """Process a message from another node."""
         if self._fatal_error is not None:
             return
@@ -327,8 +327,8 @@ class RaftNode:
                 self._send(message)
             self._queue.append(ready)
 
-    async def _finish(self, ready: Ready) -> None:
-        """Continue with a `Ready` after its data was stored.
+    async def _finish(self, ready: RaftReadyBatch) -> None:
+        """Continue with a `RaftReadyBatch` after its data was stored.
 
         One entry may change thousands of partitions and take long to apply. Other tasks may therefore run
         between two entries. The leader also sends the commit index before it applies entries, so that all
@@ -350,7 +350,7 @@ class RaftNode:
                 self._pending_reads[question].finish(index, None)
         for question in ready.unanswered:
             if question in self._pending_reads:
-                self._pending_reads[question].finish(None, NotLeadingError())
+                self._pending_reads[question].finish(None, NotRaftLeaderError())
 
     def _note_role(self) -> None:
         """Wake the tasks that wait for a role change, and log a leader snapshot that is too large."""
@@ -374,9 +374,9 @@ class RaftNode:
         self._moved = trio.Event()
 
     async def wait_moved(self) -> None:
-        """Wait until an entry is applied or the role changes. Raises NotLeadingError once closed."""
+        """Wait until an entry is applied or the role changes. Raises NotRaftLeaderError once closed."""
         if self._closed:
-            raise NotLeadingError
+            raise NotRaftLeaderError
         await self._moved.wait()
 
     async def _tick_forever(self, tick_seconds: float) -> None:
@@ -396,7 +396,7 @@ class RaftNode:
             async with self._lock:
                 self._closed = True
                 await trio.to_thread.run_sync(self.journal.close)
-                self._fail_waiting(NotLeadingError(begun=True))
+                self._fail_waiting(NotRaftLeaderError(begun=True))
                 self._wake()
 
     async def _lead_alone(self) -> None:
@@ -405,8 +405,8 @@ class RaftNode:
             self.core.campaign()
             await self.drain()
 
-    async def _store(self, readies: Sequence[Ready]) -> None:
-        """Write the data of several `Ready` objects to the journal, in as few writes as possible."""
+    async def _store(self, readies: Sequence[RaftReadyBatch]) -> None:
+        """Write the data of several `RaftReadyBatch` objects to the journal, in as few writes as possible."""
         journal, steps = self.journal, list(_steps(readies))
         if not steps:
             return
@@ -420,12 +420,12 @@ class RaftNode:
 
         await trio.to_thread.run_sync(store)
 
-    def _restore(self, snapshot: Snapshot) -> None:
+    def _restore(self, snapshot: RaftStateSnapshot) -> None:
         self._machine.restore(snapshot)
         self.applied = snapshot.meta.index
         self._wake()
 
-    def _apply(self, entry: Entry) -> None:
+    def _apply(self, entry: RaftLogEntry) -> None:
         assert entry.index == self.applied + 1, (entry.index, self.applied)
         result = None
         if entry.kind is EntryKind.COMMAND:
@@ -435,7 +435,7 @@ class RaftNode:
         waiter = self._waiting.pop(entry.index, None)
         if waiter is not None:
             # Another leader may have replaced the entry at this index.
-            waiter.finish(result, None if entry.term == waiter.term else NotLeadingError(begun=True))
+            waiter.finish(result, None if entry.term == waiter.term else NotRaftLeaderError(begun=True))
 
     @property
     def _replay_is_long(self) -> bool:
@@ -462,9 +462,9 @@ class RaftNode:
         # Reset this even if the snapshot fails, so that a full disk is not retried after every change.
         self._replay_before = self._replay_seconds()
 
-        def take() -> Snapshot:
+        def take() -> RaftStateSnapshot:
             begun = time.thread_time()
-            snapshot = Snapshot(meta, self._machine.snapshot())
+            snapshot = RaftStateSnapshot(meta, self._machine.snapshot())
             self._snapshot_seconds = time.thread_time() - begun
             self.journal.write_snapshot(snapshot)
             return snapshot
@@ -479,7 +479,7 @@ class RaftNode:
 
     def _give_up_lost_proposals(self) -> None:
         if self._waiting and not self.core.is_leader:
-            self._fail_waiting(NotLeadingError(begun=True))
+            self._fail_waiting(NotRaftLeaderError(begun=True))
 
     def _fail_waiting(self, error: Exception) -> None:
         for waiter in (*self._waiting.values(), *self._pending_reads.values()):
@@ -500,19 +500,21 @@ class RaftNode:
         self._queue.clear()
         self._fatal_error = self.journal.failed
 
-    def _begin(self, recovered: RecoveredJournal) -> Raft:
+    def _begin(self, recovered: RecoveredJournal) -> RaftStateMachine:
         stored = StoredRaftState(recovered.hard_state, recovered.snapshot, recovered.entries)
         incarnation, jitter = secrets.randbits(63), secrets.randbits(31)
-        return Raft(self.journal.node_id, incarnation, stored, self._options, jitter, applied=self.applied)
+        return RaftStateMachine(
+            self.journal.node_id, incarnation, stored, self._options, jitter, applied=self.applied
+        )
 
 
 def _steps(
-    readies: Sequence[Ready],
-) -> Iterator[tuple[Snapshot | None, HardState | None, Sequence[Entry]]]:
+    readies: Sequence[RaftReadyBatch],
+) -> Iterator[tuple[RaftStateSnapshot | None, RaftHardState | None, Sequence[RaftLogEntry]]]:
     """Yield the data to store, in order. Consecutive appends are merged into one write."""
-    snapshot: Snapshot | None = None
-    hard_state: HardState | None = None
-    entries: list[Entry] = []
+    snapshot: RaftStateSnapshot | None = None
+    hard_state: RaftHardState | None = None
+    entries: list[RaftLogEntry] = []
     for ready in readies:
         follows = not (entries and ready.entries) or ready.entries[0].index == entries[-1].index + 1
         if ready.snapshot is not None or not follows:
@@ -546,9 +548,9 @@ class _RaftWaiter:
         return self.result
 
 
-def _reopen(journal: Journal) -> tuple[Journal, RecoveredJournal]:
+def _reopen(journal: MetadataJournal) -> tuple[MetadataJournal, RecoveredJournal]:
     directory: Path = journal.directory
-    again, recovered = Journal.open(directory)
+    again, recovered = MetadataJournal.open(directory)
     again.snapshot_entries, again.snapshot_bytes = journal.snapshot_entries, journal.snapshot_bytes
     again.keep_after = journal.keep_after
     journal.close()

@@ -27,27 +27,27 @@ from google.protobuf.message import DecodeError
 
 from liftbridge.broker.mirrors.creation import MirrorCreator
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError
-from liftbridge.broker.mirrors.history import HistoryComparison, SourceDivergedError, start_of
+from liftbridge.broker.mirrors.history import LogDivergenceCheck, SourceDivergedError, start_of
 from liftbridge.broker.mirrors.sources import (
     METADATA_POLL_INTERVAL,
     RESPONSE_TIMEOUT,
-    SourceMetadata,
-    SourceRegistry,
-    SourceStream,
+    MirrorSourceRegistry,
+    SourceStreamHandle,
+    SourceStreamMetadata,
     end_of,
 )
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter, report
-from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.subscriptions import GAPS
-from liftbridge.client._connections.connection import Call, Connection
+from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client.errors import DeadlineExceededError, RpcError, StatusCode, UnavailableError
-from liftbridge.core.metadata.model import SourceCheck
+from liftbridge.core.metadata.model import MirrorDivergenceResult
 from liftbridge.log import LogError
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 
 FIRST_BACKOFF, MAX_BACKOFF = 0.05, 2.0
 # A failure is reported as a problem only after this long, so that a leader election in the source cluster
@@ -69,24 +69,24 @@ class _SourceSubscription:
             offset at which the source continues.
     """
 
-    source: SourceStream
-    connection: Connection
-    call: Call
+    source: SourceStreamHandle
+    connection: GrpcClientConnection
+    call: GrpcClientCall
     stop: int | None
-    metadata: SourceMetadata
-    history: HistoryComparison
+    metadata: SourceStreamMetadata
+    history: LogDivergenceCheck
     unclean_epoch: int
     gap_follows: bool = False
 
 
-class MessageCopier:
+class MirrorMessageCopier:
     """The task that copies the messages of one partition from the source into a mirror."""
 
-    def __init__(self, target: MirrorWriter, sources: SourceRegistry, creation: MirrorCreator) -> None:
+    def __init__(self, target: MirrorWriter, sources: MirrorSourceRegistry, creation: MirrorCreator) -> None:
         self._target, self._number = target, target.number
         self._sources, self._creation = sources, creation
         self._failing_since: float | None = None
-        self._backoff = Backoff(FIRST_BACKOFF, MAX_BACKOFF)
+        self._backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
         self._caught_up = False  # the last subscription reached its stop offset, so the next needs none
 
     async def run(self) -> None:
@@ -113,7 +113,7 @@ class MessageCopier:
                     await self._fail(error)
                 except (OSError, LogError, MetadataError, DecodeError) as error:
                     await self._fail(
-                        MirrorError(ProblemCause.MIRROR_STOPPED, f"the mirror cannot go on: {error}")
+                        MirrorError(PartitionProblemCause.MIRROR_STOPPED, f"the mirror cannot go on: {error}")
                     )
 
     async def _fail(self, error: MirrorError) -> None:
@@ -128,7 +128,7 @@ class MessageCopier:
         if trio.current_time() >= self._failing_since + PROBLEM_DELAY:
             report(self._target.partition, error.problem)
 
-    async def _note_source_metadata(self, source: SourceStream, metadata: SourceMetadata) -> None:
+    async def _note_source_metadata(self, source: SourceStreamHandle, metadata: SourceStreamMetadata) -> None:
         """Record the end offset of a healthy source, add its new partitions, and clear any problem."""
         target, there = self._target, metadata.stream.partitions[self._number]
         if metadata.asked > target.appended_at and end_of(there) < target.next_offset:
@@ -136,13 +136,13 @@ class MessageCopier:
                 f"source {source.source.name} has lost messages: it continues at offset {end_of(there)}, and "
                 f"the mirror at {target.next_offset}"
             )
-            self._note_failure(MirrorError(ProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE))
+            self._note_failure(MirrorError(PartitionProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE))
             return
         try:
             await self._creation.grow(target.partition.stream, len(metadata.stream.partitions))
         except MetadataError as error:
             reason = f"the new partitions of the source cannot be added to the mirror: {error.text}"
-            self._note_failure(MirrorError(ProblemCause.MIRROR_STOPPED, reason))
+            self._note_failure(MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason))
             return
         target.mirror()
         self._failing_since = None
@@ -152,7 +152,7 @@ class MessageCopier:
 
     # -- one subscription --------------------------------------------------------------------------------
 
-    async def _copy_once(self, source: SourceStream) -> None:
+    async def _copy_once(self, source: SourceStreamHandle) -> None:
         """Run one subscription, or wait briefly if the source partition is closed and fully copied."""
         target = self._target
         target.mirror()
@@ -177,18 +177,20 @@ class MessageCopier:
             metadata = await source.metadata(connection, self._number, trio.current_time())
             there = metadata.stream.partitions[self._number]
             doubtful = there.uncleanEpoch > target.mirror().check_of(self._number).unclean_epoch
-            history = HistoryComparison(anchor, following, doubtful=doubtful)
+            history = LogDivergenceCheck(anchor, following, doubtful=doubtful)
             history.check_end(end_of(there))
             reading = _SourceSubscription(
                 source, connection, call, stop, metadata, history, there.uncleanEpoch * doubtful
             )
             await self._read(reading, first)
         except SourceDivergedError as error:
-            await target.keep(SourceCheck(self._number, divergence=str(error)))
+            await target.keep(MirrorDivergenceResult(self._number, divergence=str(error)))
         finally:
             call.cancel()
 
-    async def _subscribe(self, call: Call, stream: str, start: int, stop: int | None) -> list[bytes] | None:
+    async def _subscribe(
+        self, call: GrpcClientCall, stream: str, start: int, stop: int | None
+    ) -> list[bytes] | None:
         """Send the request and wait for the subscription to be established. Raises RpcError.
 
         Returns the messages that arrived with the handshake, or None if the source has removed everything up
@@ -294,5 +296,5 @@ class MessageCopier:
         The comparison cannot be repeated later, because retention may remove the compared message.
         """
         if reading.unclean_epoch and reading.history.confirmed:
-            await self._target.keep(SourceCheck(self._number, reading.unclean_epoch))
+            await self._target.keep(MirrorDivergenceResult(self._number, reading.unclean_epoch))
             reading.unclean_epoch = 0

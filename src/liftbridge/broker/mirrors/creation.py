@@ -15,14 +15,14 @@ from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.config import Config
+from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.mirror_sources import MirrorSource
 from liftbridge.broker.config.partition_settings import complete_settings
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.mirrors.errors import MirrorError, source_error
-from liftbridge.broker.mirrors.sources import OPTIONS, SourceRegistry, SourceStream
-from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.mirrors.sources import OPTIONS, MirrorSourceRegistry, SourceStreamHandle
+from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.stream_state.description import (
     carried_settings,
@@ -37,8 +37,14 @@ from liftbridge.client._client import Client
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.core.metadata.features import FOLLOWING_LEVEL
 from liftbridge.core.metadata.mirrors import mirror_of
-from liftbridge.core.metadata.model import OWN_SUBJECTS, Followed, Mirror, Stream, StreamSettings
-from liftbridge.core.metadata.operations import AddPartitions
+from liftbridge.core.metadata.model import (
+    OWN_SUBJECTS,
+    MirrorRecord,
+    MirrorSyncState,
+    StreamRecord,
+    StreamSettings,
+)
+from liftbridge.core.metadata.operations import AddPartitionsOperation
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import (
     CURSORS_STREAM,
@@ -48,7 +54,7 @@ from liftbridge.core.metadata.validation import (
     shown,
 )
 from liftbridge.proto import backup_pb2, cluster_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 OLDER_SOURCE = (
@@ -69,14 +75,18 @@ class _MirrorDefinition:
     replicas: int
     partitions: int
     settings: StreamSettings
-    mirror: Mirror
+    mirror: MirrorRecord
 
 
 class MirrorCreator:
     """The handler that creates mirrors and adds partitions to them. All methods raise MetadataError."""
 
     def __init__(
-        self, config: Config, controller: Controller, streams: ReplicaManager, sources: SourceRegistry
+        self,
+        config: ServerConfig,
+        controller: MetadataController,
+        streams: ReplicaManager,
+        sources: MirrorSourceRegistry,
     ) -> None:
         self._config, self._controller, self._sources = config, controller, sources
         self._streams = streams
@@ -94,10 +104,12 @@ class MirrorCreator:
             exported = await self._export(source, original)
         except MirrorError as error:
             problem = error.problem
-            if problem.cause is ProblemCause.MIRROR_SOURCE_GONE:
-                raise MetadataError(MetadataCode.NOT_FOUND, problem.reason) from error
-            text = str(problem) if problem.cause is ProblemCause.MIRROR_REFUSED else problem.reason
-            raise MetadataError(MetadataCode.FAILED_PRECONDITION, f"no mirror was created: {text}") from error
+            if problem.cause is PartitionProblemCause.MIRROR_SOURCE_GONE:
+                raise MetadataError(MetadataErrorCode.NOT_FOUND, problem.reason) from error
+            text = str(problem) if problem.cause is PartitionProblemCause.MIRROR_REFUSED else problem.reason
+            raise MetadataError(
+                MetadataErrorCode.FAILED_PRECONDITION, f"no mirror was created: {text}"
+            ) from error
         await self._controller.refresh()
         description = exported.description
         wanted = self._define(
@@ -129,7 +141,7 @@ class MirrorCreator:
                 raise source_error(source.name, name, error) from error
             except DecodeError as error:
                 reason = f"source {source.name} does not answer like a Liftbridge server"
-                raise MirrorError(ProblemCause.MIRROR_UNREACHABLE, reason) from error
+                raise MirrorError(PartitionProblemCause.MIRROR_UNREACHABLE, reason) from error
 
     def carried(self, description: backup_pb2.Stream, overrides: StreamSettings) -> StreamSettings:
         """Return the explicit settings that a mirror needs in this cluster to behave like its source."""
@@ -159,7 +171,7 @@ class MirrorCreator:
         followed = None
         if self._controller.state.in_effect(FOLLOWING_LEVEL):
             own = {*overrides.given(), *([OWN_SUBJECTS] if own_subject else [])}
-            followed = Followed(subjects, frozenset(own), all_state=description.has_all_state)
+            followed = MirrorSyncState(subjects, frozenset(own), all_state=description.has_all_state)
         # Count servers that are down too, so that an outage does not permanently reduce the replica count.
         servers = self._controller.planned_brokers
         return _MirrorDefinition(
@@ -169,7 +181,7 @@ class MirrorCreator:
             replicas or min(definition.replicationFactor, servers),
             definition.partitions,
             self.carried(description, overrides),
-            Mirror(source, description.name, description.created, followed=followed),
+            MirrorRecord(source, description.name, description.created, followed=followed),
         )
 
     def _warnings(self, name: str, exported: ExportedStream) -> Iterator[str]:
@@ -210,7 +222,7 @@ class MirrorCreator:
             is_copy=True,
         )
 
-    async def _create(self, wanted: _MirrorDefinition) -> Stream:
+    async def _create(self, wanted: _MirrorDefinition) -> StreamRecord:
         stream = await self._controller.create_stream(
             name=wanted.name,
             subject=wanted.subjects[0],
@@ -227,8 +239,8 @@ class MirrorCreator:
         return stream
 
     async def follow_dead_letters(
-        self, parent: Stream, source: SourceStream, exported: ExportedStream
-    ) -> Stream | None:
+        self, parent: StreamRecord, source: SourceStreamHandle, exported: ExportedStream
+    ) -> StreamRecord | None:
         """Return the mirror of the source's dead-letter stream, creating it if necessary.
 
         Returns None if the source has no such stream. Also raises MirrorError and LiftbridgeError.
@@ -237,7 +249,7 @@ class MirrorCreator:
         found = (await source.client.metadata([original])).streams.get(original)
         if found is None or not (exported.has("queue") or has_server_subject(original, found.subject)):
             return None
-        copied = Mirror(source.source.name, original, found.creation_timestamp)
+        copied = MirrorRecord(source.source.name, original, found.creation_timestamp)
         existing = self._controller.state.streams.get(name)
         if _copies(existing, copied):
             return existing
@@ -249,11 +261,11 @@ class MirrorCreator:
                         f"the dead letters of the source cannot be copied, because there is a stream {name!r}"
                     )
                     raise MirrorError(
-                        ProblemCause.MIRROR_REFUSED, reason, "copy it to another name, and delete it"
+                        PartitionProblemCause.MIRROR_REFUSED, reason, "copy it to another name, and delete it"
                     )
                 _logger.info("the source has replaced stream %s, so its mirror is replaced too", original)
                 await self._controller.delete_stream(name)
-            own = (mirror_of(parent).followed or Followed()).own
+            own = (mirror_of(parent).followed or MirrorSyncState()).own
             overrides = StreamSettings(
                 **{key: value for key, value in parent.settings.given().items() if key in own}
             )
@@ -264,12 +276,12 @@ class MirrorCreator:
             return await self._create(wanted)
         except MetadataError as error:
             reason = f"the mirror of the dead letters, {name}, cannot be created: {error.text}"
-            raise MirrorError(ProblemCause.MIRROR_STATE_STALE, reason) from error
+            raise MirrorError(PartitionProblemCause.MIRROR_STATE_STALE, reason) from error
 
-    async def grow(self, mirror: Stream, count: int) -> None:
+    async def grow(self, mirror: StreamRecord, count: int) -> None:
         """Give a mirror `count` partitions, if it has fewer."""
 
-        def operation(state: ClusterState) -> AddPartitions | None:
+        def operation(state: ClusterState) -> AddPartitionsOperation | None:
             stream = state.stream_by_id(mirror.stream_id)
             if stream is None or stream.mirror is None or stream.mirror.stopped:
                 return None
@@ -280,17 +292,17 @@ class MirrorCreator:
             self._check_room(count - first)
             factor = max(len(each.target) for each in stream.partitions)
             placed = self._controller.placed(state, count - first, factor)
-            return AddPartitions(stream.name, stream.stream_id, first, placed)
+            return AddPartitionsOperation(stream.name, stream.stream_id, first, placed)
 
         if count > len(mirror.partitions) and await self._controller.change(operation) is not None:
             _logger.info("mirror %s has %d partitions, like its source", mirror.name, count)
 
     def _check_room(self, partitions: int) -> None:
         if lack := self._streams.lack_of_room(partitions):
-            raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, lack)
+            raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, lack)
 
 
-def _copies(stream: Stream | None, wanted: Mirror) -> bool:
+def _copies(stream: StreamRecord | None, wanted: MirrorRecord) -> bool:
     """Return whether a stream is a mirror of the same original as `wanted`."""
     mirror = None if stream is None else stream.mirror
     identity = wanted.source, wanted.stream, wanted.creation_ns

@@ -14,11 +14,11 @@ import trio
 
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.metadata.forwarding import NoResponseError
-from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.proto import internal_pb2
 
@@ -28,7 +28,7 @@ REQUEST_TIMEOUT = 2.0
 PartitionEnd: TypeAlias = internal_pb2.MirrorEnds.End
 
 
-class EndOffsetQuery:
+class MirrorEndOffsetFetcher:
     """Both sides of the request for the end offsets of a mirror's partitions.
 
     `is_copied` returns whether a partition's copier is still running on this server.
@@ -42,7 +42,7 @@ class EndOffsetQuery:
         self._streams, self._is_copied = services[PartitionService].streams, is_copied
         services[MetadataService].cluster.answers[ENDS] = self._answer
 
-    async def of(self, stream: Stream) -> dict[int, PartitionEnd]:
+    async def of(self, stream: StreamRecord) -> dict[int, PartitionEnd]:
         """Return the end offsets by partition, omitting paused partitions and leaders that do not respond."""
         led: defaultdict[str, list[int]] = defaultdict(list)
         for model in stream.partitions:
@@ -89,6 +89,6 @@ class EndOffsetQuery:
                     source_end=progress.source_end,
                     complete_ns=progress.complete_ns,
                     state_ns=progress.state_ns,
-                    refused=problem is not None and problem.cause is ProblemCause.MIRROR_REFUSED,
+                    refused=problem is not None and problem.cause is PartitionProblemCause.MIRROR_REFUSED,
                 )
         return answer.SerializeToString()

@@ -9,7 +9,7 @@ Tests: tests/system/server/test_server_mirrors.py.
 from __future__ import annotations
 
 from liftbridge.broker.config.mirror_sources import KEY
-from liftbridge.broker.partition_health import Problem, ProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.client.errors import (
     LiftbridgeError,
     NotFoundError,
@@ -27,8 +27,8 @@ RECREATE_ADVICE = "promote the mirror to keep its messages, or delete it and cre
 class MirrorError(Exception):
     """A failure that keeps a mirror from copying, with the `problem` to report for it."""
 
-    def __init__(self, cause: ProblemCause, reason: str, advice: str = "") -> None:
-        self.problem = Problem(cause, reason, advice, stores=True)
+    def __init__(self, cause: PartitionProblemCause, reason: str, advice: str = "") -> None:
+        self.problem = PartitionHealthProblem(cause, reason, advice, stores=True)
         super().__init__(str(self.problem))
 
 
@@ -37,17 +37,23 @@ def source_error(source: str, stream: str, error: LiftbridgeError) -> MirrorErro
     text = (error.message or error.code.name) if isinstance(error, RpcError) else str(error)
     if isinstance(error, NotFoundError):
         return MirrorError(
-            ProblemCause.MIRROR_SOURCE_GONE, f"source {source} has no stream {stream!r}", RECREATE_ADVICE
+            PartitionProblemCause.MIRROR_SOURCE_GONE,
+            f"source {source} has no stream {stream!r}",
+            RECREATE_ADVICE,
         )
     if isinstance(error, PermissionDeniedError):
         advice = "allow its login FetchMetadata, Subscribe and ExportStream there"
         return MirrorError(
-            ProblemCause.MIRROR_REFUSED, f"source {source} refuses this server: {text}", advice
+            PartitionProblemCause.MIRROR_REFUSED, f"source {source} refuses this server: {text}", advice
         )
     if isinstance(error, (TlsError, UnauthenticatedError, TokenRefusedError)):
         advice = f"check its certificates and its token in {KEY}"
-        return MirrorError(ProblemCause.MIRROR_REFUSED, f"the login at source {source} fails: {text}", advice)
+        return MirrorError(
+            PartitionProblemCause.MIRROR_REFUSED, f"the login at source {source} fails: {text}", advice
+        )
     advice = "check the source and the connection to it; the mirror continues by itself"
     if isinstance(error, RpcError) and error.code is StatusCode.DATA_LOSS:
         advice = "repair the log in the source; the mirror continues by itself"
-    return MirrorError(ProblemCause.MIRROR_UNREACHABLE, f"source {source} cannot be read: {text}", advice)
+    return MirrorError(
+        PartitionProblemCause.MIRROR_UNREACHABLE, f"source {source} cannot be read: {text}", advice
+    )

@@ -22,7 +22,7 @@ class SourceDivergedError(Exception):
     """The source's log has diverged from the mirror's. The message completes the phrase "the source ..."."""
 
 
-class HistoryComparison:
+class LogDivergenceCheck:
     """The comparison of a mirror's log with its source at the start of one subscription.
 
     `confirmed` becomes true when the mirror may continue.

@@ -2,10 +2,10 @@
 
 1. Every partition must have a leader that responds. With `catch_up`, the leaders first copy what the source
    has at that moment. If the source is reachable, the consumer state is copied once more.
-2. `StopMirror` ends the copying. From here on, the source is not needed.
+2. `StopMirrorOperation` ends the copying. From here on, the source is not needed.
 3. The leaders report their end offsets, once their copiers have stopped and everything is committed.
 4. The dead-letter mirror is promoted, so that it is writable when the first worker arrives.
-5. `PromoteMirror` records the end offsets, unless a leader has changed. The new leader roles
+5. `PromoteMirrorOperation` records the end offsets, unless a leader has changed. The new leader roles
    subscribe to NATS.
 
 A promotion that fails in step 1 changes nothing. A later failure leaves a stopped mirror, which is reported
@@ -27,22 +27,22 @@ import trio
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.mirrors.creation import OLDER_SOURCE
-from liftbridge.broker.mirrors.end_offsets import EndOffsetQuery, PartitionEnd
+from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher, PartitionEnd
 from liftbridge.broker.mirrors.errors import MirrorError
-from liftbridge.broker.mirrors.sources import SourceRegistry
+from liftbridge.broker.mirrors.sources import MirrorSourceRegistry
 from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, PermanentMirrorError
 from liftbridge.broker.mirrors.target import CopyingStoppedError
 from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import FOLLOWING_LEVEL
-from liftbridge.core.metadata.mirror_operations import PromoteMirror, StopMirror
+from liftbridge.core.metadata.mirror_operations import PromoteMirrorOperation, StopMirrorOperation
 from liftbridge.core.metadata.mirrors import mirror_of
-from liftbridge.core.metadata.model import Followed, PartitionKey, Stream
+from liftbridge.core.metadata.model import MirrorSyncState, PartitionKey, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.validation import dead_letter_namespace
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 COPY_STATE = "mirrors.copy-state"
@@ -64,13 +64,13 @@ _logger = logging.getLogger("liftbridge.mirrors")
 
 
 class MirrorPromoter:
-    """The handler of `PromoteMirror`. `state_copier_of` looks up a mirror's running state copier."""
+    """The handler of `PromoteMirrorOperation`. `state_copier_of` looks up a mirror's running state copier."""
 
     def __init__(
         self,
         services: ServiceRegistry,
-        sources: SourceRegistry,
-        ends: EndOffsetQuery,
+        sources: MirrorSourceRegistry,
+        ends: MirrorEndOffsetFetcher,
         state_copier_of: Callable[[PartitionKey], MirrorStateCopier | None],
     ) -> None:
         self._controller, self._ask = (
@@ -105,13 +105,13 @@ class MirrorPromoter:
             response.warnings.append(_NO_STATE)
         return response
 
-    def _current(self, stream: Stream) -> Stream:
+    def _current(self, stream: StreamRecord) -> StreamRecord:
         found = self._controller.state.stream_by_id(stream.stream_id)
         if found is None:
-            raise MetadataError(MetadataCode.NOT_FOUND, f"No such stream: {stream.name!r} was deleted")
+            raise MetadataError(MetadataErrorCode.NOT_FOUND, f"No such stream: {stream.name!r} was deleted")
         return found
 
-    async def _prepare(self, stream: Stream, catch_up_seconds: float) -> list[str]:
+    async def _prepare(self, stream: StreamRecord, catch_up_seconds: float) -> list[str]:
         """Check the leaders and catch up with the source (step 1). Returns warnings for the operator."""
         deadline = trio.current_time() + catch_up_seconds
         goals = await self._source_ends(stream) if catch_up_seconds > 0 else {}
@@ -122,7 +122,7 @@ class MirrorPromoter:
         warnings = [result.problem] if result.lasting else []
         if (dead := self._dead_letters(stream)) is not None and not mirror_of(dead).stopped:
             seconds = max(LEADERS_TIMEOUT, deadline - trio.current_time())
-            is_in_source = (mirror_of(self._current(stream)).followed or Followed()).dead_letters
+            is_in_source = (mirror_of(self._current(stream)).followed or MirrorSyncState()).dead_letters
             goals = await self._source_ends(dead) if goals and is_in_source else {}
             if is_in_source and (result.lasting or not result.problem):  # the source is reachable
                 last = await self._copy_state(dead, None)  # copies its settings and erasures
@@ -139,7 +139,9 @@ class MirrorPromoter:
                 )
         return warnings
 
-    async def _copy_state(self, stream: Stream, deadline: float | None) -> internal_pb2.MirrorStateResult:
+    async def _copy_state(
+        self, stream: StreamRecord, deadline: float | None
+    ) -> internal_pb2.MirrorStateResult:
         """Have the leader of partition 0 copy the consumer state now.
 
         With a deadline, retry until then and raise MetadataError if that fails, unless the
@@ -161,7 +163,7 @@ class MirrorPromoter:
         if deadline is None:
             return result
         text = f"stream {stream.name!r} cannot catch up, and is still a mirror: {result.problem}"
-        raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+        raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
 
     async def _answer_copy_state(self, payload: bytes) -> bytes:
         """Copy the consumer state on request of any server. Raises OperationError for an invalid request."""
@@ -178,7 +180,7 @@ class MirrorPromoter:
                 result.lasting = isinstance(copier.failure, PermanentMirrorError)
         return result.SerializeToString()
 
-    def _dead_letters(self, stream: Stream) -> Stream | None:
+    def _dead_letters(self, stream: StreamRecord) -> StreamRecord | None:
         """Return the mirror of a mirror's dead-letter stream, if there is one."""
         mirror = self._current(stream).mirror
         dead = self._controller.state.streams.get(stream.name + DEAD_LETTER_SUFFIX)
@@ -186,16 +188,16 @@ class MirrorPromoter:
             return None
         if (dead.mirror.source, dead.mirror.stream) != (mirror.source, mirror.stream + DEAD_LETTER_SUFFIX):
             return None
-        is_linked = (mirror.followed or Followed()).dead_letters
+        is_linked = (mirror.followed or MirrorSyncState()).dead_letters
         return dead if is_linked or dead_letter_namespace(dead.name, dead.subject) else None
 
-    async def _complete(self, stream: Stream) -> dict[int, PartitionEnd]:
+    async def _complete(self, stream: StreamRecord) -> dict[int, PartitionEnd]:
         """Stop and promote a mirror (steps 2 to 5).
 
         Returns the leaders' end offsets, or nothing if a concurrent request has promoted it first.
         """
         if (mirror := self._current(stream).mirror) is not None and not mirror.stopped:
-            await self._propose(StopMirror(stream.name, stream.stream_id))
+            await self._propose(StopMirrorOperation(stream.name, stream.stream_id))
         ends: dict[int, PartitionEnd] = {}
         while not self._current(stream).promoted_at:
             ends = await self._wait_for_ends(stream, {}, LEADERS_TIMEOUT, _HAS_STOPPED)
@@ -205,23 +207,25 @@ class MirrorPromoter:
                 return {}
             offsets = tuple(ends[number].next_offset for number in sorted(ends))
             epochs = tuple(ends[number].leader_epoch for number in sorted(ends))
-            state_ns = max(ends[0].state_ns, (mirror.followed or Followed()).state_ns)
-            if await self._propose(PromoteMirror(stream.name, stream.stream_id, offsets, epochs, state_ns)):
+            state_ns = max(ends[0].state_ns, (mirror.followed or MirrorSyncState()).state_ns)
+            if await self._propose(
+                PromoteMirrorOperation(stream.name, stream.stream_id, offsets, epochs, state_ns)
+            ):
                 _logger.info("mirror %s is promoted; its partitions continue at %s", stream.name, offsets)
         return ends
 
-    async def _propose(self, operation: StopMirror | PromoteMirror) -> bool:
+    async def _propose(self, operation: StopMirrorOperation | PromoteMirrorOperation) -> bool:
         """Propose an operation. Returns False if a leader change or another promotion has intervened."""
         try:
             await self._controller.propose(operation)
         except MetadataError as error:
-            if error.code is not MetadataCode.FAILED_PRECONDITION:
+            if error.code is not MetadataErrorCode.FAILED_PRECONDITION:
                 raise
             await self._controller.refresh()
             return False
         return True
 
-    async def _source_ends(self, stream: Stream) -> dict[int, int]:
+    async def _source_ends(self, stream: StreamRecord) -> dict[int, int]:
         """Return the current end offset of each partition of the source."""
         try:
             async with self._sources.stream(mirror_of(stream)) as source:
@@ -229,11 +233,11 @@ class MirrorPromoter:
                     return await source.ends()
         except MirrorError as error:
             text = f"stream {stream.name!r} cannot catch up, and is still a mirror: {error.problem.reason}"
-            raise MetadataError(MetadataCode.FAILED_PRECONDITION, text) from error
+            raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text) from error
 
     async def _wait_for_ends(
         self,
-        stream: Stream,
+        stream: StreamRecord,
         goals: Mapping[int, int],
         seconds: float,
         outcome: str,
@@ -258,19 +262,19 @@ class MirrorPromoter:
                 return ends
             if trio.current_time() >= until:
                 text = f"{hindrance}; see `liftbridge stream info {stream.name}`. The stream {outcome}"
-                raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+                raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
             await trio.sleep(POLL_INTERVAL)
 
-    async def _resume(self, stream: Stream) -> None:
+    async def _resume(self, stream: StreamRecord) -> None:
         for model in stream.partitions:
             if model.paused:
                 try:
                     await self._partitions.pausing.resumed(stream.name, model.id)
                 except PartitionLimitError as error:
-                    raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, str(error)) from error
+                    raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, str(error)) from error
 
 
-def _hindrance(stream: Stream, ends: Mapping[int, PartitionEnd], goals: Mapping[int, int]) -> str:
+def _hindrance(stream: StreamRecord, ends: Mapping[int, PartitionEnd], goals: Mapping[int, int]) -> str:
     """Return what a promotion is still waiting for, or "" if nothing."""
     if len(goals) > len(stream.partitions):
         return f"the source has {len(goals)} partitions, and the mirror {len(stream.partitions)}"

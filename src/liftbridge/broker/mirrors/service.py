@@ -24,20 +24,20 @@ import trio
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.mirror_sources import KEY
 from liftbridge.broker.config.values import ConfigError
-from liftbridge.broker.mirrors.copier import PROBLEM_DELAY, MessageCopier
+from liftbridge.broker.mirrors.copier import PROBLEM_DELAY, MirrorMessageCopier
 from liftbridge.broker.mirrors.creation import MirrorCreator
-from liftbridge.broker.mirrors.end_offsets import EndOffsetQuery
+from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError
 from liftbridge.broker.mirrors.promotion import MirrorPromoter
-from liftbridge.broker.mirrors.sources import SourceRegistry
+from liftbridge.broker.mirrors.sources import MirrorSourceRegistry
 from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, StateCopierDependencies
 from liftbridge.broker.mirrors.target import MirrorWriter, report
-from liftbridge.broker.partition_health import ProblemCause
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partition_health import PartitionProblemCause
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.services import ServerProblem, ServerStartError, Service, ServiceRegistry
-from liftbridge.broker.stream_state.kinds import StateStores
-from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
+from liftbridge.broker.stream_state.kinds import StreamStateAccessor
+from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.util.prometheus import MetricFamilies
@@ -50,7 +50,7 @@ PARTITION_POLL_INTERVAL = 0.2
 _logger = logging.getLogger("liftbridge.mirrors")
 
 
-class MirrorService(Service):
+class MirrorService(BaseServerService):
     """The service that runs the copiers of mirrors. `creation` and `promotion` handle operators' requests."""
 
     def __init__(self, services: ServiceRegistry) -> None:
@@ -59,7 +59,7 @@ class MirrorService(Service):
             services[PartitionService].streams,
         )
         self._max_listed = services.config.http.metrics_max_partitions
-        self._sources = SourceRegistry(services.config.mirrors.sources_file)
+        self._sources = MirrorSourceRegistry(services.config.mirrors.sources_file)
         self._mirrors: set[uuid.UUID] = set()
         self._tasks: dict[PartitionKey, trio.CancelScope] = {}
         self._copiers: dict[PartitionKey, trio.CancelScope] = {}
@@ -67,13 +67,13 @@ class MirrorService(Service):
         self._missed = 0
         self._state_copiers: dict[PartitionKey, MirrorStateCopier] = {}
         self.creation = MirrorCreator(services.config, self._controller, self._streams, self._sources)
-        ends = EndOffsetQuery(services, self._copiers.__contains__)
+        ends = MirrorEndOffsetFetcher(services, self._copiers.__contains__)
         self.promotion = MirrorPromoter(services, self._sources, ends, self._state_copiers.get)
         self._services = StateCopierDependencies(
             self._controller, self._sources, self.creation, ends, self._state_copiers.__len__
         )
 
-    def use_stores(self, stores: StateStores) -> None:
+    def use_stores(self, stores: StreamStateAccessor) -> None:
         """Enable the copying of consumer state, once the cursors have become available."""
         self._services.stores = stores
 
@@ -88,7 +88,7 @@ class MirrorService(Service):
         self.tasks.start_soon(self._run)
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        if isinstance(outcome, Stream) and outcome.mirror is not None:
+        if isinstance(outcome, StreamRecord) and outcome.mirror is not None:
             self._mirrors.add(outcome.stream_id)
         if self._mirrors:
             self._changed.set()
@@ -138,28 +138,33 @@ class MirrorService(Service):
                         reason = f"the mirror has stopped, because source {mirror.source} {divergence}"
                         report(
                             partition,
-                            MirrorError(ProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE).problem,
+                            MirrorError(
+                                PartitionProblemCause.MIRROR_DIVERGED, reason, RECREATE_ADVICE
+                            ).problem,
                         )
                     elif not mirror.stopped:
                         await self._copy(key, partition)
                     elif trio.current_time() >= stopped_since + PROBLEM_DELAY:
                         advice = f"run `liftbridge mirror promote {partition.stream.name}` again"
                         reason = "the mirror has stopped for a promotion, which has not ended"
-                        report(partition, MirrorError(ProblemCause.MIRROR_STOPPED, reason, advice).problem)
+                        report(
+                            partition,
+                            MirrorError(PartitionProblemCause.MIRROR_STOPPED, reason, advice).problem,
+                        )
                     else:
                         stopped_since = min(stopped_since, trio.current_time())
                 await trio.sleep(PARTITION_POLL_INTERVAL)
         del self._tasks[key]
         self._changed.set()  # this server may have become the leader again meanwhile
 
-    def _leading(self, key: PartitionKey) -> Partition | None:
+    def _leading(self, key: PartitionKey) -> PartitionReplica | None:
         """Return a partition if this server currently leads it as a mirror."""
         partition = self._streams.replica(key)
         if partition is None or partition.state is not ReplicaState.LEADING or partition.leading is None:
             return None
         return None if partition.leading.mirror is None else partition
 
-    async def _copy(self, key: PartitionKey, partition: Partition) -> None:
+    async def _copy(self, key: PartitionKey, partition: PartitionReplica) -> None:
         target = MirrorWriter(partition, self._controller, self._note_missed)
         try:
             with trio.CancelScope() as self._copiers[key]:
@@ -167,7 +172,7 @@ class MirrorService(Service):
                     if key[1] == 0:
                         self._state_copiers[key] = MirrorStateCopier(target, self._services)
                         nursery.start_soon(self._state_copiers[key].run)
-                    await MessageCopier(target, self._sources, self.creation).run()
+                    await MirrorMessageCopier(target, self._sources, self.creation).run()
                     nursery.cancel_scope.cancel()
         except Exception as error:
             # Catch everything: a bad response from the source cluster must not crash this server.
@@ -175,7 +180,9 @@ class MirrorService(Service):
             if self._leading(key) is partition:
                 report(
                     partition,
-                    MirrorError(ProblemCause.MIRROR_STOPPED, f"the mirror has failed: {error!r}").problem,
+                    MirrorError(
+                        PartitionProblemCause.MIRROR_STOPPED, f"the mirror has failed: {error!r}"
+                    ).problem,
                 )
         else:
             return

@@ -27,16 +27,16 @@ from liftbridge.broker.config.mirror_sources import KEY, MirrorSource, read_sour
 from liftbridge.broker.config.values import ConfigError
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.mirrors.errors import RECREATE_ADVICE, MirrorError, source_error
-from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.stream_state.state import ExportedStream, export_stream
 from liftbridge.client._client import Client
-from liftbridge.client._connections.connection import Connection
-from liftbridge.client._connections.credentials import Credentials
-from liftbridge.client._connections.routing import Router, open_router
+from liftbridge.client._connections.connection import GrpcClientConnection
+from liftbridge.client._connections.credentials import AuthTokenProvider
+from liftbridge.client._connections.routing import RpcRouter, open_router
 from liftbridge.client._connections.tls import tls_context
 from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError, StatusCode
 from liftbridge.client.options import Options
-from liftbridge.core.metadata.model import Mirror
+from liftbridge.core.metadata.model import MirrorRecord
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
 from liftbridge.util.file_watch import FileState, state_of
@@ -56,13 +56,13 @@ _logger = logging.getLogger("liftbridge.mirrors")
 
 @dataclass
 class _SourceConnections:
-    router: Router
+    router: RpcRouter
     stack: AsyncExitStack
     users: int = 0
-    streams: dict[tuple[str, int], SourceStream] = field(default_factory=dict)
+    streams: dict[tuple[str, int], SourceStreamHandle] = field(default_factory=dict)
 
 
-class SourceRegistry:
+class MirrorSourceRegistry:
     """The sources that are configured on this server, and the connections to them.
 
     Call `load` first. `failure` says why the current sources file is unusable, and is empty if it is valid.
@@ -105,7 +105,7 @@ class SourceRegistry:
         if listed:
             names = " and ".join(each.name for each in listed)
             raise MirrorError(
-                ProblemCause.MIRROR_REFUSED, f"the sources {names} have this address", "name one"
+                PartitionProblemCause.MIRROR_REFUSED, f"the sources {names} have this address", "name one"
             )
         address = wanted if ":" in wanted else "HOST:PORT"
         entry = shown(f"{'NAME' if ':' in wanted else wanted}: {{servers: [{address}]}}")
@@ -114,7 +114,9 @@ class SourceRegistry:
             advice = f"write {entry} to a file, and set {KEY} to its path on every server"
         reason = f"this server has no source {shown(wanted)}"
         raise MirrorError(
-            ProblemCause.MIRROR_REFUSED, f"{reason} ({self.failure})" if self.failure else reason, advice
+            PartitionProblemCause.MIRROR_REFUSED,
+            f"{reason} ({self.failure})" if self.failure else reason,
+            advice,
         )
 
     def has(self, source: MirrorSource) -> bool:
@@ -122,19 +124,19 @@ class SourceRegistry:
         return self._sources.get(source.name) == source
 
     @asynccontextmanager
-    async def router(self, source: MirrorSource) -> AsyncIterator[Router]:
+    async def router(self, source: MirrorSource) -> AsyncIterator[RpcRouter]:
         """Borrow the connections to a source for the duration of the block. Raises MirrorError."""
         async with self._linked(source) as link:
             yield link.router
 
     @asynccontextmanager
-    async def stream(self, mirror: Mirror) -> AsyncIterator[SourceStream]:
+    async def stream(self, mirror: MirrorRecord) -> AsyncIterator[SourceStreamHandle]:
         """Borrow the shared handle on a mirror's source stream. Raises MirrorError."""
         source = self.find(mirror.source)
         async with self._linked(source) as link:
             key = mirror.stream, mirror.creation_ns
             if key not in link.streams:
-                link.streams[key] = SourceStream(source, link.router, *key)
+                link.streams[key] = SourceStreamHandle(source, link.router, *key)
             stream = link.streams[key]
             stream.users += 1
             try:
@@ -166,7 +168,7 @@ class SourceRegistry:
                     await link.stack.aclose()
 
 
-def _login(source: MirrorSource) -> tuple[SSLContext | None, Credentials | None]:
+def _login(source: MirrorSource) -> tuple[SSLContext | None, AuthTokenProvider | None]:
     """Load a source's TLS context and token, which reload themselves. Raises MirrorError."""
     key, tls = "the files for TLS", None
     try:
@@ -174,15 +176,17 @@ def _login(source: MirrorSource) -> tuple[SSLContext | None, Credentials | None]
             # A server cannot prompt for a pass phrase.
             tls = tls_context(ca=source.ca, certificate=source.certificate, key=source.key, password="")
         key = "the token.file"
-        return tls, None if source.token_file is None else Credentials(source.token_file)
+        return tls, None if source.token_file is None else AuthTokenProvider(source.token_file)
     except (OSError, ValueError) as error:
         why = error.strerror if isinstance(error, OSError) and error.strerror else error
         reason = f"{key} of source {source.name} cannot be used: {why}"
-        raise MirrorError(ProblemCause.MIRROR_REFUSED, reason, f"check its entry in {KEY}") from error
+        raise MirrorError(
+            PartitionProblemCause.MIRROR_REFUSED, reason, f"check its entry in {KEY}"
+        ) from error
 
 
 @dataclass(frozen=True)
-class SourceMetadata:
+class SourceStreamMetadata:
     """A stream's metadata from one server of a source, which knows the offsets of its own replicas only.
 
     Attributes:
@@ -206,15 +210,17 @@ def end_of(partition: api_pb2.PartitionMetadata) -> int:
     return max(partition.newestOffset, partition.highWatermark) + 1
 
 
-class SourceStream:
+class SourceStreamHandle:
     """A handle on a stream in a source cluster, whose metadata cache all mirror partitions share."""
 
-    def __init__(self, source: MirrorSource, router: Router, name: str, creation_ns: int) -> None:
+    def __init__(self, source: MirrorSource, router: RpcRouter, name: str, creation_ns: int) -> None:
         self.source, self.router, self.name = source, router, name
         self.client = Client(router, OPTIONS)
         self.users = 0
         self._creation_ns = creation_ns
-        self._cached: dict[tuple[Connection, str], SourceMetadata] = {}  # by connection and answering server
+        self._cached: dict[
+            tuple[GrpcClientConnection, str], SourceStreamMetadata
+        ] = {}  # by connection and answering server
         self._locks: dict[str, trio.Lock] = {}
         self._leaders_checked_at = -math.inf
         self._leaders: dict[int, str] = {}
@@ -228,7 +234,9 @@ class SourceStream:
             self.router.forget(self.name)
             raise source_error(self.source.name, self.name, error) from error
 
-    async def metadata(self, connection: Connection, number: int, since: float) -> SourceMetadata:
+    async def metadata(
+        self, connection: GrpcClientConnection, number: int, since: float
+    ) -> SourceStreamMetadata:
         """Return metadata from a partition's leader, cached if it was requested at or after `since`.
 
         The connection may lead to another server, which forwards the call. Raises RpcError, or MirrorError if
@@ -250,7 +258,7 @@ class SourceStream:
                     raise NotFoundError(StatusCode.NOT_FOUND, self.name)
                 self._cached = {key: kept for key, kept in self._cached.items() if key[0].lost is None}
                 leader = streams[0].partitions.get(number, api_pb2.PartitionMetadata()).leader
-                metadata = self._cached[connection, leader] = SourceMetadata(
+                metadata = self._cached[connection, leader] = SourceStreamMetadata(
                     streams[0], leader, asked, asked_ns
                 )
         self._check_identity(metadata.stream.creationTimestamp)
@@ -267,7 +275,7 @@ class SourceStream:
             reason = (
                 f"stream {self.name!r} of source {self.source.name} was deleted, and another one has its name"
             )
-            raise MirrorError(ProblemCause.MIRROR_SOURCE_GONE, reason, RECREATE_ADVICE)
+            raise MirrorError(PartitionProblemCause.MIRROR_SOURCE_GONE, reason, RECREATE_ADVICE)
 
     async def ends(self) -> dict[int, int]:
         """Return the end offset of each partition. Raises RpcError and MirrorError.

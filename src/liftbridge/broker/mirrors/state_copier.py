@@ -29,23 +29,27 @@ import trio
 from liftbridge import client as lc
 from liftbridge.broker.config.partition_settings import in_effect
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.mirrors.creation import MirrorCreator
-from liftbridge.broker.mirrors.end_offsets import EndOffsetQuery, PartitionEnd
+from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher, PartitionEnd
 from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.mirrors.missed_erasures import absent_ranges
-from liftbridge.broker.mirrors.sources import SourceRegistry, SourceStream
+from liftbridge.broker.mirrors.sources import MirrorSourceRegistry, SourceStreamHandle
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter
-from liftbridge.broker.partition_health import Problem, ProblemCause, ProblemSource
+from liftbridge.broker.partition_health import (
+    PartitionHealthProblem,
+    PartitionProblemCause,
+    PartitionProblemSource,
+)
 from liftbridge.broker.stream_state import state
 from liftbridge.broker.stream_state.description import definition_of, settings_in_effect, subjects_of
-from liftbridge.broker.stream_state.kinds import StateStores, kind_of
+from liftbridge.broker.stream_state.kinds import StreamStateAccessor, kind_of
 from liftbridge.broker.stream_state.state import ExportedStream, ItemKey
 from liftbridge.core.metadata.erasures import MAX_AT_ONCE
 from liftbridge.core.metadata.features import FOLLOWING_LEVEL
-from liftbridge.core.metadata.mirror_operations import FollowSource
+from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
 from liftbridge.core.metadata.mirrors import edit_for
-from liftbridge.core.metadata.model import OWN_SUBJECTS, Followed, Stream, StreamSettings
+from liftbridge.core.metadata.model import OWN_SUBJECTS, MirrorSyncState, StreamRecord, StreamSettings
 from liftbridge.core.metadata.validation import CURSORS_STREAM, check_more_subjects
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto.backup_pb2 import State
@@ -79,12 +83,12 @@ class StateCopierDependencies:
         stores: None until the server's cursors are available.
     """
 
-    controller: Controller
-    sources: SourceRegistry
+    controller: MetadataController
+    sources: MirrorSourceRegistry
     creation: MirrorCreator
-    ends: EndOffsetQuery
+    ends: MirrorEndOffsetFetcher
     count: Callable[[], int]
-    stores: StateStores | None = None
+    stores: StreamStateAccessor | None = None
 
 
 class MirrorStateCopier:
@@ -136,29 +140,29 @@ class MirrorStateCopier:
     async def _fail(self, error: MirrorError) -> None:
         self.failure, now = error, trio.current_time()
         self._failing_since = min(self._failing_since, now)
-        if error.problem.cause is ProblemCause.MIRROR_REFUSED:
+        if error.problem.cause is PartitionProblemCause.MIRROR_REFUSED:
             self.failure = error = _permanent(error.problem.reason, error.problem.advice)
         # An unreachable or deleted source is reported by the message copier, so do not report it twice.
-        is_own = error.problem.cause is ProblemCause.MIRROR_STATE_STALE
+        is_own = error.problem.cause is PartitionProblemCause.MIRROR_STATE_STALE
         self._report(error.problem if is_own and now >= self._failing_since + PROBLEM_DELAY else None)
         if (followed := self._target.mirror().followed) is not None:
             self._store_at = now
             with suppress(MetadataError):  # the next poll retries
                 await self._record(self._stream().settings, followed)
 
-    def _report(self, problem: Problem | None) -> None:
+    def _report(self, problem: PartitionHealthProblem | None) -> None:
         partition = self._target.partition
-        if problem is not None and partition.data.problems.get(ProblemSource.MIRROR_STATE) is None:
+        if problem is not None and partition.data.problems.get(PartitionProblemSource.MIRROR_STATE) is None:
             _logger.warning("mirror %s: %s", partition.stream.name, problem)
-        partition.data.problems.set(ProblemSource.MIRROR_STATE, problem)
+        partition.data.problems.set(PartitionProblemSource.MIRROR_STATE, problem)
 
-    def _stream(self) -> Stream:
+    def _stream(self) -> StreamRecord:
         self._target.mirror()
         return self._controller.state.stream(self._target.partition.stream.name)
 
     # -- one poll ----------------------------------------------------------------------------------------
 
-    async def _copy(self, source: SourceStream, stores: StateStores) -> None:
+    async def _copy(self, source: SourceStreamHandle, stores: StreamStateAccessor) -> None:
         exported = await source.export()
         followed = self._followed(exported)
         # Attempt every step, so that unreadable dead letters or cursors do not hold up erasures.
@@ -187,7 +191,7 @@ class MirrorStateCopier:
             raise _stale("a partition of the mirror is paused, has no leader, or has stopped copying")
         self._check_limits(exported)
 
-    def _followed(self, exported: ExportedStream) -> Followed:
+    def _followed(self, exported: ExportedStream) -> MirrorSyncState:
         """Return the metadata record about the source, without the results of the current poll."""
         stream, description = self._stream(), exported.description
         subjects, followed = subjects_of(description), self._target.mirror().followed
@@ -201,10 +205,12 @@ class MirrorStateCopier:
             own = {name for name, value in ours.items() if value != wanted.get(name)}
             if stream.settings.encryption is None:
                 own.discard("encryption")  # the operator did not turn encryption off explicitly
-            followed = Followed(own=frozenset(own if stream.subject == subjects[0] else {*own, OWN_SUBJECTS}))
+            followed = MirrorSyncState(
+                own=frozenset(own if stream.subject == subjects[0] else {*own, OWN_SUBJECTS})
+            )
         return replace(followed, subjects=subjects, all_state=description.has_all_state)
 
-    async def _wait_for_letters(self, dead: Stream, end: int) -> None:
+    async def _wait_for_letters(self, dead: StreamRecord, end: int) -> None:
         advice = f"see `liftbridge stream info {dead.name}`; the login needs Subscribe on that stream too"
         reason = f"its queues refer to dead letters that mirror {dead.name} does not have yet"
         with trio.move_on_after(LETTERS_TIMEOUT):
@@ -217,7 +223,7 @@ class MirrorStateCopier:
 
     async def _import(
         self,
-        stores: StateStores,
+        stores: StreamStateAccessor,
         exported: ExportedStream,
         ends: Mapping[int, PartitionEnd],
         *,
@@ -256,13 +262,13 @@ class MirrorStateCopier:
 
     async def _erase_missed(
         self,
-        source: SourceStream,
-        stores: StateStores,
+        source: SourceStreamHandle,
+        stores: StreamStateAccessor,
         exported: ExportedStream,
         ends: Mapping[int, PartitionEnd],
-        followed: Followed,
+        followed: MirrorSyncState,
     ) -> tuple[int, ...]:
-        """Apply erasures that the source no longer lists, and return the new `Followed.erasures`."""
+        """Apply erasures that the source no longer lists, and return the new `MirrorSyncState.erasures`."""
         applied = dict(enumerate(followed.erasures))
         for item in exported.items:
             number, erasures = item.partition, item.erasures
@@ -278,7 +284,7 @@ class MirrorStateCopier:
         return tuple(applied.get(number, 0) for number in range(max(applied, default=-1) + 1))
 
     async def _erase_absent(
-        self, client: lc.Client, stores: StateStores, name: str, number: int, end: int
+        self, client: lc.Client, stores: StreamStateAccessor, name: str, number: int, end: int
     ) -> None:
         text = "mirror %s/%d has missed erasures of its source, and compares all messages"
         _logger.info(text, self._stream().name, number)
@@ -292,7 +298,7 @@ class MirrorStateCopier:
                         offsets = []
         await stores.erase(self._stream(), number, offsets, only_stored=True)
 
-    async def _record(self, settings: StreamSettings, followed: Followed) -> None:
+    async def _record(self, settings: StreamSettings, followed: MirrorSyncState) -> None:
         """Store the settings and `followed` in the metadata if they changed or a periodic update is due."""
         stream, before, state_ns = (
             self._stream(),
@@ -300,7 +306,7 @@ class MirrorStateCopier:
             self._target.progress.state_ns,
         )
         is_due = trio.current_time() >= self._store_at or not followed.state_ns
-        operation = FollowSource(
+        operation = SyncMirrorSettingsOperation(
             stream.name, stream.stream_id, settings, self._controller.guarantees_of(settings), followed
         )
         edit = edit_for(stream, operation)
@@ -321,10 +327,10 @@ class MirrorStateCopier:
         if settings_in_effect(exported.description).encryption and is_plain and not is_chosen:
             reason = f"the source is encrypted, and mirror {stream.name} is stored as plain text"
             advice = "delete the mirror and create it again, with --no-encryption if that is wanted"
-            raise PermanentMirrorError(ProblemCause.MIRROR_STATE_STALE, reason, advice)
+            raise PermanentMirrorError(PartitionProblemCause.MIRROR_STATE_STALE, reason, advice)
 
 
-async def _own_state(stores: StateStores, stream: Stream) -> dict[ItemKey, State]:
+async def _own_state(stores: StreamStateAccessor, stream: StreamRecord) -> dict[ItemKey, State]:
     """Read the mirror's current state from this cluster."""
     items, after = list[State](), b""
     while True:
@@ -337,10 +343,12 @@ async def _own_state(stores: StateStores, stream: Stream) -> dict[ItemKey, State
 
 
 def _stale(reason: str, advice: str = "") -> MirrorError:
-    return MirrorError(ProblemCause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice)
+    return MirrorError(
+        PartitionProblemCause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
+    )
 
 
 def _permanent(reason: str, advice: str) -> PermanentMirrorError:
     return PermanentMirrorError(
-        ProblemCause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
+        PartitionProblemCause.MIRROR_STATE_STALE, f"the consumer state is not copied: {reason}", advice
     )

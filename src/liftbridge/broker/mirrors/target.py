@@ -18,12 +18,12 @@ from collections.abc import Callable, Sequence
 import trio
 
 from liftbridge.broker.internal_streams.creation import messages_in
-from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.partition_health import Problem, ProblemSource
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemSource
 from liftbridge.broker.partitions.appended_copies import append_copies
-from liftbridge.broker.partitions.partition import Partition
-from liftbridge.core.metadata.mirror_operations import CheckMirror
-from liftbridge.core.metadata.model import Mirror, SourceCheck
+from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.core.metadata.mirror_operations import CheckMirrorOperation
+from liftbridge.core.metadata.model import MirrorDivergenceResult, MirrorRecord
 from liftbridge.log import Log
 from liftbridge.proto import api_pb2
 
@@ -44,7 +44,9 @@ class MirrorWriter:
     Methods raise CopyingStoppedError, OSError, LogError and MetadataError.
     """
 
-    def __init__(self, partition: Partition, controller: Controller, missed: Callable[[int], None]) -> None:
+    def __init__(
+        self, partition: PartitionReplica, controller: MetadataController, missed: Callable[[int], None]
+    ) -> None:
         leading = partition.leading
         assert leading is not None, partition
         assert leading.mirror is not None, partition
@@ -54,7 +56,7 @@ class MirrorWriter:
         self._uncommitted = 0  # bytes
         self.appended_at = trio.current_time()
 
-    def mirror(self) -> Mirror:
+    def mirror(self) -> MirrorRecord:
         """Return the mirror's metadata, or raise CopyingStoppedError if copying must stop."""
         stream = self._controller.state.stream_by_id(self._data.stream.stream_id)
         if self._leading.ended or self.partition.closing or stream is None or stream.mirror is None:
@@ -112,20 +114,20 @@ class MirrorWriter:
             self.mirror()
             _logger.info("mirror %s begins at offset %d, like its source", self.partition, offset)
 
-    async def keep(self, check: SourceCheck) -> None:
+    async def keep(self, check: MirrorDivergenceResult) -> None:
         """Store the result of a history comparison in the metadata."""
         stream = self._data.stream
-        await self._controller.propose(CheckMirror(stream.name, stream.stream_id, check))
+        await self._controller.propose(CheckMirrorOperation(stream.name, stream.stream_id, check))
 
 
-def report(partition: Partition, problem: Problem | None) -> None:
+def report(partition: PartitionReplica, problem: PartitionHealthProblem | None) -> None:
     """Set or clear the problem of a mirror, and log a change of its cause."""
-    before = partition.data.problems.get(ProblemSource.MIRROR)
+    before = partition.data.problems.get(PartitionProblemSource.MIRROR)
     if problem is not None and (before is None or before.cause is not problem.cause):
         _logger.warning("mirror %s does not copy: %s", partition, problem)
     elif problem is None and before is not None:
         _logger.info("mirror %s copies again", partition)
-    partition.data.problems.set(ProblemSource.MIRROR, problem)
+    partition.data.problems.set(PartitionProblemSource.MIRROR, problem)
 
 
 def _last_message(log: Log) -> api_pb2.Message | None:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 import h11
 import trio
 
-from liftbridge.broker.obs.endpoint_access import EndpointAccess
+from liftbridge.broker.obs.endpoint_access import HttpEndpointAuthorizer
 from liftbridge.broker.obs.metrics import collect
 from liftbridge.broker.obs.stalls import LoopStallMonitor
 from liftbridge.broker.partitions.service import PartitionService
@@ -51,7 +51,7 @@ class MonitoringEndpoint:
         self._url_file = url_file
         self._loop = LoopStallMonitor()
         self._connections = 0
-        self._access = EndpointAccess(services)
+        self._access = HttpEndpointAuthorizer(services)
         self.pages: dict[str, Callable[[], HttpResponse]] = {
             "/metrics": self._metrics_page,
             "/healthz": lambda: (200, "text/plain; charset=utf-8", b"alive\n"),

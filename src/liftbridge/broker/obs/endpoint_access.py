@@ -31,7 +31,7 @@ _HTTP_STATUS = {
 }
 
 
-class EndpointAccess:
+class HttpEndpointAuthorizer:
     """Checks requests and encrypts connections, if this is configured."""
 
     def __init__(self, services: ServiceRegistry) -> None:

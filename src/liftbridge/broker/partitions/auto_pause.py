@@ -20,25 +20,25 @@ from math import inf
 
 import trio
 
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # The delay after a pause attempt, and the minimum check interval while subscribers or a reassignment prevent
 # a pause.
 RETRY_DELAY = 1.0
 
-PauseIdle = Callable[[Sequence[Partition]], Awaitable[None]]
+PauseIdle = Callable[[Sequence[PartitionReplica]], Awaitable[None]]
 """A function that pauses the given partitions of one stream if they are still idle."""
 
 logger = logging.getLogger("liftbridge.autopause")
 
 
-def is_idle(partition: Partition) -> bool:
+def is_idle(partition: PartitionReplica) -> bool:
     """Whether a partition should be paused."""
     return seconds_until_idle(partition) <= 0
 
 
-def seconds_until_idle(partition: Partition) -> float:
+def seconds_until_idle(partition: PartitionReplica) -> float:
     """Return the seconds until a partition may become idle, or at most 0 if it is idle now.
 
     The result holds until the partition's role or settings change.
@@ -58,11 +58,11 @@ class IdlePartitionPauser:
     """A task (`run`) that pauses idle partitions, with one metadata operation per stream."""
 
     def __init__(self) -> None:
-        self._requests: defaultdict[uuid.UUID, tuple[list[Partition], trio.Event]]
+        self._requests: defaultdict[uuid.UUID, tuple[list[PartitionReplica], trio.Event]]
         self._requests = defaultdict(lambda: ([], trio.Event()))
         self._wakeup = trio.Event()
 
-    async def request(self, partition: Partition) -> None:
+    async def request(self, partition: PartitionReplica) -> None:
         """Ask to pause a partition if it stays idle, and wait for the attempt and then for RETRY_DELAY."""
         partitions, done = self._requests[partition.stream.stream_id]
         partitions.append(partition)

@@ -45,8 +45,8 @@ from types import MethodType
 
 import trio
 
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
-from liftbridge.log import CleaningStoppedError, LogClosedError, LogError, Throttle
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, LogClosedError, LogError
 from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 
 _CLEANED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
@@ -61,10 +61,10 @@ logger = logging.getLogger("liftbridge.cleaner")
 
 
 @dataclass(eq=False, slots=True)
-class _CleanerEntry:
+class _PartitionCleaningState:
     """A partition that is registered with the cleaner."""
 
-    partition: Partition
+    partition: PartitionReplica
     discarded: bool = False
     idle: trio.Event | None = None  # set at the end of the running job; None without one
     unfinished: bool = False  # the last compaction could not process all keys
@@ -79,7 +79,7 @@ class _ScheduledJob:
     """The time at which the next job of a partition may start, by Trio's clock."""
 
     time: float
-    entry: _CleanerEntry = field(compare=False)
+    entry: _PartitionCleaningState = field(compare=False)
 
     @property
     def valid(self) -> bool:
@@ -98,34 +98,39 @@ class LogCleaner:
     """
 
     def __init__(
-        self, *, workers: int, compactions: int, throttle: Throttle, clock: Callable[[], int] = time.time_ns
+        self,
+        *,
+        workers: int,
+        compactions: int,
+        throttle: DiskBandwidthThrottle,
+        clock: Callable[[], int] = time.time_ns,
     ) -> None:
         self._clock = clock
         self._throttle = throttle
         self._removers = trio.CapacityLimiter(workers)
         self._compactors = trio.CapacityLimiter(min(workers, compactions))
-        self._entries: dict[Partition, _CleanerEntry] = {}
+        self._entries: dict[PartitionReplica, _PartitionCleaningState] = {}
         self._heap: list[_ScheduledJob] = []
         self._wake = trio.Event()
-        self._queue: list[_CleanerEntry] = []  # partitions to compact, in order of arrival
+        self._queue: list[_PartitionCleaningState] = []  # partitions to compact, in order of arrival
         self._queue_changed = trio.Event()
         self._compacting: Counter[uuid.UUID] = Counter()  # running compactions by stream
         self._scope = trio.CancelScope()
 
-    def add(self, partition: Partition) -> None:
+    def add(self, partition: PartitionReplica) -> None:
         """Register a partition, which is then cleaned once per `cleaner_interval` of its settings."""
         if partition in self._entries:
             return
-        entry = self._entries[partition] = _CleanerEntry(partition)
+        entry = self._entries[partition] = _PartitionCleaningState(partition)
         # A bound method needs half the memory of `functools.partial`, and every replica has one.
         partition.data.on_segment_full = MethodType(self._on_segment_full, partition)
         self._schedule(entry, random.random() * _interval(partition))  # noqa: S311 # jitter
 
-    def _on_segment_full(self, partition: Partition) -> None:
+    def _on_segment_full(self, partition: PartitionReplica) -> None:
         if _has_urgent_size_limit(partition):
             self.hasten(partition)
 
-    def hasten(self, partition: Partition) -> None:
+    def hasten(self, partition: PartitionReplica) -> None:
         """Clean a registered partition as soon as possible."""
         entry = self._entries.get(partition)
         if entry is None or entry.discarded:
@@ -137,7 +142,7 @@ class LogCleaner:
             self._push(entry, trio.current_time())
             self._forget_outdated()
 
-    def discard(self, partition: Partition) -> None:
+    def discard(self, partition: PartitionReplica) -> None:
         """Start no more jobs for a partition. A running job continues."""
         entry = self._entries.get(partition)
         if entry is not None:
@@ -146,7 +151,7 @@ class LogCleaner:
             if entry.idle is None:
                 self._forget(entry)
 
-    def _forget(self, entry: _CleanerEntry) -> None:
+    def _forget(self, entry: _PartitionCleaningState) -> None:
         del self._entries[entry.partition]
         self._forget_outdated()
 
@@ -157,7 +162,7 @@ class LogCleaner:
             self._heap = [due for due in self._heap if due.valid]
             heapq.heapify(self._heap)
 
-    async def wait_idle(self, partition: Partition) -> None:
+    async def wait_idle(self, partition: PartitionReplica) -> None:
         """Wait for the end of the running job of a partition, if there is one."""
         entry = self._entries.get(partition)
         if entry is not None and entry.idle is not None:
@@ -182,7 +187,7 @@ class LogCleaner:
         self._throttle.stop()
         self._scope.cancel()
 
-    def _schedule(self, entry: _CleanerEntry, delay: float) -> None:
+    def _schedule(self, entry: _PartitionCleaningState, delay: float) -> None:
         partition = entry.partition
         if entry.hastened:
             entry.hastened = False
@@ -199,7 +204,7 @@ class LogCleaner:
         step = _interval(partition) / STEPS_PER_INTERVAL
         self._push(entry, ceil((trio.current_time() + delay) / step) * step)
 
-    def _push(self, entry: _CleanerEntry, time: float) -> None:
+    def _push(self, entry: _PartitionCleaningState, time: float) -> None:
         due = entry.due = _ScheduledJob(time, entry)
         heapq.heappush(self._heap, due)
         if self._heap[0] is due:
@@ -207,7 +212,7 @@ class LogCleaner:
             self._wake = trio.Event()
 
     @contextmanager
-    def _running_job(self, entry: _CleanerEntry) -> Iterator[None]:
+    def _running_job(self, entry: _PartitionCleaningState) -> Iterator[None]:
         entry.idle = trio.Event()
         try:
             yield
@@ -236,7 +241,7 @@ class LogCleaner:
             else:
                 self._schedule(entry, _interval(partition))
 
-    async def _next_due(self) -> _CleanerEntry:
+    async def _next_due(self) -> _PartitionCleaningState:
         """Wait until a partition is due, and return it."""
         while True:
             while self._heap and not self._heap[0].valid:
@@ -249,7 +254,7 @@ class LogCleaner:
             with trio.CancelScope(deadline=due):
                 await self._wake.wait()
 
-    async def _retain(self, entry: _CleanerEntry) -> None:
+    async def _retain(self, entry: _PartitionCleaningState) -> None:
         partition = entry.partition
         if partition.state not in _CLEANED:
             return
@@ -299,7 +304,7 @@ class LogCleaner:
             if not entry.discarded:
                 self._schedule(entry, 0 if entry.unfinished else _interval(partition))
 
-    async def _next_queued(self) -> _CleanerEntry:
+    async def _next_queued(self) -> _PartitionCleaningState:
         """Wait for the next partition that may be compacted, and return it."""
         while True:
             self._queue = [entry for entry in self._queue if not entry.discarded]
@@ -313,7 +318,7 @@ class LogCleaner:
         self._queue_changed.set()
         self._queue_changed = trio.Event()
 
-    async def _compact(self, partition: Partition, *, go_on: bool) -> bool:
+    async def _compact(self, partition: PartitionReplica, *, go_on: bool) -> bool:
         """Run one compaction pass, and return whether keys remain for another pass."""
         if partition.state not in _CLEANED:
             return False
@@ -345,12 +350,12 @@ class LogCleaner:
         return False
 
 
-def _has_urgent_size_limit(partition: Partition) -> bool:
+def _has_urgent_size_limit(partition: PartitionReplica) -> bool:
     """Return whether a log has a size or message limit and is too large to wait for the interval."""
     options = partition.settings.log
     limited = bool(options.retention_max_bytes or options.retention_max_messages)
     return limited and partition.state in _CLEANED and partition.data.log.size_bytes > SMALL_SEGMENT_BYTES
 
 
-def _interval(partition: Partition) -> float:
+def _interval(partition: PartitionReplica) -> float:
     return partition.settings.cleaner_interval / 1e9

@@ -27,15 +27,15 @@ from collections.abc import Callable, Collection, Sequence
 import trio
 
 from liftbridge.broker.config import GroupsConfig
-from liftbridge.broker.forwarding.errors import NotResponsibleError
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.forwarding.errors import WrongServerError
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import answer, answer_not_controller, answer_refused
 from liftbridge.broker.partitions.group_fencing import ConsumerGroupFencing
 from liftbridge.broker.request_coalescing import CoalescedCall
-from liftbridge.core.metadata.coordinator_reports import CoordinatorReports
+from liftbridge.core.metadata.coordinator_reports import CoordinatorFailureTracker
 from liftbridge.core.metadata.groups import (
-    Group,
-    Member,
+    ConsumerGroupRecord,
+    GroupMemberRecord,
     check_ids,
     check_instance,
     check_join,
@@ -44,12 +44,17 @@ from liftbridge.core.metadata.groups import (
     not_a_member,
     refused,
 )
-from liftbridge.core.metadata.operations import ChangeGroupCoordinator, JoinGroup, LeaveGroup, Operation
+from liftbridge.core.metadata.operations import (
+    ChangeCoordinatorOperation,
+    JoinGroupOperation,
+    LeaveGroupOperation,
+    Operation,
+)
 from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.metadata.validation import shown
 from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 REPORT = "group.report"
 # The maximum number of queued joins, leaves and coordinator changes.
@@ -103,13 +108,13 @@ class ConsumerGroupManager:
         fences: ensures that only one subscription per group reads each partition.
     """
 
-    def __init__(self, controller: Controller, config: GroupsConfig) -> None:
+    def __init__(self, controller: MetadataController, config: GroupsConfig) -> None:
         self.consumer_timeout = config.consumer_timeout
         self.coordinator_timeout = config.coordinator_timeout
         self.fences = ConsumerGroupFencing(controller.state)
         self._controller = controller
         self._liveness = MemberHeartbeats(config.consumer_timeout / 1e9)
-        self._reports = CoordinatorReports(config.coordinator_timeout / 1e9)
+        self._reports = CoordinatorFailureTracker(config.coordinator_timeout / 1e9)
         self._refresh = CoalescedCall(controller.refresh)
         self._gate = trio.Lock()
         self._watched = trio.Event()
@@ -125,7 +130,7 @@ class ConsumerGroupManager:
         *,
         instance: str = "",
         replace: bool = False,
-    ) -> Group:
+    ) -> ConsumerGroupRecord:
         """Add a consumer to a group, which is created if necessary. Returns the group.
 
         Arguments:
@@ -136,17 +141,17 @@ class ConsumerGroupManager:
         """
         wanted = check_join(group_id, consumer_id, streams)
 
-        def make() -> JoinGroup:
+        def make() -> JoinGroupOperation:
             state = self._controller.state
             coordinator = choose_coordinator(self._brokers, state.coordinated)
             group = state.groups.get(group_id)
             member = None if group is None else group.members.get(consumer_id)
             replaced = member.joined if member is not None and replace else 0
-            chosen = JoinGroup(group_id, consumer_id, wanted, coordinator, instance, replaced)
+            chosen = JoinGroupOperation(group_id, consumer_id, wanted, coordinator, instance, replaced)
             if state.permits(chosen):
                 return chosen
             # Older servers only understand the operation without an instance, and reject an existing member.
-            return JoinGroup(group_id, consumer_id, wanted, coordinator)
+            return JoinGroupOperation(group_id, consumer_id, wanted, coordinator)
 
         if instance:
             check_ids(instance=instance)
@@ -164,23 +169,25 @@ class ConsumerGroupManager:
         """
         check_ids(groupId=group_id, consumerId=consumer_id)
 
-        def make() -> LeaveGroup:
+        def make() -> LeaveGroupOperation:
             member = _member(self._group(group_id), consumer_id, instance)
-            return LeaveGroup(group_id, consumer_id, member.joined)
+            return LeaveGroupOperation(group_id, consumer_id, member.joined)
 
         await self._commit(make)
 
-    def assignments(self, group_id: str, consumer_id: str, epoch: int, instance: str = "") -> Member:
+    def assignments(
+        self, group_id: str, consumer_id: str, epoch: int, instance: str = ""
+    ) -> GroupMemberRecord:
         """Return the assignment of a consumer. Only the coordinator answers. A successful call counts as a
         heartbeat.
 
-        Raises NotResponsibleError, and MetadataError: INVALID_ARGUMENT, NOT_FOUND, FAILED_PRECONDITION.
+        Raises WrongServerError, and MetadataError: INVALID_ARGUMENT, NOT_FOUND, FAILED_PRECONDITION.
         """
         check_ids(groupId=group_id, consumerId=consumer_id)
         group = self._group(group_id)
         if group.coordinator != self._controller.broker:
             text = f"this server is not the coordinator of group {shown(group_id)}; ask {group.coordinator!r}"
-            raise NotResponsibleError(group.coordinator, text)
+            raise WrongServerError(group.coordinator, text)
         if instance and consumer_id in group.members:
             _member(group, consumer_id, instance)  # report a replaced instance before a stale epoch
         _check_epoch(group, epoch)
@@ -234,7 +241,7 @@ class ConsumerGroupManager:
         return answer(self._controller.state.applied_index)
 
     async def _count_report(self, group_id: str, consumer_id: str, coordinator: str, epoch: int) -> None:
-        def check() -> Group:
+        def check() -> ConsumerGroupRecord:
             group = self._controller.state.groups.get(group_id)
             if group is None:
                 raise refused(no_such_group(group_id).text)
@@ -248,7 +255,7 @@ class ConsumerGroupManager:
                 raise not_a_member(group, consumer_id)
             return group
 
-        def make() -> ChangeGroupCoordinator:
+        def make() -> ChangeCoordinatorOperation:
             group = check()
             others = [broker for broker in self._brokers if broker != group.coordinator]
             if not others:
@@ -256,7 +263,7 @@ class ConsumerGroupManager:
                     f"group {shown(group_id)} keeps its coordinator {group.coordinator!r}: the cluster has "
                     "no other server"
                 )
-            return ChangeGroupCoordinator(
+            return ChangeCoordinatorOperation(
                 group_id, choose_coordinator(others, self._controller.state.coordinated), group.epoch
             )
 
@@ -295,14 +302,14 @@ class ConsumerGroupManager:
         """Remove an expired member. If that fails, the member gets another full timeout."""
         group_id, consumer_id = key
 
-        def make(_: ClusterState) -> LeaveGroup | None:
+        def make(_: ClusterState) -> LeaveGroupOperation | None:
             if not self._liveness.is_silent(key, trio.current_time()):
                 return None  # a heartbeat has arrived
             group = self._group(group_id)
             if (member := group.members.get(consumer_id)) is None:
                 raise not_a_member(group, consumer_id)
             self._liveness.forget(key)
-            return LeaveGroup(group_id, consumer_id, member.joined, expired=True)
+            return LeaveGroupOperation(group_id, consumer_id, member.joined, expired=True)
 
         try:
             await self._controller.change(make)
@@ -321,23 +328,23 @@ class ConsumerGroupManager:
             logger.info(text, consumer_id, group_id, self._liveness.timeout)
 
     def _on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        if not isinstance(outcome, Group):
+        if not isinstance(outcome, ConsumerGroupRecord):
             return
-        is_first = isinstance(operation, JoinGroup) and len(outcome.members) == 1
+        is_first = isinstance(operation, JoinGroupOperation) and len(outcome.members) == 1
         if is_first or not outcome.members:
             self.fences.restart_epochs(outcome.group_id)
-        if isinstance(operation, JoinGroup):
+        if isinstance(operation, JoinGroupOperation):
             if outcome.coordinator == self._controller.broker:
                 self._renew((outcome.group_id, operation.consumer_id))
-        elif isinstance(operation, LeaveGroup):
+        elif isinstance(operation, LeaveGroupOperation):
             self._liveness.forget((outcome.group_id, operation.consumer_id))
             if not outcome.members:
                 self._reports.forget(outcome.group_id)
-        elif isinstance(operation, ChangeGroupCoordinator):
+        elif isinstance(operation, ChangeCoordinatorOperation):
             self._reports.forget(outcome.group_id)
             self._watch(outcome)
 
-    def _watch(self, group: Group) -> None:
+    def _watch(self, group: ConsumerGroupRecord) -> None:
         """Start or stop watching the members of a group."""
         for consumer_id in group.members:
             if group.coordinator == self._controller.broker:
@@ -357,13 +364,13 @@ class ConsumerGroupManager:
         # A group needs a coordinator even if all brokers are drained.
         return self._controller.serving_brokers or [self._controller.broker]
 
-    def _group(self, group_id: str) -> Group:
+    def _group(self, group_id: str) -> ConsumerGroupRecord:
         group = self._controller.state.groups.get(group_id)
         if group is None:
             raise no_such_group(group_id)
         return group
 
-    async def _commit(self, make: Callable[[], Operation]) -> Group:
+    async def _commit(self, make: Callable[[], Operation]) -> ConsumerGroupRecord:
         """Commit a group operation, after those that this server has queued earlier."""
         # Reject an invalid operation now, before it waits in the queue.
         try:
@@ -373,14 +380,14 @@ class ConsumerGroupManager:
             self._controller.state.check(make())
         if self._gate.statistics().tasks_waiting >= MAX_WAITING:
             text = f"{MAX_WAITING} consumers wait to join or leave their groups; try again in a moment"
-            raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, text)
+            raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, text)
         async with self._gate:
             outcome = await self._controller.change(lambda _: make())
-        assert isinstance(outcome, Group), outcome
+        assert isinstance(outcome, ConsumerGroupRecord), outcome
         return outcome
 
 
-def _member(group: Group, consumer_id: str, instance: str) -> Member:
+def _member(group: ConsumerGroupRecord, consumer_id: str, instance: str) -> GroupMemberRecord:
     member = group.members.get(consumer_id)
     if member is None:
         raise not_a_member(group, consumer_id)
@@ -388,7 +395,7 @@ def _member(group: Group, consumer_id: str, instance: str) -> Member:
     return member
 
 
-def _check_epoch(group: Group, epoch: int) -> None:
+def _check_epoch(group: ConsumerGroupRecord, epoch: int) -> None:
     if epoch != group.epoch:
         raise refused(
             f"the epoch of group {shown(group.group_id)} is {group.epoch}, not {epoch}; use the current one"

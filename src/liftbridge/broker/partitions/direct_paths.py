@@ -11,11 +11,11 @@ The outcome must be the same as through NATS, so the direct path is used only if
 | no other partition records the subject, and the stream has no load-balance group | `is_only_recorder` |
 | all servers recognize the mark that identifies a copy | `enable` |
 | the leader receives from NATS, has its lease, and is not about to hand over | `LeaderRole.admits` |
-| all messages that this server sent through NATS earlier have reached the leader | `DirectPath` |
-| NATS has just shown that it delivers a message of this subject and size | `DirectPath` |
-| at most a few MiB of copies are still unconfirmed by NATS | `CopyQueue` |
+| all messages that this server sent through NATS earlier have reached the leader | `DirectPublishState` |
+| NATS has just shown that it delivers a message of this subject and size | `DirectPublishState` |
+| at most a few MiB of copies are still unconfirmed by NATS | `NatsCopyBuffer` |
 
-`DirectPath` and `CopyQueue` are in `native/wire/direct.pxi`.
+`DirectPublishState` and `NatsCopyBuffer` are in `native/wire/direct.pxi`.
 
 NATS also delivers the copy back to the leader. The copy carries a mark that identifies the partition, and
 every current or future leader of that partition drops it. This holds even if the message was lost in a leader
@@ -34,19 +34,19 @@ from __future__ import annotations
 
 import secrets
 
-from liftbridge.broker.partitions.nats_copies import NatsCopyQueue
+from liftbridge.broker.partitions.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.features import MARKS_LEVEL
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.subject_index import SubjectIndex
-from liftbridge.native._wire import DirectPath, PartitionSink, PlainRoute, RouteTable
+from liftbridge.native._wire import DirectPublishState, PartitionSink, PlainNatsRoute, RouteTable
 
 
-class DirectPathRegistry:
+class DirectPublishRegistry:
     """The registry of direct paths, on which this server stores publishes without a round trip
     through NATS."""
 
-    def __init__(self, routes: RouteTable, copies: NatsCopyQueue) -> None:
+    def __init__(self, routes: RouteTable, copies: NatsRepublishQueue) -> None:
         self._routes = routes
         self._copies = copies
         self._index = SubjectIndex()
@@ -56,7 +56,7 @@ class DirectPathRegistry:
         """Enable direct paths once every server in the cluster recognizes and drops marked copies."""
         self._copies.enabled = state.feature_level >= MARKS_LEVEL
 
-    def stream_changed(self, stream: Stream) -> None:
+    def stream_changed(self, stream: StreamRecord) -> None:
         """Index a stream that is new or whose partitions or subjects have changed."""
         self._index.put_stream(stream)
         self._only.clear()
@@ -81,22 +81,22 @@ class DirectPathRegistry:
         """Return the names of the streams that record a subject."""
         return sorted({name for name, _ in self._index.recorders(subject)})
 
-    def plain_recorders(self, subject: str) -> list[tuple[PlainRoute, int]]:
+    def plain_recorders(self, subject: str) -> list[tuple[PlainNatsRoute, int]]:
         """Return the route and the id of each partition with `nats-plain` that records a subject."""
         found = (
             (self._routes.get(name.encode()), each) for name, each in set(self._index.recorders(subject))
         )
         return [(route.plain, each) for route, each in found if route is not None and route.plain is not None]
 
-    def add(self, stream: Stream, partition_id: int, sink: PartitionSink) -> None:
+    def add(self, stream: StreamRecord, partition_id: int, sink: PartitionSink) -> None:
         """Create the direct path for a new leader. The path is not used if the stream is in a load-balance
         group, because NATS must then choose which stream gets each message."""
-        sink.path = DirectPath(self._copies, secrets.randbits(64) | 1)
+        sink.path = DirectPublishState(self._copies, secrets.randbits(64) | 1)
         route = self._routes.get(stream.name.encode())
         if route is not None and not stream.group:
             route.sinks[partition_id] = sink
 
-    def remove(self, stream: Stream, partition_id: int, sink: PartitionSink) -> None:
+    def remove(self, stream: StreamRecord, partition_id: int, sink: PartitionSink) -> None:
         """Remove the path of a leadership that has ended."""
         route = self._routes.get(stream.name.encode())
         if route is not None and route.sinks.get(partition_id) is sink:

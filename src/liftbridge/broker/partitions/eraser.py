@@ -29,13 +29,13 @@ from itertools import takewhile
 
 import trio
 
-from liftbridge.broker.partition_health import Problem, ProblemCause
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.model import Erasures
-from liftbridge.log import CleaningStoppedError, Log, LogClosedError, LogError, Throttle
+from liftbridge.core.metadata.model import ErasedOffsetList
+from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, Log, LogClosedError, LogError
 from liftbridge.log.erasure import note_completed, read_completed
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 
 # How often the eraser checks for logs that were reopened or repaired, or have reached an erased offset.
 POLL_INTERVAL = 0.25
@@ -65,9 +65,11 @@ class _ErasureProgress:
     gone: set[int] = field(default_factory=set)
     confirmed: int | None = None
     hindrance: str = ""
-    attempted: Erasures | None = None
+    attempted: ErasedOffsetList | None = None
     not_before: float = -math.inf
-    backoff: Backoff = field(default_factory=partial(Backoff, FIRST_RETRY_DELAY, MAX_RETRY_DELAY))
+    backoff: ExponentialBackoff = field(
+        default_factory=partial(ExponentialBackoff, FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
+    )
 
 
 class LogEraser:
@@ -76,22 +78,22 @@ class LogEraser:
     `throttle` limits the bytes per second, and stopping it aborts the work.
     """
 
-    def __init__(self, throttle: Throttle) -> None:
+    def __init__(self, throttle: DiskBandwidthThrottle) -> None:
         self._throttle = throttle
-        self._partitions: dict[Partition, _ErasureProgress | None] = {}
-        self._busy: dict[Partition, trio.Event] = {}  # set at the end of an attempt
+        self._partitions: dict[PartitionReplica, _ErasureProgress | None] = {}
+        self._busy: dict[PartitionReplica, trio.Event] = {}  # set at the end of an attempt
         self._threads = trio.CapacityLimiter(MAX_CONCURRENT_LOGS)
         self._wake = trio.Event()
         self._attempt_ended = trio.Event()
 
-    def add(self, partition: Partition) -> None:
+    def add(self, partition: PartitionReplica) -> None:
         """Start applying the erasures that the metadata lists for a partition, until the
         partition is closed."""
         if partition.model.erasures.offsets:
             self._partitions.setdefault(partition, None)
             self._wake.set()
 
-    async def wait_idle(self, partition: Partition) -> None:
+    async def wait_idle(self, partition: PartitionReplica) -> None:
         """Wait until no thread uses the log of a partition."""
         if (busy := self._busy.get(partition)) is not None:
             await busy.wait()
@@ -106,12 +108,12 @@ class LogEraser:
                 return f"{partition} still has erased messages in its files: {progress.hindrance}"
         return ""
 
-    def confirmed(self, partition: Partition) -> int:
+    def confirmed(self, partition: PartitionReplica) -> int:
         """Return how many erasures of a partition are complete here."""
         progress = self._progress(partition)
         return 0 if progress is None else min(progress.confirmed or 0, _complete(partition, progress))
 
-    def state(self, partition: Partition, offsets: Collection[int]) -> tuple[bool, str]:
+    def state(self, partition: PartitionReplica, offsets: Collection[int]) -> tuple[bool, str]:
         """Return whether the offsets are gone from all files and, if not, the reason for any delay."""
         progress, erasures = self._progress(partition), partition.model.erasures
         if progress is None:
@@ -147,7 +149,7 @@ class LogEraser:
                 with trio.move_on_after(POLL_INTERVAL if self._partitions else math.inf):
                     await self._wake.wait()
 
-    def _progress(self, partition: Partition) -> _ErasureProgress | None:
+    def _progress(self, partition: PartitionReplica) -> _ErasureProgress | None:
         """Return the progress of a partition. None if it has no erasures, or no usable log."""
         data = partition.data
         ended = partition.closing or partition.state in (ReplicaState.DELETED, ReplicaState.MOVED)
@@ -158,7 +160,7 @@ class LogEraser:
             progress = self._partitions[partition] = _ErasureProgress(log, log.replacements)
         return progress
 
-    async def _attempt(self, partition: Partition, progress: _ErasureProgress) -> None:
+    async def _attempt(self, partition: PartitionReplica, progress: _ErasureProgress) -> None:
         erasures, hindrance = partition.model.erasures, ""
         try:
             async with self._threads:
@@ -186,7 +188,7 @@ class LogEraser:
         self._attempt_ended = trio.Event()
         self._wake.set()
 
-    async def _erase(self, partition: Partition, progress: _ErasureProgress) -> str:
+    async def _erase(self, partition: PartitionReplica, progress: _ErasureProgress) -> str:
         """Erase the remaining offsets and record the progress.
 
         Returns the reason why some remain, or "". Raises OSError and LogError.
@@ -198,7 +200,9 @@ class LogEraser:
         if max(progress.confirmed, partition.data.erasures_before) < erasures.forgotten:
             if partition.successors:
                 partition.data.outdated = True
-                partition.take_offline(Problem(ProblemCause.LOG_DAMAGED, OLD_COPY, reads=False))
+                partition.take_offline(
+                    PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, OLD_COPY, reads=False)
+                )
             if partition.leading is None:
                 return OLD_COPY
             logger.error("%s: %s; no other replica is in sync, so erase them again", partition, OLD_COPY)
@@ -221,7 +225,7 @@ class LogEraser:
         return hindrance
 
 
-def _complete(partition: Partition, progress: _ErasureProgress) -> int:
+def _complete(partition: PartitionReplica, progress: _ErasureProgress) -> int:
     """Return the number of completed erasures, assuming that those the metadata no longer lists
     are complete."""
     erasures, committed = partition.model.erasures, partition.data.high_watermark
@@ -229,7 +233,7 @@ def _complete(partition: Partition, progress: _ErasureProgress) -> int:
     return erasures.forgotten + sum(1 for _ in complete)
 
 
-def _is_due(partition: Partition, progress: _ErasureProgress) -> bool:
+def _is_due(partition: PartitionReplica, progress: _ErasureProgress) -> bool:
     """Return whether another erasure attempt could make progress now."""
     erasures = partition.model.erasures
     if progress.attempted is not erasures:

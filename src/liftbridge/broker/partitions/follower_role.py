@@ -11,7 +11,7 @@ from functools import partial
 
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole, role_changes
-from liftbridge.broker.replication.fetcher import Fetcher
+from liftbridge.broker.replication.fetcher import ReplicaFetcher
 
 
 class FollowerRole(ReplicaRole):
@@ -23,7 +23,7 @@ class FollowerRole(ReplicaRole):
     def __init__(self, replica: ReplicaLog) -> None:
         super().__init__()
         self._replica = replica
-        self.fetcher: Fetcher | None = None
+        self.fetcher: ReplicaFetcher | None = None
 
     def follow(self) -> None:
         """Start fetching from the leader in the current metadata, unless the replica already does."""
@@ -42,7 +42,7 @@ class FollowerRole(ReplicaRole):
             self.fetcher = replicator.follow(self._replica)
             role_changes.info("%s follows %s", self._replica, model.leader)
 
-    async def _follow_later(self, fetcher: Fetcher) -> None:
+    async def _follow_later(self, fetcher: ReplicaFetcher) -> None:
         await fetcher.idle()
         if self.fetcher is fetcher:
             self.follow()

@@ -34,7 +34,7 @@ Read = tuple[bytes, int]
 """The result of a log read: the encoded gRPC messages, and the offset after the last one."""
 
 
-class FrameCache:
+class EncodedMessageCache:
     """An LRU cache of encoded log reads, shared by all subscribers on a server.
 
     Arguments:

@@ -28,13 +28,13 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.replication.replica import key_of
-from liftbridge.core.metadata.groups import Group
+from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import shown
-from liftbridge.net.rpc import MessageFrames, StatusCode, rpc_error
+from liftbridge.net.rpc import EncodedGrpcMessages, StatusCode, rpc_error
 from liftbridge.proto import api_pb2
 
 # An epoch that is lower than that of any subscription.
@@ -62,7 +62,7 @@ class ConsumerGroupFencing:
         self._state = state
         self._holders: dict[str, dict[PartitionKey, _GroupSubscription]] = {}
 
-    def check(self, partition: Partition, consumer: api_pb2.Consumer) -> None:
+    def check(self, partition: PartitionReplica, consumer: api_pb2.Consumer) -> None:
         """Refuse an outdated subscription. Raises RpcFailedError FAILED_PRECONDITION."""
         holder = self._holders.get(consumer.groupId, {}).get(key_of(partition))
         if holder is not None and holder.epoch > consumer.groupEpoch:
@@ -71,7 +71,7 @@ class ConsumerGroupFencing:
                 f"group {shown(consumer.groupId)} reads partition {partition} with epoch {holder.epoch} "
                 f"already, which is newer than {consumer.groupEpoch}; fetch the assignments again",
             )
-        group: Group | None = self._state.groups.get(consumer.groupId)
+        group: ConsumerGroupRecord | None = self._state.groups.get(consumer.groupId)
         if group is None:
             return
         if consumer.groupEpoch > group.epoch:
@@ -88,8 +88,11 @@ class ConsumerGroupFencing:
             )
 
     async def hold(
-        self, partition: Partition, consumer: api_pb2.Consumer, batches: AsyncGenerator[MessageFrames, None]
-    ) -> AsyncGenerator[MessageFrames, None]:
+        self,
+        partition: PartitionReplica,
+        consumer: api_pb2.Consumer,
+        batches: AsyncGenerator[EncodedGrpcMessages, None],
+    ) -> AsyncGenerator[EncodedGrpcMessages, None]:
         """End the group's current subscription to the partition, and deliver `batches` until this one is
         replaced in turn.
 

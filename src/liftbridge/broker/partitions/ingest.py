@@ -15,7 +15,7 @@ from collections.abc import Awaitable
 
 import trio
 
-from liftbridge.broker.partition_health import Problem, ProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.native._wire import DurationHistogram
 from liftbridge.net.nats.connection import MAX_PENDING, NatsConnection
@@ -45,16 +45,18 @@ class IngestConnection:
         self.acks_awaited = False
         self.ack_latency = DurationHistogram(LATENCY_BOUNDS)
         self._messages = 0
-        self._down: Problem | None = None  # created on demand
+        self._down: PartitionHealthProblem | None = None  # created on demand
 
     @property
-    def problem(self) -> Problem | None:
+    def problem(self) -> PartitionHealthProblem | None:
         """The problem that all partitions share while NATS is disconnected, or None while it is connected."""
         if self.connection.connected:
             self._down = None
         elif self._down is None:
             reason = self.connection.last_error or "connecting"
-            self._down = Problem(ProblemCause.NATS_DOWN, f"the server has no connection to NATS: {reason}")
+            self._down = PartitionHealthProblem(
+                PartitionProblemCause.NATS_DOWN, f"the server has no connection to NATS: {reason}"
+            )
         return self._down
 
     @property

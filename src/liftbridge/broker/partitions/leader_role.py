@@ -25,13 +25,18 @@ from collections.abc import Mapping, Sequence
 import trio
 
 from liftbridge.broker.datadir.free_space import write_trial
-from liftbridge.broker.partition_health import Problem, ProblemCause, ProblemSource, log_problem
+from liftbridge.broker.partition_health import (
+    PartitionHealthProblem,
+    PartitionProblemCause,
+    PartitionProblemSource,
+    log_problem,
+)
 from liftbridge.broker.partitions.mirror_progress import MirrorProgress
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
-from liftbridge.broker.replication.followers import PartitionFollowers
-from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.broker.replication.followers import PartitionFollowerTracker
+from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, ProtocolError
 
@@ -42,12 +47,12 @@ MAY_BE_STORED = "; the message may have been stored or not"
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
 # Health problems from these sources are cleared when the leadership ends.
 _LEADER_PROBLEMS = (
-    ProblemSource.SUBSCRIPTION,
-    ProblemSource.MORE_SUBJECTS,
-    ProblemSource.WRITES,
-    ProblemSource.IDS,
-    ProblemSource.MIRROR,
-    ProblemSource.MIRROR_STATE,
+    PartitionProblemSource.SUBSCRIPTION,
+    PartitionProblemSource.MORE_SUBJECTS,
+    PartitionProblemSource.WRITES,
+    PartitionProblemSource.IDS,
+    PartitionProblemSource.MIRROR,
+    PartitionProblemSource.MIRROR_STATE,
 )
 
 logger = logging.getLogger("liftbridge.partition")
@@ -103,9 +108,9 @@ class LeaderRole(ReplicaRole):
         self._committer.followers = self._replica.services.replicator.lead(self._replica)
 
     @property
-    def followers(self) -> PartitionFollowers | None:
+    def followers(self) -> PartitionFollowerTracker | None:
         """The replication state of the followers, or None if the partition has a single replica."""
-        followers: PartitionFollowers | None = self._committer.followers
+        followers: PartitionFollowerTracker | None = self._committer.followers
         return followers
 
     @property
@@ -146,10 +151,13 @@ class LeaderRole(ReplicaRole):
         first = texts.pop(self._subject, "")
         other = next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
         problems = self._replica.problems
-        problems.set(ProblemSource.SUBSCRIPTION, Problem(ProblemCause.NATS_REFUSED, first) if first else None)
         problems.set(
-            ProblemSource.MORE_SUBJECTS,
-            Problem(ProblemCause.NATS_REFUSED, other, stores=True) if other else None,
+            PartitionProblemSource.SUBSCRIPTION,
+            PartitionHealthProblem(PartitionProblemCause.NATS_REFUSED, first) if first else None,
+        )
+        problems.set(
+            PartitionProblemSource.MORE_SUBJECTS,
+            PartitionHealthProblem(PartitionProblemCause.NATS_REFUSED, other, stores=True) if other else None,
         )
 
     async def wait_subscribed(self) -> None:
@@ -162,7 +170,7 @@ class LeaderRole(ReplicaRole):
         """Whether the NATS subscriptions of this leader are active."""
         return self._subscriptions is not None and self._subscriptions.active
 
-    def apply_metadata(self, model: PartitionModel) -> None:
+    def apply_metadata(self, model: PartitionRecord) -> None:
         """Apply changed partition metadata. Raises the same errors as the constructor."""
         if self.followers is not None:
             self.followers.metadata(model)
@@ -301,15 +309,15 @@ class LeaderRole(ReplicaRole):
         known, problem = self._log.known, None
         known.expire(self._clock())
         if forgotten := known.dropped - self._ids_dropped:
-            problem = Problem(
-                ProblemCause.IDS_FORGOTTEN,
+            problem = PartitionHealthProblem(
+                PartitionProblemCause.IDS_FORGOTTEN,
                 f"the ids of messages need more than streams.dedup.max.bytes, so {forgotten} were forgotten "
                 "early: a message that is sent again may be stored twice",
                 "raise the limit, or shorten the dedup window of the stream",
                 stores=True,
             )
         self._ids_dropped = known.dropped
-        self._replica.problems.set(ProblemSource.IDS, problem)
+        self._replica.problems.set(PartitionProblemSource.IDS, problem)
 
     # -- callbacks of the committer
 
@@ -339,7 +347,7 @@ class LeaderRole(ReplicaRole):
 
         self.spawn(complete)
 
-    def refuse_batch(self, problem: Problem) -> None:
+    def refuse_batch(self, problem: PartitionHealthProblem) -> None:
         """Send negative acks for the batch in the sink."""
         self._sink.reason = str(problem)
         self._sink.refuse(self._clock())
@@ -349,25 +357,25 @@ class LeaderRole(ReplicaRole):
         """Refuse the batch that could not be written, and report why."""
         replica = self._replica
         if self._log.failed is not None:
-            problem = log_problem(f"the log failed: {error}", error, ProblemCause.WRITE_FAILED)
+            problem = log_problem(f"the log failed: {error}", error, PartitionProblemCause.WRITE_FAILED)
             self.refuse_batch(problem)
             replica.take_offline(problem)
             return
         problem = log_problem(
-            f"the message cannot be written: {error}", error, ProblemCause.WRITE_FAILED, reads=True
+            f"the message cannot be written: {error}", error, PartitionProblemCause.WRITE_FAILED, reads=True
         )
         self.refuse_batch(problem)
         if not self._committer.refused_batches:  # log this once, because the disk may be full for a long time
             text = "%s cannot store messages and refuses them until it can; reading continues: %s"
             logger.error(text, replica, error)
         self._committer.refused_batches += 1
-        replica.problems.set(ProblemSource.WRITES, problem)
+        replica.problems.set(PartitionProblemSource.WRITES, problem)
 
     def note_stored_again(self) -> None:
         """Report that writes work again."""
         refused, self._committer.refused_batches = self._committer.refused_batches, 0
         logger.warning("%s stores messages again; %d batches were refused", self._replica, refused)
-        self._replica.problems.set(ProblemSource.WRITES, None)
+        self._replica.problems.set(PartitionProblemSource.WRITES, None)
 
     async def try_to_write(self) -> None:
         """Probe the disk with a test write, so that recovery is detected even if no messages arrive."""
@@ -386,7 +394,7 @@ class LeaderRole(ReplicaRole):
         """
         replica, sink = self._replica, self._sink
         if not enough_in_sync:
-            sink.reason = str(replica.problems.get(ProblemSource.METADATA) or "")
+            sink.reason = str(replica.problems.get(PartitionProblemSource.METADATA) or "")
             sink.refuse_uncommitted(self._clock())
             replica.send_refusals(sink)
         else:

@@ -34,19 +34,18 @@ from contextlib import asynccontextmanager, suppress
 
 import trio
 
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.streams import ReplicaManager
-from liftbridge.broker.replication.held_messages import HandoverBuffer
+from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
 from liftbridge.broker.replication.replica import AskBroker, decode_key, encode_key
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.handovers import successors
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.operation_format import OperationError, decode_message
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -84,9 +83,9 @@ class LeadershipTransfer:
 
     def __init__(
         self,
-        controller: Controller,
+        controller: MetadataController,
         streams: ReplicaManager,
-        held_messages: HandoverBuffer,
+        held_messages: LeaderHandoverBuffer,
         published: Callable[[], Awaitable[None]],
         ingest: NatsConnection,
         ask: AskBroker,
@@ -140,8 +139,8 @@ class LeadershipTransfer:
         """Handle the controller's request to transfer leaderships, and wait for the outcome.
         Raises OperationError."""
         operation = operations.decode(payload)
-        if not isinstance(operation, ChangeLeaders):
-            raise OperationError(f"expected a ChangeLeaders operation, not {type(operation).__name__}")
+        if not isinstance(operation, ChangeLeadersOperation):
+            raise OperationError(f"expected a ChangeLeadersOperation, not {type(operation).__name__}")
         for first in range(0, len(operation.changes), BATCH_SIZE):
             await self._move(operation.changes[first : first + BATCH_SIZE], COMMIT_TIMEOUT, force=False)
         return b""
@@ -174,7 +173,7 @@ class LeadershipTransfer:
             await consensus.wait_applied(consensus.applied + 1)
         await self._streams.wait_replica_ready(change.stream_id, change.partition)
 
-    def _partition(self, change: LeaderChange) -> PartitionModel | None:
+    def _partition(self, change: LeaderChange) -> PartitionRecord | None:
         """Return the current metadata of the partition. None if the stream was deleted."""
         stream = self._controller.state.stream_by_id(change.stream_id)
         return None if stream is None else stream.partitions[change.partition]
@@ -197,7 +196,7 @@ class LeadershipTransfer:
                 if waiting.cancelled_caught:
                     logger.info("some messages of partitions that get a new leader are not committed")
                 if force or not waiting.cancelled_caught:
-                    await self._controller.propose(ChangeLeaders(tuple(changes)))
+                    await self._controller.propose(ChangeLeadersOperation(tuple(changes)))
                     with trio.move_on_after(self._held_messages.timeouts.handover_start):
                         await self._held_messages.taken(keys)
             except MetadataError as error:
@@ -269,7 +268,7 @@ class LeadershipTransfer:
 
     # -- on the controller
 
-    async def change_leaders(self, operation: ChangeLeaders) -> None:
+    async def change_leaders(self, operation: ChangeLeadersOperation) -> None:
         """Ask the current leaders to transfer leaderships. If a leader does not respond, change its
         partitions directly. Raises MetadataError."""
         by_leader: dict[str, list[LeaderChange]] = {}
@@ -278,7 +277,7 @@ class LeadershipTransfer:
             if stream is not None and change.partition < len(stream.partitions):
                 by_leader.setdefault(stream.partitions[change.partition].leader, []).append(change)
         for leader, changes in by_leader.items():
-            batch = ChangeLeaders(tuple(changes))
+            batch = ChangeLeadersOperation(tuple(changes))
             try:
                 if leader == self._controller.broker:
                     await self.answer_move(batch.encode())

@@ -1,9 +1,9 @@
 """The task of a replica: it opens the log, leads or follows, retries after a failure, and closes the log.
 
-`Partition` (`partition.py`) ends a role at the moment at which the metadata changes or the log fails, so
-fencing never waits for this task. Ending a role cancels its nursery. The task then waits for everything that
-ran in that nursery, and begins the role that the metadata assigns at that point. Incoming messages do not
-wake the task.
+`PartitionReplica` (`partition.py`) ends a role at the moment at which the metadata changes or the log fails,
+so fencing never waits for this task. Ending a role cancels its nursery. The task then waits for everything
+that ran in that nursery, and begins the role that the metadata assigns at that point. Incoming messages do
+not wake the task.
 
 Invariants:
 - Only this task opens and closes the log, and only it begins to lead or to follow.
@@ -26,22 +26,22 @@ from math import inf
 
 import trio
 
-from liftbridge.broker.config import Config
-from liftbridge.broker.partition_health import Problem, ProblemCause, log_problem
+from liftbridge.broker.config import ServerConfig
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser, seconds_until_idle
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.follower_role import FollowerRole
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.offline_role import OfflineRole
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.retry_scheduler import ReplicaRetryScheduler
 from liftbridge.broker.partitions.role import ReplicaRole, role_changes
 from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, TaskPacer
-from liftbridge.log import Keyring, delete_log
+from liftbridge.log import MasterKeyring, delete_log
 from liftbridge.log.encryption_keys import MasterKeyError
 
 # How long a leader that closes waits for messages that NATS has already sent to it.
@@ -56,7 +56,7 @@ class ReplicaLifecycle:
 
     def __init__(
         self,
-        config: Config,
+        config: ServerConfig,
         services: ReplicaDependencies,
         cleaner: LogCleaner,
         eraser: LogEraser,
@@ -77,8 +77,8 @@ class ReplicaLifecycle:
         self._pacer = TaskPacer()
         self._opening = trio.Semaphore(PARTITIONS_PER_SLICE)
 
-    async def run(self, partition: Partition) -> None:
-        """Run a replica until `Partition.stop` or cancellation. Nobody else may use its directory."""
+    async def run(self, partition: PartitionReplica) -> None:
+        """Run a replica until `PartitionReplica.stop` or cancellation. Nobody else may use its directory."""
         try:
             async with self._opening:
                 if not partition.closing:
@@ -107,7 +107,7 @@ class ReplicaLifecycle:
                 await self._pacer.wait()
                 await self._close(partition)
 
-    async def _open(self, partition: Partition) -> bool:
+    async def _open(self, partition: PartitionReplica) -> bool:
         """Open the log. If that fails, take the partition offline and return False."""
         try:
             await partition.data.open_log(
@@ -115,8 +115,8 @@ class ReplicaLifecycle:
             )
         except Exception as error:  # no error of one log may affect the other partitions
             offline = partition.offline
-            same_disk = offline is not None and offline.problem.cause is ProblemCause.WRITE_FAILED
-            cause = ProblemCause.WRITE_FAILED if same_disk else ProblemCause.LOG_UNREADABLE
+            same_disk = offline is not None and offline.problem.cause is PartitionProblemCause.WRITE_FAILED
+            cause = PartitionProblemCause.WRITE_FAILED if same_disk else PartitionProblemCause.LOG_UNREADABLE
             partition.take_offline(log_problem(f"the log cannot be opened: {error}", error, cause))
             return False
         partition.checked = True
@@ -125,7 +125,7 @@ class ReplicaLifecycle:
 
     # -- leading and following ---------------------------------------------------------------------------
 
-    async def _lead(self, partition: Partition, role: LeaderRole) -> None:
+    async def _lead(self, partition: PartitionReplica, role: LeaderRole) -> None:
         """Take over as leader, then sleep, waking only to retry after a failed write or to pause
         when idle."""
         try:
@@ -145,7 +145,7 @@ class ReplicaLifecycle:
         finally:
             role.cancel()  # not `end`: a closing leader still stores incoming messages
 
-    async def _take_over(self, partition: Partition, role: LeaderRole) -> None:
+    async def _take_over(self, partition: PartitionReplica, role: LeaderRole) -> None:
         """Subscribe to NATS, and store the messages that earlier leaders have held (`held_messages.py`)."""
         role.commit_stored()
         key, held = key_of(partition), b""
@@ -172,7 +172,7 @@ class ReplicaLifecycle:
             role_changes.info(text, partition, end, ", ".join(partition.stream.partition_subjects(key[1])))
         self._set_ready(partition)
 
-    async def _follow(self, partition: Partition, role: FollowerRole) -> None:
+    async def _follow(self, partition: PartitionReplica, role: FollowerRole) -> None:
         """Start following, and sleep until the role is cancelled."""
         try:
             role.follow()
@@ -182,7 +182,7 @@ class ReplicaLifecycle:
         finally:
             role.end()  # a follower cannot truncate the log without its nursery
 
-    def _set_ready(self, partition: Partition) -> None:
+    def _set_ready(self, partition: PartitionReplica) -> None:
         """Let publishers, subscribers and maintenance use a replica whose role has begun."""
         partition.set_ready()
         self._eraser.add(partition)
@@ -191,7 +191,7 @@ class ReplicaLifecycle:
 
     # -- failures ----------------------------------------------------------------------------------------
 
-    async def _back_off(self, partition: Partition, offline: OfflineRole) -> None:
+    async def _back_off(self, partition: PartitionReplica, offline: OfflineRole) -> None:
         """Reject messages until the next retry is due or the log can be replaced by a copy
         of the leader's."""
         was_replaceable, epoch = self._is_replaceable(partition, offline), self._replicator.broker_epoch
@@ -214,7 +214,7 @@ class ReplicaLifecycle:
                     partition.set_ready()
                     await partition.sleep()
 
-    async def _reopen(self, partition: Partition) -> None:
+    async def _reopen(self, partition: PartitionReplica) -> None:
         """Reopen a failed log, which is the only way to learn what is on disk after a failed fdatasync.
 
         The partition stays offline if this fails.
@@ -222,7 +222,7 @@ class ReplicaLifecycle:
         data, offline = partition.data, partition.offline
         assert offline is not None, f"{partition} is opened again without a failure"
         failure = offline.problem
-        if failure.cause is ProblemCause.KEY_MISSING:
+        if failure.cause is PartitionProblemCause.KEY_MISSING:
             await self._read_keys()
         self._repairer.discard(partition)
         await data.discard_log(partial(self._wait_idle, partition))
@@ -242,7 +242,9 @@ class ReplicaLifecycle:
                     f"its log ends at offset {end} after a disk failure, but messages up to "
                     f"offset {committed} were committed; another replica has to lead"
                 )
-                partition.take_offline(Problem(ProblemCause.LOG_DAMAGED, reason, reads=False))
+                partition.take_offline(
+                    PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, reason, reads=False)
+                )
                 return
             logger.error("%s: the disk has lost messages from offset %d to %d", partition, end, committed)
             data.high_watermark = end - 1
@@ -250,11 +252,11 @@ class ReplicaLifecycle:
         partition.reopened()
         logger.warning("%s works again, at offset %d; the problem was: %s", partition, end, failure.reason)
 
-    def _is_replaceable(self, partition: Partition, offline: OfflineRole) -> bool:
+    def _is_replaceable(self, partition: PartitionReplica, offline: OfflineRole) -> bool:
         """Whether the log is damaged or outdated, and another server has all committed messages."""
         return offline.is_lost and self._replicator.is_replaceable(partition.model)
 
-    async def _delete_log(self, partition: Partition, offline: OfflineRole) -> bool:
+    async def _delete_log(self, partition: PartitionReplica, offline: OfflineRole) -> bool:
         """Delete a replaceable log, so that the replica copies the leader's. Returns False if it is kept."""
         if not self._is_replaceable(partition, offline):
             return False
@@ -270,13 +272,15 @@ class ReplicaLifecycle:
         """Reload the file of old master keys."""
         if self._old_keys_file is not None and self._keyring is not None:
             try:
-                self._keyring = await trio.to_thread.run_sync(Keyring.load, os.environ, self._old_keys_file)
+                self._keyring = await trio.to_thread.run_sync(
+                    MasterKeyring.load, os.environ, self._old_keys_file
+                )
             except MasterKeyError as error:
                 logger.error("the master keys were not reloaded: %s", error)  # noqa: TRY400
 
     # -- closing -----------------------------------------------------------------------------------------
 
-    async def _close(self, partition: Partition) -> None:
+    async def _close(self, partition: PartitionReplica) -> None:
         """Stop receiving, sync and close the log, and send the last acks.
 
         A leader can be deposed during any of these steps.
@@ -296,7 +300,7 @@ class ReplicaLifecycle:
         except Exception as error:
             if partition.leading is not None:
                 reason = f"the log could not be closed: {error}"
-                partition.take_offline(log_problem(reason, error, ProblemCause.WRITE_FAILED))
+                partition.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
             elif partition.offline is None:  # an offline replica has already logged its failure
                 logger.warning("%s: the log could not be closed: %s", partition, error)
         if partition.leading is not None:
@@ -308,7 +312,7 @@ class ReplicaLifecycle:
         partition.set_ready()
         await self._wait_idle(partition)
 
-    async def _wait_idle(self, partition: Partition) -> None:
+    async def _wait_idle(self, partition: PartitionReplica) -> None:
         """Wait until no thread works on the log of a partition."""
         await self._cleaner.wait_idle(partition)
         await self._repairer.wait_idle(partition)

@@ -13,10 +13,10 @@ import shlex
 import time
 from collections.abc import Iterable, Iterator, Mapping
 
-from liftbridge.broker.config import Config
+from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import partition_settings
-from liftbridge.broker.metadata.controller import Controller
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.services import ServerProblem
 from liftbridge.native._wire import delay_refusal
 from liftbridge.proto import api_pb2
@@ -26,11 +26,11 @@ from liftbridge.util.quantities import SECOND
 DELAY_BEYOND_RETENTION = "delay_beyond_retention"
 
 
-class RetentionCache(dict[bytes, int]):
+class RetentionAgeCache(dict[bytes, int]):
     """A cache of each stream's retention age in ns (0 for unlimited), keyed by stream name. The C publish
     pipeline reads it."""
 
-    def __init__(self, config: Config, controller: Controller) -> None:
+    def __init__(self, config: ServerConfig, controller: MetadataController) -> None:
         self._config, self._state = config, controller.state
         controller.subscribe(lambda *_: self.clear(), self.clear)
 
@@ -49,7 +49,7 @@ class RetentionCache(dict[bytes, int]):
             raise invalid(refusals[0])
 
 
-def delay_beyond_retention(partition: Partition, delay: int) -> ServerProblem | None:
+def delay_beyond_retention(partition: PartitionReplica, delay: int) -> ServerProblem | None:
     """Return a health problem if a job with this delay would outlive the partition's retention."""
     retention, name = partition.settings.log.retention_max_age_ns, partition.stream.name
     if not 0 < retention < delay:
@@ -62,7 +62,7 @@ def delay_beyond_retention(partition: Partition, delay: int) -> ServerProblem | 
     )
 
 
-def problems_of_delays(partitions: Iterable[Partition]) -> Iterator[ServerProblem]:
+def problems_of_delays(partitions: Iterable[PartitionReplica]) -> Iterator[ServerProblem]:
     """Yield a health problem for each partition whose delayed jobs will be removed before they are due."""
     now = time.time_ns()
     for partition in partitions:

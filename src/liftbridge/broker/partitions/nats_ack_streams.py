@@ -1,8 +1,9 @@
 """Coordinates streams with the setting `nats-acks` whose subjects overlap.
 
-A publisher accepts the first ack that it receives. If a message names a stream in `Nats-Expected-Stream`, and
-that stream sends acks for the subject, the other streams store the message without an ack. Without that
-header, every stream sends an ack. The command that creates such an overlap therefore returns a warning.
+A publisher accepts the first ack that it receives. If a message names a stream in
+`Nats-Expected-StreamRecord`, and that stream sends acks for the subject, the other streams store the message
+without an ack. Without that header, every stream sends an ack. The command that creates such an overlap
+therefore returns a warning.
 
 Members of one load-balance group do not overlap, because NATS gives each message to only one of them.
 
@@ -11,22 +12,22 @@ Tests: tests/system/server/test_server_nats_neighbour.py.
 
 from __future__ import annotations
 
-from liftbridge.broker.config.keys import Config
+from liftbridge.broker.config.keys import ServerConfig
 from liftbridge.broker.config.partition_settings import has_nats_acks
-from liftbridge.core.metadata.model import Stream
-from liftbridge.core.metadata.recorded_subjects import RecordedSubjects
+from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.core.metadata.recorded_subjects import RecordedSubjectSet
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.core.metadata.validation import shown
 
 
-class NatsAckStreamIndex:
+class AckingStreamIndex:
     """An index of the streams that ack plain NATS messages (the setting `nats-acks`)."""
 
-    def __init__(self, state: ClusterState, config: Config) -> None:
+    def __init__(self, state: ClusterState, config: ServerConfig) -> None:
         self._state = state
         self._config = config
-        self._subjects: dict[str, RecordedSubjects] = {}  # acked subjects, by stream name
+        self._subjects: dict[str, RecordedSubjectSet] = {}  # acked subjects, by stream name
         self._index = -1
 
     def is_answered_by(self, group: str, name: bytes, subject: bytes) -> bool:
@@ -38,10 +39,10 @@ class NatsAckStreamIndex:
         if self._index != self._state.applied_index:
             self._index, self._subjects = self._state.applied_index, {}
         if stream.name not in self._subjects:
-            self._subjects[stream.name] = RecordedSubjects([stream] if self._answers(stream) else [])
+            self._subjects[stream.name] = RecordedSubjectSet([stream] if self._answers(stream) else [])
         return subject.decode() in self._subjects[stream.name]
 
-    def overlap_warnings(self, stream: Stream) -> list[str]:
+    def overlap_warnings(self, stream: StreamRecord) -> list[str]:
         """Return a warning if another stream acks some of the same messages as `stream`."""
         if not self._answers(stream):
             return []
@@ -59,10 +60,10 @@ class NatsAckStreamIndex:
                 ]
         return []
 
-    def _answers(self, stream: Stream) -> bool:
+    def _answers(self, stream: StreamRecord) -> bool:
         return stream.mirror is None and has_nats_acks(self._config, stream)
 
 
-def _overlaps(stream: Stream, index: SubjectIndex) -> bool:
+def _overlaps(stream: StreamRecord, index: SubjectIndex) -> bool:
     subjects = (subject for each in stream.partitions for subject in stream.partition_subjects(each.id))
     return any(next(index.recorders(subject), None) for subject in subjects)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from liftbridge.broker.partition_health import Problem, ProblemCause
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
@@ -23,7 +23,9 @@ class OfflineRole(ReplicaRole):
 
     __slots__ = ("_replica", "_sink", "problem")
 
-    def __init__(self, replica: ReplicaLog, problem: Problem, refusals: NatsSubscriptions | None) -> None:
+    def __init__(
+        self, replica: ReplicaLog, problem: PartitionHealthProblem, refusals: NatsSubscriptions | None
+    ) -> None:
         super().__init__(refusals)
         self._replica = replica
         self._sink = replica.make_sink(self) if refusals is None else refusals.sink
@@ -31,7 +33,7 @@ class OfflineRole(ReplicaRole):
         self.problem = problem
         self.explain(problem)
 
-    def explain(self, problem: Problem) -> None:
+    def explain(self, problem: PartitionHealthProblem) -> None:
         """Replace the problem, keeping its start time if the cause is unchanged."""
         if problem.cause is self.problem.cause:
             problem = replace(problem, since_ns=self.problem.since_ns)
@@ -41,7 +43,7 @@ class OfflineRole(ReplicaRole):
     @property
     def is_lost(self) -> bool:
         """Whether the log may lack messages that it once had."""
-        return self.problem.cause is ProblemCause.LOG_DAMAGED
+        return self.problem.cause is PartitionProblemCause.LOG_DAMAGED
 
     @property
     def refuses(self) -> bool:

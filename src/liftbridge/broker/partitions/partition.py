@@ -33,11 +33,11 @@ from pathlib import Path
 import trio
 
 from liftbridge.broker.config.partition_settings import PartitionSettings
-from liftbridge.broker.datadir.free_space import DiskSpace
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
 from liftbridge.broker.partition_health import (
-    Problem,
-    ProblemCause,
-    ProblemSource,
+    PartitionHealthProblem,
+    PartitionProblemCause,
+    PartitionProblemSource,
     log_problem,
     metadata_problem,
 )
@@ -49,15 +49,14 @@ from liftbridge.broker.partitions.problems import PartitionProblems
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies, ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole, role_changes
 from liftbridge.broker.partitions.state import ENDED, ReplicaEvent, ReplicaState, after
-from liftbridge.broker.replication.fetcher import Fetcher
+from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.core.metadata.comparison import LogEndPosition
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log import LogError
 from liftbridge.native._wire import ReceiveCounters, message_prefix
 
-__all__ = ["LOST", "Partition", "ReplicaState"]
+__all__ = ["LOST", "PartitionReplica", "ReplicaState"]
 
 # The position of a replica that may have lost messages.
 LOST = LogEndPosition(0, 0, 0, lost=True)
@@ -70,7 +69,7 @@ _READY.set()
 logger = logging.getLogger("liftbridge.partition")
 
 
-class Partition:
+class PartitionReplica:
     """This server's replica of one partition.
 
     Arguments:
@@ -113,16 +112,16 @@ class Partition:
 
     def __init__(
         self,
-        stream: Stream,
-        model: PartitionModel,
+        stream: StreamRecord,
+        model: PartitionRecord,
         directory: Path,
         settings: PartitionSettings,
         services: ReplicaDependencies,
         *,
         elected: bool,
         replicates_only: bool,
-        space: DiskSpace | None,
-        changed: Callable[[Partition], None],
+        space: DiskSpaceMonitor | None,
+        changed: Callable[[PartitionReplica], None],
         counts: ReceiveCounters,
     ) -> None:
         self.stream = stream
@@ -197,7 +196,7 @@ class Partition:
         return role if isinstance(role, OfflineRole) else None
 
     @property
-    def _fetcher(self) -> Fetcher | None:
+    def _fetcher(self) -> ReplicaFetcher | None:
         role = self.data.role
         return role.fetcher if isinstance(role, FollowerRole) else None
 
@@ -272,24 +271,28 @@ class Partition:
         return followers is None or followers.machine.established
 
     @property
-    def problem(self) -> Problem | None:
+    def problem(self) -> PartitionHealthProblem | None:
         """The most severe known problem that affects storing or reading messages, or None."""
         if self._state in ENDED:
             return None
         return self._problems.worst(leads=self.elected) if self.offline is None else self.offline.problem
 
     @property
-    def broken(self) -> Problem | None:
+    def broken(self) -> PartitionHealthProblem | None:
         """The failure that the replica's task is retrying to recover from, or None."""
         if self.closing or self._state in ENDED:
             return None
-        return self._problems.get(ProblemSource.WRITES) if self.offline is None else self.offline.problem
+        return (
+            self._problems.get(PartitionProblemSource.WRITES)
+            if self.offline is None
+            else self.offline.problem
+        )
 
     @property
     def subscription_refused(self) -> bool:
         """Whether NATS refuses the subscription to the main subject, so that publishers would
         never get an ack."""
-        return self._problems.get(ProblemSource.SUBSCRIPTION) is not None
+        return self._problems.get(PartitionProblemSource.SUBSCRIPTION) is not None
 
     @property
     def reason(self) -> str:
@@ -326,17 +329,23 @@ class Partition:
 
     def damage_changed(self, text: str) -> None:
         """Set the problem that describes known damage to the log, or clear it if `text` is empty."""
-        problem = Problem(ProblemCause.LOG_DAMAGED, text, stores=True) if text else None
-        self._problems.set(ProblemSource.DAMAGE, problem)
+        problem = (
+            PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, text, stores=True) if text else None
+        )
+        self._problems.set(PartitionProblemSource.DAMAGE, problem)
 
     def differences_changed(self, texts: Sequence[str]) -> None:
         """Set the problem that describes differences between the replicas, or clear it if there are none."""
         more = f"; {len(texts) - 1} more" if len(texts) > 1 else ""
         advice = "compare the replicas with `liftbridge log dump`, and remove the log of the wrong one"
         problem = (
-            Problem(ProblemCause.REPLICAS_DIFFER, texts[0] + more, advice, stores=True) if texts else None
+            PartitionHealthProblem(
+                PartitionProblemCause.REPLICAS_DIFFER, texts[0] + more, advice, stores=True
+            )
+            if texts
+            else None
         )
-        self._problems.set(ProblemSource.DIFFERENCE, problem)
+        self._problems.set(PartitionProblemSource.DIFFERENCE, problem)
 
     def report_damage(self, offset: int, finder: str) -> None:
         """Request the repair of damage at an offset. `finder` names the component that detected it."""
@@ -346,7 +355,7 @@ class Partition:
         """Wait for the repair of a damaged offset, and return whether it succeeded."""
         return await self._services.repairer.repaired(self, offset, finder)
 
-    def take_offline(self, problem: Problem) -> None:
+    def take_offline(self, problem: PartitionHealthProblem) -> None:
         """Mark the log as unusable: give up any leadership, and reject messages until the log is reopened."""
         if self.closing and self._state in ENDED and self.leading is None:
             return  # the replica has ended and no longer needs its log
@@ -367,7 +376,7 @@ class Partition:
 
     def _fail_to_lead(self, error: Exception) -> None:
         self.take_offline(
-            log_problem(f"the leader epoch cannot begin: {error}", error, ProblemCause.WRITE_FAILED)
+            log_problem(f"the leader epoch cannot begin: {error}", error, PartitionProblemCause.WRITE_FAILED)
         )
 
     def withdraw(self, *, lost: bool) -> None:
@@ -461,7 +470,7 @@ class Partition:
 
     # -- changes of the metadata -------------------------------------------------------------------------
 
-    def apply_metadata(self, stream: Stream, model: PartitionModel, elected: bool) -> None:
+    def apply_metadata(self, stream: StreamRecord, model: PartitionRecord, elected: bool) -> None:
         """Apply a change of the metadata. `elected` says whether this replica is the leader.
 
         If the partition was paused, the caller must call `stop` later. A change to read-only affects only
@@ -472,7 +481,7 @@ class Partition:
             self.predecessor = self.model.leader if self._hands_over(self.model.leader, model) else ""
         self._set_metadata(stream, model)
         if affected:
-            self._problems.set(ProblemSource.METADATA, metadata_problem(stream, model))
+            self._problems.set(PartitionProblemSource.METADATA, metadata_problem(stream, model))
             if model.paused and not self.replicates_only and self._state not in ENDED:
                 self.transition(ReplicaEvent.PAUSED)
                 self.ready.set()
@@ -492,7 +501,7 @@ class Partition:
         elif self.offline is not None:
             self._wake_task()
 
-    def _set_metadata(self, stream: Stream, model: PartitionModel) -> None:
+    def _set_metadata(self, stream: StreamRecord, model: PartitionRecord) -> None:
         self.stream = self.data.stream = stream
         before, self.model, self.data.model = self.model, model, model
         if model.erasures != before.erasures:
@@ -500,7 +509,7 @@ class Partition:
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         """Apply changed settings or subjects of the stream, whose metadata was applied already."""
-        self._problems.set(ProblemSource.METADATA, metadata_problem(self.stream, self.model))
+        self._problems.set(PartitionProblemSource.METADATA, metadata_problem(self.stream, self.model))
         self.data.apply_settings(settings)
         if self.leading is not None:
             self.leading.apply_settings()
@@ -516,7 +525,7 @@ class Partition:
             self.leading.stop("the stream was deleted")
         self.transition(ReplicaEvent.DELETED, ReplicaRole(self.data.role.take_refusals()))
 
-    def mark_moved(self, stream: Stream, model: PartitionModel) -> None:
+    def mark_moved(self, stream: StreamRecord, model: PartitionRecord) -> None:
         """Stop the replica, because it was moved to another server. If it leads, it buffers new messages for
         the next leader."""
         self.stop()
@@ -526,7 +535,7 @@ class Partition:
             self._stop_leading(self.leading)
         self.transition(ReplicaEvent.MOVED, ReplicaRole())
 
-    def leads_alone(self, model: PartitionModel) -> bool:
+    def leads_alone(self, model: PartitionRecord) -> bool:
         """Return whether this sole replica keeps leading although the metadata names no leader.
 
         A sole replica has all messages, so this is safe. It lets a server that is shutting down store
@@ -536,7 +545,7 @@ class Partition:
         alone = model.replicas == (own,) and own in model.elr
         return self.elected and alone and not model.leader and not model.paused
 
-    def _is_epoch_of(self, model: PartitionModel) -> bool:
+    def _is_epoch_of(self, model: PartitionRecord) -> bool:
         """Return whether the current leadership is still valid. A sole replica ignores a new leader epoch."""
         if self.leading is not None and self.leading.mirror is not None and self.stream.mirror is None:
             return False  # the mirror was promoted
@@ -575,7 +584,7 @@ class Partition:
         else:
             leading.stop(NOT_LEADER)
 
-    def _hands_over(self, broker: str, model: PartitionModel) -> bool:
+    def _hands_over(self, broker: str, model: PartitionRecord) -> bool:
         """Return whether the previous leader `broker` is alive and can hand over the messages that it holds.
 
         A leader that has dropped out of the ISR was deposed, and may be unresponsive.

@@ -18,20 +18,25 @@ from collections.abc import Callable, Sequence
 
 import trio
 
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import leaderless_problem
 from liftbridge.broker.partitions.auto_pause import is_idle
 from liftbridge.broker.partitions.leader_role import PUBLISH_AGAIN
-from liftbridge.broker.partitions.partition import Partition
-from liftbridge.broker.partitions.readiness import PartitionReadiness
+from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.streams import ReplicaManager
-from liftbridge.core.metadata.model import Stream
-from liftbridge.core.metadata.operations import PauseStream, ResumeStream, SetStreamReadonly
+from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.core.metadata.operations import (
+    PauseStreamOperation,
+    ResumeStreamOperation,
+    SetStreamReadonlyOperation,
+)
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
-# How long PauseStream waits for partitions to release their resources. The release continues after a timeout.
+# How long PauseStreamOperation waits for partitions to release their resources. The release continues after a
+# timeout.
 RELEASE_TIMEOUT = 5.0
 # How long publishers wait until a new leader receives messages.
 LEADER_READY_TIMEOUT = 5.0
@@ -44,15 +49,15 @@ class PartitionLimitError(Exception):
     """Resuming would exceed the maximum number of partitions on this server."""
 
 
-class PauseManager:
+class PartitionPauseManager:
     """The handler that pauses and resumes partitions and makes them read-only. `clock` returns ns
     since the epoch."""
 
     def __init__(
         self,
-        controller: Controller,
+        controller: MetadataController,
         streams: ReplicaManager,
-        readiness: PartitionReadiness,
+        readiness: LeaderReadinessWaiter,
         clock: Callable[[], int],
     ) -> None:
         self._controller = controller
@@ -68,29 +73,29 @@ class PauseManager:
         MetadataError: NOT_FOUND, INTERNAL.
         """
 
-        def operation(state: ClusterState) -> PauseStream:
+        def operation(state: ClusterState) -> PauseStreamOperation:
             stream = state.stream(name)
             chosen = chosen_partitions(stream, partition_ids)
-            return PauseStream(name, stream.stream_id, chosen, resume_all, self._clock())
+            return PauseStreamOperation(name, stream.stream_id, chosen, resume_all, self._clock())
 
         stream = await self._controller.change(operation)
-        assert isinstance(stream, Stream), "a pause always has an effect"
+        assert isinstance(stream, StreamRecord), "a pause always has an effect"
         with trio.move_on_after(RELEASE_TIMEOUT):
             await self._streams.wait_paused(stream, chosen_partitions(stream, partition_ids))
 
-    async def pause_idle(self, partitions: Sequence[Partition]) -> None:
+    async def pause_idle(self, partitions: Sequence[PartitionReplica]) -> None:
         """Pause those partitions of one stream that are still idle. Returns and raises as `pause` does."""
         name, stream_id = partitions[0].stream.name, partitions[0].stream.stream_id
         chosen: list[int] = []
 
-        def operation(state: ClusterState) -> PauseStream | None:
+        def operation(state: ClusterState) -> PauseStreamOperation | None:
             chosen.extend(partition.model.id for partition in partitions if is_idle(partition))
             if not chosen or state.stream_by_id(stream_id) is None:
                 return None
-            return PauseStream(name, stream_id, tuple(sorted(chosen)), False, self._clock())
+            return PauseStreamOperation(name, stream_id, tuple(sorted(chosen)), False, self._clock())
 
         stream = await self._controller.change(operation)
-        if isinstance(stream, Stream):
+        if isinstance(stream, StreamRecord):
             with trio.move_on_after(RELEASE_TIMEOUT):
                 await self._streams.wait_paused(stream, chosen)
 
@@ -100,10 +105,10 @@ class PauseManager:
         Raises MetadataError: NOT_FOUND, INTERNAL.
         """
 
-        def operation(state: ClusterState) -> SetStreamReadonly:
+        def operation(state: ClusterState) -> SetStreamReadonlyOperation:
             stream = state.stream(name)
             chosen = chosen_partitions(stream, partition_ids)
-            return SetStreamReadonly(name, stream.stream_id, chosen, readonly, self._clock())
+            return SetStreamReadonlyOperation(name, stream.stream_id, chosen, readonly, self._clock())
 
         await self._controller.change(operation)
 
@@ -122,7 +127,9 @@ class PauseManager:
         await self._wait_led(name, partition_id)
         partition = self._streams.partition(name, partition_id)
         if partition is not None and partition.subscription_refused:
-            raise MetadataError(MetadataCode.UNKNOWN, f"{partition} stores nothing now: {partition.refusal}")
+            raise MetadataError(
+                MetadataErrorCode.UNKNOWN, f"{partition} stores nothing now: {partition.refusal}"
+            )
 
     async def _wait_led(self, name: str, partition_id: int) -> None:
         """Wait until a leaderless partition has a new leader, because a message sent earlier would be lost.
@@ -138,7 +145,7 @@ class PauseManager:
             model = state.partition(name, partition_id)
             advice = leaderless_problem(state.stream(name), model).advice
             text = f"nobody leads partition {partition_id} of stream {name!r}; {advice}"
-            raise MetadataError(MetadataCode.UNKNOWN, text + PUBLISH_AGAIN)
+            raise MetadataError(MetadataErrorCode.UNKNOWN, text + PUBLISH_AGAIN)
         # Stop blocking publishers now. Otherwise, calls with short deadlines could all time out before the
         # leader responds, and no publish would ever succeed.
         self._streams.found_leader(key)
@@ -171,7 +178,7 @@ class PauseManager:
             await partition.ready.wait()
 
     async def _resume(self, name: str, partition_id: int) -> None:
-        def operation(state: ClusterState) -> ResumeStream | None:
+        def operation(state: ClusterState) -> ResumeStreamOperation | None:
             stream = state.stream(name)
             if not state.partition(name, partition_id).paused and not stream.resume_all:
                 return None
@@ -180,6 +187,6 @@ class PauseManager:
                 chosen = (partition_id,)
             if lack := self._streams.lack_of_room(len(chosen)):
                 raise PartitionLimitError(f"stream {stream.name!r} is not resumed: {lack}")
-            return ResumeStream(name, stream.stream_id, chosen, self._clock())
+            return ResumeStreamOperation(name, stream.stream_id, chosen, self._clock())
 
         await self._controller.change(operation)

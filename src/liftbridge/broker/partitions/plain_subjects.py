@@ -16,17 +16,17 @@ Tests: tests/system/server/test_server_nats_neighbour.py.
 
 from __future__ import annotations
 
-from liftbridge.core.metadata.model import Stream
-from liftbridge.native._wire import PlainRoute
+from liftbridge.core.metadata.model import StreamRecord
+from liftbridge.native._wire import PlainNatsRoute
 
 
-def plain_route(namespace: str, stream: Stream) -> PlainRoute | None:
+def plain_route(namespace: str, stream: StreamRecord) -> PlainNatsRoute | None:
     """Return the route of a stream whose leaders subscribe to private subjects, and None for others."""
     if stream.settings.nats_plain is None or stream.group:
         return None
-    return PlainRoute(f"{namespace}.partition.{stream.stream_id.hex}.".encode(), stream.stream_id.bytes)
+    return PlainNatsRoute(f"{namespace}.partition.{stream.stream_id.hex}.".encode(), stream.stream_id.bytes)
 
 
-def private_prefix(route: PlainRoute, partition_id: int) -> bytes:
+def private_prefix(route: PlainNatsRoute, partition_id: int) -> bytes:
     """Return the prefix of the private subjects of a partition."""
     return b"%s%d." % (route.prefix, partition_id)

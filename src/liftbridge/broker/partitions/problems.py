@@ -1,8 +1,8 @@
 """The problems of one partition, and which of them matters most.
 
-Several components can keep a partition from storing messages or from being read. Each `ProblemSource` has at
-most one problem at a time. A lost NATS connection and a full disk affect all partitions, so
-these problems are looked up and not stored here. The problem of an unusable log belongs to the
+Several components can keep a partition from storing messages or from being read. Each
+`PartitionProblemSource` has at most one problem at a time. A lost NATS connection and a full disk affect all
+partitions, so these problems are looked up and not stored here. The problem of an unusable log belongs to the
 role `OfflineRole` (`offline_role.py`).
 
 Invariant: a problem keeps the time at which it began, even if its description changes.
@@ -13,13 +13,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from dataclasses import replace
 
-from liftbridge.broker.datadir.free_space import DiskSpace
-from liftbridge.broker.partition_health import Problem, ProblemSource
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemSource
 from liftbridge.broker.partitions.ingest import IngestConnection
 
 
 class PartitionProblems:
-    """The current health problems of one partition, at most one per `ProblemSource`.
+    """The current health problems of one partition, at most one per `PartitionProblemSource`.
 
     Arguments:
         space: the free space of the disk. None if it does not matter for the partition.
@@ -32,19 +32,19 @@ class PartitionProblems:
     def __init__(
         self,
         ingest: IngestConnection,
-        space: DiskSpace | None,
-        metadata: Problem | None,
+        space: DiskSpaceMonitor | None,
+        metadata: PartitionHealthProblem | None,
         changed: Callable[[], None],
     ) -> None:
         self._ingest = ingest
         self._space = space
         self.changed = changed
-        self._found = {} if metadata is None else {ProblemSource.METADATA: metadata}
+        self._found = {} if metadata is None else {PartitionProblemSource.METADATA: metadata}
 
-    def get(self, source: ProblemSource) -> Problem | None:
+    def get(self, source: PartitionProblemSource) -> PartitionHealthProblem | None:
         return self._found.get(source)
 
-    def set(self, source: ProblemSource, problem: Problem | None) -> None:
+    def set(self, source: PartitionProblemSource, problem: PartitionHealthProblem | None) -> None:
         """Set or clear the problem of a source."""
         before = self._found.get(source)
         if problem is None:
@@ -60,30 +60,30 @@ class PartitionProblems:
         self.changed()
 
     @property
-    def _flaw(self) -> Problem | None:
+    def _flaw(self) -> PartitionHealthProblem | None:
         """The most severe of the problems that affect only some messages."""
         found = self._found
         return (
-            found.get(ProblemSource.MORE_SUBJECTS)
-            or found.get(ProblemSource.DAMAGE)
-            or found.get(ProblemSource.DIFFERENCE)
-            or found.get(ProblemSource.IDS)
+            found.get(PartitionProblemSource.MORE_SUBJECTS)
+            or found.get(PartitionProblemSource.DAMAGE)
+            or found.get(PartitionProblemSource.DIFFERENCE)
+            or found.get(PartitionProblemSource.IDS)
         )
 
-    def worst(self, *, leads: bool) -> Problem | None:
+    def worst(self, *, leads: bool) -> PartitionHealthProblem | None:
         """Return the most severe problem. A lost NATS connection and low disk space count only
         for a leader."""
         own = self._found
         if not leads:
-            return own.get(ProblemSource.METADATA) or self._flaw
+            return own.get(PartitionProblemSource.METADATA) or self._flaw
         space = None if self._space is None else self._space.problem
         return (
-            own.get(ProblemSource.SUBSCRIPTION)
+            own.get(PartitionProblemSource.SUBSCRIPTION)
             or self._ingest.problem
-            or own.get(ProblemSource.WRITES)
+            or own.get(PartitionProblemSource.WRITES)
             or space
-            or own.get(ProblemSource.METADATA)
-            or own.get(ProblemSource.MIRROR)
+            or own.get(PartitionProblemSource.METADATA)
+            or own.get(PartitionProblemSource.MIRROR)
             or self._flaw
-            or own.get(ProblemSource.MIRROR_STATE)
+            or own.get(PartitionProblemSource.MIRROR_STATE)
         )

@@ -19,8 +19,8 @@ from typing import Any, TypeVar
 
 import trio
 
-from liftbridge.broker.partitions.direct_paths import DirectPathRegistry
-from liftbridge.broker.partitions.nats_copies import NatsCopyQueue
+from liftbridge.broker.partitions.direct_paths import DirectPublishRegistry
+from liftbridge.broker.partitions.nats_copies import NatsRepublishQueue
 from liftbridge.core.metadata.validation import shown
 from liftbridge.native._wire import AckRouter, PublishCall, RouteTable, encode_publish_envelope
 from liftbridge.net.nats.connection import NatsConnection
@@ -72,9 +72,9 @@ class NatsPublisher:
         self.connection = connection
         connection.on_lost, connection.on_refused = self._on_lost, self._on_refused
         self._refused: set[str] = set()  # subjects that NATS has refused in this read cycle
-        self.copies = NatsCopyQueue(connection, read_cycle)
+        self.copies = NatsRepublishQueue(connection, read_cycle)
         self.routes = RouteTable(self.copies)
-        self.paths = DirectPathRegistry(self.routes, self.copies)
+        self.paths = DirectPublishRegistry(self.routes, self.copies)
         self._sending: set[trio.Event] = set()  # publishes that wait for space in the write buffer
         prefix = f"{namespace}.ack.{secrets.token_hex(11)}"
         self._inboxes = f"{prefix}.*.*"

@@ -15,11 +15,11 @@ from collections.abc import Callable, Iterable
 
 import trio
 
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.replication.replica import AskBroker
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
 from liftbridge.proto import internal_pb2
 
@@ -30,7 +30,7 @@ PROPAGATION_TIMEOUT = 1.0
 logger = logging.getLogger("liftbridge.cluster")
 
 
-class PartitionReadiness:
+class LeaderReadinessWaiter:
     """A helper that waits until local and remote partition leaders are ready to receive messages.
 
     Arguments:
@@ -39,7 +39,11 @@ class PartitionReadiness:
     """
 
     def __init__(
-        self, controller: Controller, streams: ReplicaManager, ask: AskBroker, linked: Callable[[str], bool]
+        self,
+        controller: MetadataController,
+        streams: ReplicaManager,
+        ask: AskBroker,
+        linked: Callable[[str], bool],
     ) -> None:
         self._controller = controller
         self._streams = streams
@@ -58,7 +62,7 @@ class PartitionReadiness:
                 await consensus.wait_applied(consensus.applied + 1)
         return bool(state.partition(name, partition_id).leader)
 
-    async def wait(self, stream: Stream, partition_ids: Iterable[int] | None = None) -> list[str]:
+    async def wait(self, stream: StreamRecord, partition_ids: Iterable[int] | None = None) -> list[str]:
         """Wait until the given partitions (by default, all) are ready to receive messages or have failed.
 
         This also waits briefly until the other servers know the stream, so that the client can use any of
@@ -83,14 +87,14 @@ class PartitionReadiness:
                 await self._streams.wait_replica_ready(stream.stream_id, partition_id)
         return [*warnings, *self._streams.zero_subject_warnings([stream])]
 
-    async def _wait_known(self, stream: Stream) -> None:
+    async def _wait_known(self, stream: StreamRecord) -> None:
         with trio.move_on_after(PROPAGATION_TIMEOUT):
             async with trio.open_nursery() as nursery:
                 for broker in self._controller.state.brokers.values():
                     if broker.alive and self._linked(broker.id):
                         nursery.start_soon(self._wait_elsewhere, broker.id, stream, [])
 
-    async def _wait_elsewhere(self, broker: str, stream: Stream, partition_ids: list[int]) -> list[str]:
+    async def _wait_elsewhere(self, broker: str, stream: StreamRecord, partition_ids: list[int]) -> list[str]:
         request = internal_pb2.AwaitPartitions(
             stream_id=stream.stream_id.bytes,
             partitions=partition_ids,

@@ -23,24 +23,23 @@ from typing import NamedTuple
 import trio
 
 from liftbridge.broker.config.partition_settings import PartitionSettings
-from liftbridge.broker.datadir.free_space import DiskSpace
-from liftbridge.broker.partition_health import Problem, ProblemCause, log_problem
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
 from liftbridge.broker.partitions.commit_waiters import CommitWaiters
-from liftbridge.broker.partitions.direct_paths import DirectPathRegistry
+from liftbridge.broker.partitions.direct_paths import DirectPublishRegistry
 from liftbridge.broker.partitions.ingest import IngestConnection
-from liftbridge.broker.partitions.nats_ack_streams import NatsAckStreamIndex
+from liftbridge.broker.partitions.nats_ack_streams import AckingStreamIndex
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.plain_subjects import plain_route, private_prefix
 from liftbridge.broker.partitions.problems import PartitionProblems
 from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
-from liftbridge.broker.replication.held_messages import HandoverBuffer
-from liftbridge.broker.replication.repairer import Repairer
-from liftbridge.broker.replication.replicator import Replicator
+from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
+from liftbridge.broker.replication.repairer import DamagedLogRepairer
+from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.core.metadata.comparison import LogEndPosition
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import Stream
-from liftbridge.log import BatchBuilder, Flusher, Keyring, Log, LogClosedError, LogError
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.log import BatchBuilder, GroupCommitFlusher, Log, LogClosedError, LogError, MasterKeyring
 from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaProgress, copy_mark
 from liftbridge.net.nats.connection import NatsConnection
 
@@ -63,14 +62,14 @@ class ReplicaDependencies(NamedTuple):
     ingest: IngestConnection
     acks: NatsConnection
     router: AckRouter
-    paths: DirectPathRegistry
-    flusher: Flusher
+    paths: DirectPublishRegistry
+    flusher: GroupCommitFlusher
     spawn: Callable[[Callable[[], Awaitable[None]]], None]
-    replicator: Replicator
-    repairer: Repairer
-    held_messages: HandoverBuffer
+    replicator: PartitionReplicator
+    repairer: DamagedLogRepairer
+    held_messages: LeaderHandoverBuffer
     writable_subjects: WritableSubjects
-    answering: NatsAckStreamIndex
+    answering: AckingStreamIndex
     clock: Callable[[], int] = time.time_ns
 
 
@@ -85,8 +84,8 @@ class ReplicaLog(ReplicaProgress):
     Attributes:
         stream, model, settings: the current metadata. The partition replaces them.
         space: no messages are stored while it reports low disk space. None for no such limit.
-        repaired: waits until a damaged offset is repaired, as `Partition.repaired` does.
-        role: the current role, which only `Partition` replaces.
+        repaired: waits until a damaged offset is repaired, as `PartitionRecord.repaired` does.
+        role: the current role, which only `PartitionRecord` replaces.
         active_at: the monotonic time of the last message or of the start of the leadership, in seconds.
         received: when messages were stored here as the leader.
         sent: the traffic delivered to subscribers of this replica.
@@ -117,23 +116,23 @@ class ReplicaLog(ReplicaProgress):
         "take_offline",
     )
 
-    stream: Stream
-    model: PartitionModel
+    stream: StreamRecord
+    model: PartitionRecord
     settings: PartitionSettings
     role: ReplicaRole
     waiters: CommitWaiters
 
     def __init__(
         self,
-        take_offline: Callable[[Problem], None],
+        take_offline: Callable[[PartitionHealthProblem], None],
         problems: PartitionProblems,
-        stream: Stream,
-        model: PartitionModel,
+        stream: StreamRecord,
+        model: PartitionRecord,
         directory: Path,
         settings: PartitionSettings,
         services: ReplicaDependencies,
         *,
-        space: DiskSpace | None,
+        space: DiskSpaceMonitor | None,
         counts: ReceiveCounters,
         waiters: CommitWaiters,
         repaired: Callable[[int, str], Awaitable[bool]],
@@ -225,7 +224,7 @@ class ReplicaLog(ReplicaProgress):
         damaged = sum(damage.next_offset - damage.first_offset for damage in log.damage)
         return LogEndPosition(log.last_epoch, log.next_offset, log.synced_offset, lost=False, damaged=damaged)
 
-    async def open_log(self, keyring: Keyring | None, *, power_lost: bool) -> None:
+    async def open_log(self, keyring: MasterKeyring | None, *, power_lost: bool) -> None:
         """Open the log, in a thread. Raises the errors of `Log.open`."""
         self._log = await trio.to_thread.run_sync(
             partial(
@@ -304,7 +303,7 @@ class ReplicaLog(ReplicaProgress):
         for times in (self.sync_times, self.commit_times):
             times.continue_at(self.log.next_offset)
 
-    def fail(self, reason: str, cause: ProblemCause = ProblemCause.WRITE_FAILED) -> None:
+    def fail(self, reason: str, cause: PartitionProblemCause = PartitionProblemCause.WRITE_FAILED) -> None:
         """Take the partition offline until its log is open again."""
         failed = None if self._log is None else self._log.failed
         self.take_offline(log_problem(reason, failed or LogError(reason), cause))
@@ -400,7 +399,7 @@ class ReplicaLog(ReplicaProgress):
     def _on_sync_failed(self, error: Exception) -> None:
         """Take the partition offline after a failed fsync. The log is unusable until it is reopened."""
         reason = f"fsync failed, nothing written since can be trusted: {error}"
-        self.take_offline(log_problem(reason, error, ProblemCause.WRITE_FAILED))
+        self.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
 
     async def _flushed(self, log: Log) -> None:
         """Wait until the flusher has completed all requests for a log, after which it makes no

@@ -17,14 +17,14 @@ from math import inf
 
 import trio
 
-from liftbridge.broker.partition_health import ProblemCause
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partition_health import PartitionProblemCause
+from liftbridge.broker.partitions.partition import PartitionReplica
 
 FIRST_DELAY = 0.25
 MAX_DELAY = 5.0
 # The maximum delay for failures that only an operator can fix.
 MAX_OPERATOR_DELAY = 30.0
-NEEDS_OPERATOR = (ProblemCause.KEY_MISSING, ProblemCause.LOG_DAMAGED)
+NEEDS_OPERATOR = (PartitionProblemCause.KEY_MISSING, PartitionProblemCause.LOG_DAMAGED)
 # The maximum delay grows by this many seconds for each failed replica, which limits the retries per second.
 DELAY_PER_REPLICA = 0.01
 # After this long without a retry, a replica's backoff is reset.
@@ -39,13 +39,13 @@ class ReplicaRetryScheduler:
     """
 
     def __init__(self) -> None:
-        self._last_retry: dict[Partition, tuple[float, float]] = {}  # (delay, time of the retry)
-        self._waiting: dict[trio.CancelScope, ProblemCause] = {}
+        self._last_retry: dict[PartitionReplica, tuple[float, float]] = {}  # (delay, time of the retry)
+        self._waiting: dict[trio.CancelScope, PartitionProblemCause] = {}
         self._limit = trio.Semaphore(MAX_CONCURRENT_RETRIES)
-        self._retried_others_at: dict[ProblemCause, float] = {}
+        self._retried_others_at: dict[PartitionProblemCause, float] = {}
 
     @contextmanager
-    def delay(self, partition: Partition, cause: ProblemCause) -> Iterator[None]:
+    def delay(self, partition: PartitionReplica, cause: PartitionProblemCause) -> Iterator[None]:
         """Cancel the block when the next retry of a replica is due."""
         failed = len(self._waiting) + self._limit.statistics().tasks_waiting
         longest = (MAX_OPERATOR_DELAY if cause in NEEDS_OPERATOR else MAX_DELAY) + DELAY_PER_REPLICA * failed
@@ -60,7 +60,7 @@ class ReplicaRetryScheduler:
                 del self._waiting[scope]
                 self._last_retry[partition] = delay, trio.current_time()
 
-    async def retry(self, partition: Partition, attempt: Callable[[], Awaitable[None]]) -> None:
+    async def retry(self, partition: PartitionReplica, attempt: Callable[[], Awaitable[None]]) -> None:
         """Wait for a free retry slot and call `attempt`, unless the replica has recovered or is
         closing by then."""
         async with self._limit:
@@ -72,11 +72,11 @@ class ReplicaRetryScheduler:
         if partition.broken is None and not partition.closing:
             self._retry_others(problem.cause)
 
-    def discard(self, partition: Partition) -> None:
+    def discard(self, partition: PartitionReplica) -> None:
         """Forget a replica that is closed."""
         self._last_retry.pop(partition, None)
 
-    def _retry_others(self, cause: ProblemCause) -> None:
+    def _retry_others(self, cause: PartitionProblemCause) -> None:
         """Retry all other replicas with the same cause of failure now, since it has probably
         cleared for them too."""
         now = trio.current_time()

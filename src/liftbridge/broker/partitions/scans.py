@@ -25,11 +25,11 @@ import trio
 from liftbridge._log import RecordFilter
 from liftbridge.broker.partitions.frame_cache import Read
 from liftbridge.log import LogOptions
-from liftbridge.log.search import FilteredSearch
+from liftbridge.log.search import FilteredLogReader
 from liftbridge.native._wire import TrafficMeter
 from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, Filter
+from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
 
 REPORT_SECONDS = 1.0
@@ -63,7 +63,7 @@ def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: 
     if request.newestOnly and not request.reverse:
         raise rpc_error(StatusCode.INVALID_ARGUMENT, "newestOnly searches from the end; set reverse, too")
     try:
-        wanted = Filter.of_request(request)
+        wanted = SubscriptionFilter.of_request(request)
     except ValueError as error:
         raise rpc_error(StatusCode.INVALID_ARGUMENT, str(error)) from error
     partition = request.partition if partitions > 1 else None
@@ -90,10 +90,15 @@ class FilteredScan:
     """The response metadata that confirms to the client that the filter is applied."""
 
     def __init__(
-        self, wanted: Filter, partition: int | None = None, *, reports: bool, newest_only: bool = False
+        self,
+        wanted: SubscriptionFilter,
+        partition: int | None = None,
+        *,
+        reports: bool,
+        newest_only: bool = False,
     ) -> None:
         self.only = RecordFilter(*wanted.encoded(partition))
-        self.search = FilteredSearch(self.only, skips=bool(wanted.subjects or wanted.keys))
+        self.search = FilteredLogReader(self.only, skips=bool(wanted.subjects or wanted.keys))
         self.slow = self.only.comparisons > _MAX_LOOP_COMPARISONS
         self.newest_only = newest_only
         self._reports = reports

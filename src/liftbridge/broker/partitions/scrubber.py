@@ -20,10 +20,10 @@ from weakref import WeakKeyDictionary
 
 import trio
 
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
-from liftbridge.broker.replication.range_comparison import RangeComparison, ReplicaDifference
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.replication.range_comparison import ReplicaDifference, ReplicaRangeComparator
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.log import CleaningStoppedError, CorruptBatchError, LogError, Throttle
+from liftbridge.log import CleaningStoppedError, CorruptBatchError, DiskBandwidthThrottle, LogError
 from liftbridge.log.segments import SealedSegment
 
 # How many times per scrub interval to check for segments that are due, but at most once per second.
@@ -58,9 +58,9 @@ class LogScrubber:
 
     def __init__(
         self,
-        partitions: Iterable[Partition],
-        comparison: RangeComparison,
-        throttle: Throttle,
+        partitions: Iterable[PartitionReplica],
+        comparison: ReplicaRangeComparator,
+        throttle: DiskBandwidthThrottle,
         *,
         interval: float,
         clock: Callable[[], float] = time.time,
@@ -74,8 +74,8 @@ class LogScrubber:
         self._clock = clock
         # The check times are also kept in memory, for segments that have no index file to store them in.
         self._checked: WeakKeyDictionary[SealedSegment, float] = WeakKeyDictionary()
-        self._progress: dict[Partition, ScrubProgress] = {}
-        self._differences: dict[Partition, dict[int, list[ReplicaDifference]]] = {}
+        self._progress: dict[PartitionReplica, ScrubProgress] = {}
+        self._differences: dict[PartitionReplica, dict[int, list[ReplicaDifference]]] = {}
 
     @property
     def progress(self) -> ScrubProgress:
@@ -113,7 +113,7 @@ class LogScrubber:
             for partition in [each for each in kept if each not in present]:
                 del kept[partition]
 
-    async def _check(self, partition: Partition) -> None:
+    async def _check(self, partition: PartitionReplica) -> None:
         """Check the segments of a partition that are due."""
         sealed = partition.data.log.segments.sealed
         since = self._clock() - self._interval
@@ -136,7 +136,7 @@ class LogScrubber:
                 logger.warning("%s: %s could not be checked: %s", partition, segment.path, error)
             progress.checked += segment.size
 
-    async def _check_one(self, partition: Partition, segment: SealedSegment) -> None:
+    async def _check_one(self, partition: PartitionReplica, segment: SealedSegment) -> None:
         self._checked[segment] = self._clock()
         check = partial(partition.data.log.reader.check, segment, self._clock(), self._spend)
         damage = await trio.to_thread.run_sync(check)
@@ -146,7 +146,7 @@ class LogScrubber:
         elif partition.state is ReplicaState.LEADING and len(partition.model.isr) > 1:
             await self._compare(partition, segment)
 
-    async def _compare(self, partition: Partition, segment: SealedSegment) -> None:
+    async def _compare(self, partition: PartitionReplica, segment: SealedSegment) -> None:
         """Compare a segment with those of the other replicas."""
         try:
             found = await self._comparison.compare(partition, segment.base_offset, segment.next_offset)

@@ -17,25 +17,25 @@ from operator import attrgetter
 import trio
 
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.cluster.sessions import LocalPartitions
+from liftbridge.broker.cluster.sessions import LocalPartitionCallbacks
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
-from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.leadership_transfer import HOLD, MOVE, RESUME, LeadershipTransfer
-from liftbridge.broker.partitions.long_delays import RetentionCache
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
-from liftbridge.broker.partitions.pausing import PauseManager
+from liftbridge.broker.partitions.long_delays import RetentionAgeCache
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.publisher import NatsPublisher
-from liftbridge.broker.partitions.readiness import READY, PartitionReadiness
+from liftbridge.broker.partitions.readiness import READY, LeaderReadinessWaiter
 from liftbridge.broker.partitions.scrubber import LogScrubber
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.replication.service import ReplicationService
-from liftbridge.broker.services import ServerProblem, Service, ServiceRegistry
+from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.log import Throttle
+from liftbridge.log import DiskBandwidthThrottle
 from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.util.prometheus import Kind, MetricFamilies
 
@@ -47,7 +47,7 @@ CATCH_UP_POLL_INTERVAL = 2.0
 logger = logging.getLogger("liftbridge.streams")
 
 
-class PartitionService(Service):
+class PartitionService(BaseServerService):
     """The service that runs the partition replicas of this server and their background maintenance.
 
     Attributes:
@@ -65,7 +65,7 @@ class PartitionService(Service):
         self._remember_boot = storage.remember_boot
         self._acks = connections.acks
         self._autopause = IdlePartitionPauser()
-        cleaner_rate = Throttle(config.streams.cleaner_max_rate)
+        cleaner_rate = DiskBandwidthThrottle(config.streams.cleaner_max_rate)
         self.eraser = LogEraser(cleaner_rate)
         self._cleaner = LogCleaner(
             workers=config.streams.cleaner_workers,
@@ -76,7 +76,7 @@ class PartitionService(Service):
         self.publisher = NatsPublisher(
             connections.publishes, config.clustering.namespace, services.read_cycle
         )
-        self.retentions = self.publisher.routes.retentions = RetentionCache(config, controller)
+        self.retentions = self.publisher.routes.retentions = RetentionAgeCache(config, controller)
         self.streams = ReplicaManager(
             config,
             services.data.path,
@@ -94,15 +94,17 @@ class PartitionService(Service):
         controller.subscribe(self.streams.on_operation, self.streams.on_restored)
         controller.subscribe(replication.replicator.on_operation)
         self._progress = CatchUpProgress(self.streams, cluster.refill)
-        self._scrub_rate = Throttle(config.streams.scrub_rate)
+        self._scrub_rate = DiskBandwidthThrottle(config.streams.scrub_rate)
         self.scrubber = LogScrubber(
             self.streams,
             replication.use(self.streams.replica, self._scrub_rate.take),
             self._scrub_rate,
             interval=config.streams.scrub_interval / 1e9,
         )
-        self.readiness = PartitionReadiness(controller, self.streams, cluster.ask_broker, cluster.is_linked)
-        self.pausing = PauseManager(controller, self.streams, self.readiness, time.time_ns)
+        self.readiness = LeaderReadinessWaiter(
+            controller, self.streams, cluster.ask_broker, cluster.is_linked
+        )
+        self.pausing = PartitionPauseManager(controller, self.streams, self.readiness, time.time_ns)
         self.transfer = LeadershipTransfer(
             controller,
             self.streams,
@@ -112,7 +114,7 @@ class PartitionService(Service):
             cluster.ask_broker,
             cluster.is_linked,
         )
-        self.local = LocalPartitions(
+        self.local = LocalPartitionCallbacks(
             self.streams.positions,
             self.transfer.change_leaders,
             stalled=lambda: replication.stalled_leaders.stalled,
@@ -170,7 +172,7 @@ class PartitionService(Service):
         text = "Partitions of this server with a problem, by its cause."
         problems = metrics.gauge("partitions_with_problem", text)
         causes = Counter(problem.cause for each in partitions if (problem := each.problem) is not None)
-        for cause in ProblemCause:
+        for cause in PartitionProblemCause:
             problems.add(causes[cause], cause=cause.value)
         text = "Time from the receipt of messages until their last ack, seconds."
         acks = metrics.add("histogram", "ack_seconds", text)
@@ -196,7 +198,7 @@ class PartitionService(Service):
         text = "NATS copies of direct messages that came back to their leader and were dropped."
         metrics.counter("copies_returned_total", text, self.streams.counts.copies_dropped)
 
-    def _add_messages(self, metrics: MetricFamilies, partitions: Sequence[Partition]) -> None:
+    def _add_messages(self, metrics: MetricFamilies, partitions: Sequence[PartitionReplica]) -> None:
         """Add the totals, and the per-partition metrics unless there are too many partitions."""
         counts = self.streams.counts
         text = "Messages stored without their NATS headers, as those cannot be recorded."
@@ -232,7 +234,8 @@ class PartitionService(Service):
         metrics.gauge("scrub_differing_offsets", text, scrubber.differing_offsets)
 
 
-# The per-partition metrics: name, type, help text, and the attribute of `Partition` that has the value.
+# The per-partition metrics: name, type, help text, and the attribute of `PartitionReplica` that has the
+# value.
 _PARTITION_METRICS: tuple[tuple[str, Kind, str, str], ...] = (
     ("messages_received_total", "counter", "Messages received.", "counts.messages_received"),
     ("bytes_received_total", "counter", "Bytes of messages received.", "counts.bytes_received"),
@@ -259,7 +262,7 @@ class CatchUpProgress:
         reason: why all replicas on this server have to be rebuilt, or "" if they do not or are back in sync.
     """
 
-    def __init__(self, partitions: Iterable[Partition], reason: str) -> None:
+    def __init__(self, partitions: Iterable[PartitionReplica], reason: str) -> None:
         self.replicas = self.messages = self.missing = 0
         self.reason = reason
         self._partitions = partitions

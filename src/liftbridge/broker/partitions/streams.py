@@ -8,7 +8,8 @@ reported otherwise (`replica_files.py`).
 No replica leads until this server process has registered in the metadata, because a leadership from before
 the restart does not prove that the disk still has the data.
 
-A pause ends a `Partition` object, and a resume creates a new one. Pauses and resumes can therefore be applied
+A pause ends a `PartitionReplica` object, and a resume creates a new one. Pauses and resumes can therefore be
+applied
 faster than logs open and close: the new object waits until the old one has closed the log. While a partition
 is paused, its log is still kept open if it has several replicas, has erasures, or is being read by a backup
 or a mirror (`_adjust_paused`).
@@ -17,7 +18,8 @@ A stream with thousands of partitions is created a few partitions at a time (`ti
 waits until all of them exist.
 
 Invariants:
-- The tasks that use or delete the directory of a replica run one after another (`_LocalStream.reserve`).
+- The tasks that use or delete the directory of a replica run one after another
+  (`_LocalStreamReplicas.reserve`).
 - A replica's directory is named after the stream's UUID, so a new stream never gets the files of an old one
   with the same name.
 - Metadata changes reach a leader replica synchronously, so a deposed leader is fenced without delay.
@@ -41,31 +43,30 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.broker.config import Config
+from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import PartitionSettings, partition_settings
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.datadir.replica_files import ReplicaFiles, held_elsewhere
+from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager, held_elsewhere
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.ingest import IngestConnection
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
-from liftbridge.broker.partitions.nats_ack_streams import NatsAckStreamIndex
-from liftbridge.broker.partitions.partition import LOST, Partition, ReplicaState
+from liftbridge.broker.partitions.nats_ack_streams import AckingStreamIndex
+from liftbridge.broker.partitions.partition import LOST, PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.plain_subjects import plain_route
 from liftbridge.broker.partitions.publisher import NatsPublisher
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
-from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBroker
+from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.features import replicates_paused
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import PartitionKey, Stream
-from liftbridge.core.metadata.operations import DeleteStream, Operation
-from liftbridge.core.metadata.replicas import Changed
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
+from liftbridge.core.metadata.operations import DeleteStreamOperation, Operation
+from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.log.open_files import open_files
@@ -90,7 +91,7 @@ HAS_MOVED = "%s/%d has moved to other servers"
 
 
 @dataclass
-class _LocalStream:
+class _LocalStreamReplicas:
     """The partitions of one stream that have replicas here, by id.
 
     Attributes:
@@ -104,16 +105,16 @@ class _LocalStream:
     """
 
     name: bytes
-    partitions: dict[int, Partition] = field(default_factory=dict)
+    partitions: dict[int, PartitionReplica] = field(default_factory=dict)
     in_use: dict[int, tuple[trio.Event, ...]] = field(default_factory=dict)
-    running: dict[int, Partition] = field(default_factory=dict)
+    running: dict[int, PartitionReplica] = field(default_factory=dict)
     created: int = 0
     complete: trio.Event = field(default_factory=trio.Event)
     deleted: bool = False
     resume_all: bool = False
     subjects: tuple[str, ...] = ()
 
-    def has(self, partition: Partition) -> bool:
+    def has(self, partition: PartitionReplica) -> bool:
         """Whether a partition is neither deleted nor replaced by a new object."""
         return not self.deleted and self.partitions.get(partition.model.id) is partition
 
@@ -151,7 +152,7 @@ async def _wait_shielded(event: trio.Event | None) -> None:
 
 
 @dataclass
-class _PublisherBlock:
+class _PublishBarrier:
     """A block on publishing to one partition, which lasts until `over` is set or the deadline
     `until` passes."""
 
@@ -171,7 +172,7 @@ class ReplicaManager:
 
     def __init__(
         self,
-        config: Config,
+        config: ServerConfig,
         data_dir: Path,
         state: ClusterState,
         *,
@@ -186,8 +187,8 @@ class ReplicaManager:
         autopause: IdlePartitionPauser,
     ) -> None:
         self._config = config
-        self._unproven: Partition | None = None  # cached result of the last search in `proven`
-        self._files = ReplicaFiles(data_dir / "streams", broker)
+        self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
+        self._files = ReplicaDirectoryManager(data_dir / "streams", broker)
         self._state = state
         self._broker = broker
         self._registered = registered
@@ -196,7 +197,7 @@ class ReplicaManager:
         self._cleaner = cleaner
         self._eraser = eraser
         self._space = storage.space
-        self.answering = NatsAckStreamIndex(state, config)
+        self.answering = AckingStreamIndex(state, config)
         self._services = ReplicaDependencies(
             ingest,
             connections.acks,
@@ -216,8 +217,8 @@ class ReplicaManager:
         self._lifecycle = ReplicaLifecycle(
             config, self._services, cleaner, eraser, autopause, power_lost=storage.power_lost
         )
-        self._local: dict[uuid.UUID, _LocalStream] = {}
-        self._blocked: dict[PartitionKey, _PublisherBlock] = {}
+        self._local: dict[uuid.UUID, _LocalStreamReplicas] = {}
+        self._blocked: dict[PartitionKey, _PublishBarrier] = {}
         # Partitions that have lost their leader, with the deadline for publishers to wait for a new one. An
         # entry is removed when a publisher finds that there is a leader again.
         self._leaderless: dict[PartitionKey, float] = {}
@@ -229,12 +230,12 @@ class ReplicaManager:
         self.routes = publisher.routes
         self.counts = ReceiveCounters()
 
-    def partition(self, stream: str, partition_id: int) -> Partition | None:
+    def partition(self, stream: str, partition_id: int) -> PartitionReplica | None:
         """Return the local replica of a partition, or None."""
         model = self._state.streams.get(stream)
         return None if model is None else self.replica((model.stream_id, partition_id))
 
-    def replica(self, key: PartitionKey) -> Partition | None:
+    def replica(self, key: PartitionKey) -> PartitionReplica | None:
         """Return the local replica of a partition, given the UUID of its stream, or None."""
         local = self._local.get(key[0])
         return None if local is None else local.partitions.get(key[1])
@@ -250,7 +251,7 @@ class ReplicaManager:
             "raise streams.max.partitions"
         )
 
-    def zero_subject_warnings(self, streams: Iterable[Stream]) -> Iterator[str]:
+    def zero_subject_warnings(self, streams: Iterable[StreamRecord]) -> Iterator[str]:
         """Yield a warning for each `<subject>.0` that NATS refuses to deliver to a partition leader here.
 
         NATS permissions that were written for an earlier release do not include this subject. The refusal is
@@ -268,7 +269,7 @@ class ReplicaManager:
                         "--no-nats-zero-suffix`"
                     )
 
-    def __iter__(self) -> Iterator[Partition]:
+    def __iter__(self) -> Iterator[PartitionReplica]:
         for local in self._local.values():
             yield from local.partitions.values()
 
@@ -304,7 +305,7 @@ class ReplicaManager:
         for local in list(self._local.values()):
             await local.wait_released()
 
-    async def wait_ready(self, stream: Stream) -> None:
+    async def wait_ready(self, stream: StreamRecord) -> None:
         """Wait until each local replica of a stream has started its role, has failed, or is paused."""
         for partition_id in range(len(stream.partitions)):
             await self.wait_replica_ready(stream.stream_id, partition_id)
@@ -337,13 +338,13 @@ class ReplicaManager:
 
     @property
     def proven(self) -> bool:
-        """Whether every local replica is safe to elect; see `Partition.proven`."""
+        """Whether every local replica is safe to elect; see `PartitionReplica.proven`."""
         # This is polled often and there may be many partitions, so check the last unproven one first.
         if self._unproven is None or self._unproven.proven:
             self._unproven = next((partition for partition in self if not partition.proven), None)
         return self._unproven is None
 
-    async def wait_paused(self, stream: Stream, partition_ids: Sequence[int]) -> None:
+    async def wait_paused(self, stream: StreamRecord, partition_ids: Sequence[int]) -> None:
         """Wait until paused partitions have released their resources."""
         chosen = [self.replica((stream.stream_id, partition_id)) for partition_id in partition_ids]
         for each in chosen:
@@ -355,15 +356,15 @@ class ReplicaManager:
     def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
         """Handle an operation that the controller has applied."""
         self._paths.enable(self._state)
-        if isinstance(operation, DeleteStream):
-            assert isinstance(outcome, Stream), outcome
+        if isinstance(operation, DeleteStreamOperation):
+            assert isinstance(outcome, StreamRecord), outcome
             if outcome.stream_id in self._local:
                 self._deleted(outcome.stream_id, known=True)
-        elif isinstance(outcome, Stream):
+        elif isinstance(outcome, StreamRecord):
             self._changed(outcome)
-        elif isinstance(operation, RegisterBroker) and operation.broker == self._broker:
+        elif isinstance(operation, RegisterBrokerOperation) and operation.broker == self._broker:
             self.on_restored()  # this broker may lead now
-        elif isinstance(outcome, Changed):
+        elif isinstance(outcome, ClusterOperationResult):
             changed: defaultdict[uuid.UUID, set[int]] = defaultdict(set)
             for result in outcome.results:
                 if result.partition is not None:
@@ -399,7 +400,7 @@ class ReplicaManager:
             partition.mark_deleted()
         self._spawn(partial(self._remove_stream, stream_id, known))
 
-    def _changed(self, stream: Stream) -> None:
+    def _changed(self, stream: StreamRecord) -> None:
         """Apply the metadata of a new or changed stream.
 
         Partitions that were paused end their subscriptions now, and release their resources in the
@@ -409,7 +410,7 @@ class ReplicaManager:
         if local is None:
             if self._nursery is None:
                 return  # `run` is about to apply all metadata, or the server stops
-            local = self._local[stream.stream_id] = _LocalStream(stream.name.encode())
+            local = self._local[stream.stream_id] = _LocalStreamReplicas(stream.name.encode())
             if len(stream.partitions) > PARTITIONS_PER_SLICE:
                 self._nursery.start_soon(self._create_in_slices, local, stream.stream_id)
             else:
@@ -442,7 +443,7 @@ class ReplicaManager:
                 route.mark(model.id, readonly=model.readonly, waiting=True)
         self._apply_metadata(local, stream, stream.partitions[: local.created], settings)
 
-    def _partitions_changed(self, stream: Stream, partition_ids: Iterable[int]) -> None:
+    def _partitions_changed(self, stream: StreamRecord, partition_ids: Iterable[int]) -> None:
         """Apply the metadata of some partitions of a stream."""
         local = self._local.get(stream.stream_id)
         if local is None or local.resume_all != stream.resume_all:
@@ -451,7 +452,7 @@ class ReplicaManager:
         partitions = [stream.partitions[each] for each in partition_ids if each < local.created]
         self._apply_metadata(local, stream, partitions, partition_settings(self._config, stream))
 
-    async def _create_in_slices(self, local: _LocalStream, stream_id: uuid.UUID) -> None:
+    async def _create_in_slices(self, local: _LocalStreamReplicas, stream_id: uuid.UUID) -> None:
         """Create many partitions, each from the current metadata. Publishers wait until their
         partition is ready."""
         try:
@@ -467,14 +468,14 @@ class ReplicaManager:
 
     def _apply_metadata(
         self,
-        local: _LocalStream,
-        stream: Stream,
-        partitions: Iterable[PartitionModel],
+        local: _LocalStreamReplicas,
+        stream: StreamRecord,
+        partitions: Iterable[PartitionRecord],
         settings: PartitionSettings,
     ) -> None:
         """Apply the metadata of some partitions to their local replicas."""
         local.resume_all = stream.resume_all
-        pausing: list[Partition] = []
+        pausing: list[PartitionReplica] = []
         for model in partitions:
             partition = local.partitions.get(model.id)
             if self._broker not in model.replicas:
@@ -504,16 +505,16 @@ class ReplicaManager:
         if pausing:
             self._spawn(partial(self._pause, pausing))
 
-    def _leads(self, model: PartitionModel) -> bool:
+    def _leads(self, model: PartitionRecord) -> bool:
         return model.leader == self._broker and self._registered()
 
     # -- the tasks of replicas ---------------------------------------------------------------------------
 
     def _start_replica(
         self,
-        local: _LocalStream,
-        stream: Stream,
-        model: PartitionModel,
+        local: _LocalStreamReplicas,
+        stream: StreamRecord,
+        model: PartitionRecord,
         settings: PartitionSettings,
         *,
         replicates_only: bool = False,
@@ -522,7 +523,7 @@ class ReplicaManager:
         if self._nursery is None:
             return
         previous = local.partitions.get(model.id)
-        partition = local.partitions[model.id] = Partition(
+        partition = local.partitions[model.id] = PartitionReplica(
             stream,
             model,
             self._files.directory(stream.stream_id, model.id),
@@ -551,9 +552,9 @@ class ReplicaManager:
 
     async def _run_replica(
         self,
-        local: _LocalStream,
-        partition: Partition,
-        previous: Partition | None,
+        local: _LocalStreamReplicas,
+        partition: PartitionReplica,
+        previous: PartitionReplica | None,
         reservation: Awaitable[None],
     ) -> None:
         """Run a replica as soon as its directory is available. `previous` is the object that it replaces."""
@@ -576,7 +577,7 @@ class ReplicaManager:
 
     # -- paused partitions -------------------------------------------------------------------------------
 
-    async def _pause(self, partitions: list[Partition]) -> None:
+    async def _pause(self, partitions: list[PartitionReplica]) -> None:
         """Stop paused partitions once the messages published before the pause have arrived. Later publishers
         are already blocked."""
         await self.wait_received()
@@ -596,7 +597,7 @@ class ReplicaManager:
             with contextlib.suppress(NatsUnavailableError):
                 await self._ingest.connection.flush()
 
-    def _adjust_paused(self, local: _LocalStream, partition: Partition) -> None:
+    def _adjust_paused(self, local: _LocalStreamReplicas, partition: PartitionReplica) -> None:
         """Open or close the log of a paused partition, depending on whether it is currently needed."""
         stream, model = partition.stream, partition.model
         if not model.paused:
@@ -608,7 +609,7 @@ class ReplicaManager:
         elif not needed and partition.replicates_only:
             partition.stop()
 
-    def _needs_paused_log(self, partition: Partition) -> bool:
+    def _needs_paused_log(self, partition: PartitionReplica) -> bool:
         """Whether a paused partition needs its log to replicate, to erase, or for `reading_paused`."""
         model = partition.model
         is_read = (partition.stream.stream_id, model.id) in self._paused_readers
@@ -616,7 +617,7 @@ class ReplicaManager:
         return needed and replicates_paused(self._state.brokers.values())
 
     @contextlib.asynccontextmanager
-    async def reading_paused(self, partition: Partition) -> AsyncIterator[None]:
+    async def reading_paused(self, partition: PartitionReplica) -> AsyncIterator[None]:
         """Keep the log of a paused partition open during the block, without resuming the partition.
 
         A new object may have replaced `partition` by the time the block starts. If that object is the leader,
@@ -661,12 +662,12 @@ class ReplicaManager:
 
     # -- routes ------------------------------------------------------------------------------------------
 
-    def mark_route(self, partition: Partition) -> None:
+    def mark_route(self, partition: PartitionReplica) -> None:
         """Update the publish route of a partition to show whether it accepts messages."""
         if self.partition(partition.stream.name, partition.model.id) is partition:  # not deleted or replaced
             self._mark_route(partition.stream, partition.model)
 
-    def _mark_route(self, stream: Stream, model: PartitionModel) -> None:
+    def _mark_route(self, stream: StreamRecord, model: PartitionRecord) -> None:
         route = self.routes.get(stream.name.encode())
         if route is None:
             return
@@ -679,8 +680,8 @@ class ReplicaManager:
                 held.over.set()  # from here on, publishers wait for a leader
         waiting = model.paused or local.resume_all or key in self._blocked or key in self._leaderless
         if partition is not None and self._leads(model):
-            # If NATS refuses the subscription, send publishers to `PauseManager.ready`, which returns an
-            # error.
+            # If NATS refuses the subscription, send publishers to `PartitionPauseManager.ready`, which
+            # returns an error.
             waiting = waiting or partition.state is ReplicaState.PAUSED or partition.subscription_refused
             waiting = waiting or not partition.ready.is_set()
         route.mark(model.id, readonly=model.readonly, waiting=waiting)
@@ -689,7 +690,7 @@ class ReplicaManager:
         """Block this server's publishers to partitions whose leadership is being transferred."""
         until = trio.current_time() + BLOCK_TIMEOUT
         for key in keys:
-            self._blocked[key] = _PublisherBlock(until)
+            self._blocked[key] = _PublishBarrier(until)
             self._refresh_route(key)
 
     def unblock_clients(self, keys: Iterable[PartitionKey]) -> None:
@@ -742,7 +743,11 @@ class ReplicaManager:
         del self._local[stream_id]
 
     def _move_away(
-        self, local: _LocalStream, partition: Partition, stream: Stream, model: PartitionModel
+        self,
+        local: _LocalStreamReplicas,
+        partition: PartitionReplica,
+        stream: StreamRecord,
+        model: PartitionRecord,
     ) -> None:
         """Stop a replica that was moved to another broker, and remove its files in the background."""
         del local.partitions[model.id]
@@ -753,7 +758,7 @@ class ReplicaManager:
             self._nursery.start_soon(self._remove_replica, local, key, local.reserve(model.id))
 
     async def _remove_replica(
-        self, local: _LocalStream, key: PartitionKey, reservation: Awaitable[None]
+        self, local: _LocalStreamReplicas, key: PartitionKey, reservation: Awaitable[None]
     ) -> None:
         """Delete the files of a replica that was moved away if other servers have all its data."""
         stream_id, partition_id = key

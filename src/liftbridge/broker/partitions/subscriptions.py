@@ -2,7 +2,7 @@
 
 A subscription moves through a log in large reads. Each read returns a buffer of complete gRPC messages, which
 is sent without changes. Only committed messages are delivered. At the end of the log, commits send new
-messages directly while the task of the subscription sleeps (`_TailSender`).
+messages directly while the task of the subscription sleeps (`_LiveMessageSender`).
 
 Retention or a purge may remove messages before a subscriber gets them. The subscription continues at the
 oldest message. A client that sends the metadata `liftbridge-gaps` is notified by an empty message, followed
@@ -33,11 +33,17 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.forwarding.errors import not_leader
-from liftbridge.broker.partitions.frame_cache import FrameCache, Read
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.frame_cache import EncodedMessageCache, Read
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.scans import FilteredScan, scan_of
 from liftbridge.log import CorruptBatchError, LogClosedError, LogError
-from liftbridge.net.rpc import MessageFrames, ResponseOutlet, RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import (
+    EncodedGrpcMessages,
+    NonblockingResponseSender,
+    RpcFailedError,
+    StatusCode,
+    rpc_error,
+)
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.reasons import Reason
@@ -45,7 +51,7 @@ from liftbridge.protocol.reasons import Reason
 # The request metadata key with which a client asks to be notified of messages that it has missed.
 GAPS = "liftbridge-gaps"
 # An empty message, as a gRPC frame. It tells the client that the subscription is active.
-HANDSHAKE = MessageFrames(EMPTY_MESSAGE)
+HANDSHAKE = EncodedGrpcMessages(EMPTY_MESSAGE)
 READ_BYTES = 262144
 # The maximum number of bytes that a commit callback sends to one subscriber. Larger amounts are left to the
 # subscription's task, so that commits stay short.
@@ -56,10 +62,10 @@ _logger = logging.getLogger("liftbridge.subscriptions")
 
 @dataclass(slots=True)
 class DeliveryPosition:
-    """The delivery position of a subscription, which both its task and its `_TailSender` advance."""
+    """The delivery position of a subscription, which both its task and its `_LiveMessageSender` advance."""
 
     noted: int | None = None
-    tail: _TailSender | None = None
+    tail: _LiveMessageSender | None = None
 
     def following(self, start: int) -> int:
         """Return the offset that is sent next."""
@@ -93,7 +99,7 @@ class SubscriptionRange:
 
 
 async def resolve(
-    partition: Partition, request: api_pb2.SubscribeRequest, *, report_gaps: bool = False
+    partition: PartitionReplica, request: api_pb2.SubscribeRequest, *, report_gaps: bool = False
 ) -> SubscriptionRange:
     """Return the range for a request. Raises RpcFailedError."""
     replica = request.readISRReplica
@@ -131,7 +137,7 @@ async def resolve(
     return SubscriptionRange(start, stop, reverse=False, replica=replica, due=due, scan=scan)
 
 
-async def _committed(partition: Partition, offset: int, *, replica: bool) -> None:
+async def _committed(partition: PartitionReplica, offset: int, *, replica: bool) -> None:
     """Wait until an offset is committed on this replica.
 
     Its publisher may already have an ack, either under the ack policy LEADER or from a former leader with a
@@ -144,7 +150,7 @@ async def _committed(partition: Partition, offset: int, *, replica: bool) -> Non
     raise ended(partition)
 
 
-async def _start(partition: Partition, request: api_pb2.SubscribeRequest) -> int:
+async def _start(partition: PartitionReplica, request: api_pb2.SubscribeRequest) -> int:
     newest = partition.data.newest_offset
     position = request.startPosition
     if position == api_pb2.NEW_ONLY:
@@ -168,7 +174,7 @@ async def _start(partition: Partition, request: api_pb2.SubscribeRequest) -> int
     return max(0, partition.data.start_offset, start)
 
 
-async def _stop(partition: Partition, request: api_pb2.SubscribeRequest) -> int | None:
+async def _stop(partition: PartitionReplica, request: api_pb2.SubscribeRequest) -> int | None:
     position = request.stopPosition
     if position == api_pb2.STOP_ON_CANCEL:
         return None
@@ -195,7 +201,7 @@ class _TimestampSearch(Protocol):
     def __call__(self, timestamp_ns: int, *, strict: bool = False) -> int: ...
 
 
-async def _search(partition: Partition, search: _TimestampSearch, timestamp: int) -> int:
+async def _search(partition: PartitionReplica, search: _TimestampSearch, timestamp: int) -> int:
     """Search for a timestamp in a worker thread. Damaged offsets are repaired first if possible."""
     while True:
         try:
@@ -205,7 +211,7 @@ async def _search(partition: Partition, search: _TimestampSearch, timestamp: int
                 return await trio.to_thread.run_sync(search, timestamp)
 
 
-def _reversed(partition: Partition, start: int, stop: int | None) -> SubscriptionRange:
+def _reversed(partition: PartitionReplica, start: int, stop: int | None) -> SubscriptionRange:
     start = min(start, partition.data.high_watermark)
     if stop is not None and stop > start:
         raise rpc_error(
@@ -218,15 +224,18 @@ def _reversed(partition: Partition, start: int, stop: int | None) -> Subscriptio
     )
 
 
-async def refuse_paused(partition: Partition) -> AsyncIterator[MessageFrames]:
+async def refuse_paused(partition: PartitionReplica) -> AsyncIterator[EncodedGrpcMessages]:
     """Refuse a subscription to a paused partition, after the handshake."""
     yield HANDSHAKE
     raise interrupted(partition)
 
 
 async def deliver(
-    partition: Partition, wanted: SubscriptionRange, shared: FrameCache, outlet: ResponseOutlet
-) -> AsyncGenerator[MessageFrames, None]:
+    partition: PartitionReplica,
+    wanted: SubscriptionRange,
+    shared: EncodedMessageCache,
+    outlet: NonblockingResponseSender,
+) -> AsyncGenerator[EncodedGrpcMessages, None]:
     """Yield the handshake and then the messages of a range. Always end with an RpcFailedError.
 
     Arguments:
@@ -249,24 +258,27 @@ async def deliver(
         raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the stop position is reached", Reason.STOP_REACHED)
     except RpcFailedError:
         if wanted.scan is not None and (report := wanted.scan.report()):
-            yield MessageFrames(report)
+            yield EncodedGrpcMessages(report)
         raise
     finally:
         partition.subscribers -= 1
 
 
 async def _forward(
-    partition: Partition, wanted: SubscriptionRange, shared: FrameCache, outlet: ResponseOutlet
-) -> AsyncIterator[MessageFrames]:
+    partition: PartitionReplica,
+    wanted: SubscriptionRange,
+    shared: EncodedMessageCache,
+    outlet: NonblockingResponseSender,
+) -> AsyncIterator[EncodedGrpcMessages]:
     offset = wanted.start if wanted.due is None else wanted.due
     scan = wanted.scan
     tail = None
     if wanted.stop is None and not (scan is not None and scan.slow):
-        tail = wanted.sent.tail = _TailSender(partition, shared, outlet, wanted)
+        tail = wanted.sent.tail = _LiveMessageSender(partition, shared, outlet, wanted)
     while True:
         wanted.sent.noted = offset
         if scan is not None and scan.deadline <= trio.current_time():
-            yield MessageFrames(scan.report())
+            yield EncodedGrpcMessages(scan.report())
         if wanted.stop is not None and offset > wanted.stop:
             return
         _check_running(partition, wanted)
@@ -306,11 +318,11 @@ async def _forward(
         elif data:
             partition.data.sent.add(offset - first, len(data), time.monotonic())
         if data:
-            yield MessageFrames(data)
+            yield EncodedGrpcMessages(data)
 
 
 async def _wait_filtered(
-    partition: Partition, scan: FilteredScan, tail: _TailSender | None, offset: int
+    partition: PartitionReplica, scan: FilteredScan, tail: _LiveMessageSender | None, offset: int
 ) -> int:
     """Wait at the end of a partition, at most until a report is due. Returns the offset to continue at."""
     with trio.move_on_at(scan.deadline):
@@ -318,15 +330,15 @@ async def _wait_filtered(
     return offset if tail is None else tail.offset
 
 
-def _begin(partition: Partition) -> int:
+def _begin(partition: PartitionReplica) -> int:
     """Return the first offset that may be delivered. The log may still contain purged messages before it."""
     return max(partition.data.log.start_offset, partition.data.model.purged)
 
 
-def _gap(following: int, scan: FilteredScan | None) -> MessageFrames:
+def _gap(following: int, scan: FilteredScan | None) -> EncodedGrpcMessages:
     """Return the frames that report a gap from the client's position up to offset `following`."""
     gap = EMPTY_MESSAGE + message_frame(api_pb2.Message(offset=following).SerializeToString())
-    return MessageFrames(gap if scan is None else scan.report() + gap)
+    return EncodedGrpcMessages(gap if scan is None else scan.report() + gap)
 
 
 def _first_read(frames: bytes, following: int, scan: FilteredScan | None) -> int:
@@ -340,7 +352,7 @@ def _first_read(frames: bytes, following: int, scan: FilteredScan | None) -> int
     return api_pb2.Message.FromString(frames[PREFIX_SIZE : PREFIX_SIZE + length]).offset
 
 
-class _TailSender:
+class _LiveMessageSender:
     """The sender for a subscription that has caught up. It sends on each commit while the task sleeps.
 
     Attributes:
@@ -350,7 +362,11 @@ class _TailSender:
     __slots__ = ("_outlet", "_partition", "_replica", "_scan", "_shared", "offset")
 
     def __init__(
-        self, partition: Partition, shared: FrameCache, outlet: ResponseOutlet, wanted: SubscriptionRange
+        self,
+        partition: PartitionReplica,
+        shared: EncodedMessageCache,
+        outlet: NonblockingResponseSender,
+        wanted: SubscriptionRange,
     ) -> None:
         self._partition = partition
         self._replica = wanted.replica
@@ -408,14 +424,16 @@ class _TailSender:
         return following >= limit and scan.deadline == deadline  # a new report deadline must wake the task
 
 
-def _shareable(partition: Partition, offset: int) -> bool:
+def _shareable(partition: PartitionReplica, offset: int) -> bool:
     """Whether other subscribers may need the same frames. Messages that expire are not shared, because the
     cache could keep them for too long."""
     data = partition.data
     return partition.subscribers > 1 and offset >= data.start_offset and not data.log.may_expire
 
 
-async def _backward(partition: Partition, wanted: SubscriptionRange) -> AsyncIterator[MessageFrames]:
+async def _backward(
+    partition: PartitionReplica, wanted: SubscriptionRange
+) -> AsyncIterator[EncodedGrpcMessages]:
     offset, scan = wanted.start, wanted.scan
     floor = wanted.stop
     assert floor is not None, "a reverse range always has an end"
@@ -427,7 +445,7 @@ async def _backward(partition: Partition, wanted: SubscriptionRange) -> AsyncIte
         if scan is not None and scan.newest_only and data:
             if not scan.only.deleted:
                 partition.data.sent.add(1, len(data), time.monotonic())
-                yield MessageFrames(data)
+                yield EncodedGrpcMessages(data)
             scan.report()  # discard the pending position report, which is older than this message
             return
         if scan is not None:
@@ -437,11 +455,11 @@ async def _backward(partition: Partition, wanted: SubscriptionRange) -> AsyncIte
         elif data:
             partition.data.sent.add(last - offset, len(data), time.monotonic())
         if data:
-            yield MessageFrames(data)
+            yield EncodedGrpcMessages(data)
 
 
 async def read_batch(
-    partition: Partition, offset: int, bound: int, scan: FilteredScan | None, *, reverse: bool
+    partition: PartitionReplica, offset: int, bound: int, scan: FilteredScan | None, *, reverse: bool
 ) -> Read:
     """Read one batch, in a worker thread if it is not in memory. If it is corrupt, wait for its
     repair and retry."""
@@ -467,7 +485,7 @@ async def read_batch(
             raise _unreadable(partition, f"at offset {offset}", error) from error
 
 
-def _unreadable(partition: Partition, where: str, error: Exception) -> RpcFailedError:
+def _unreadable(partition: PartitionReplica, where: str, error: Exception) -> RpcFailedError:
     """Return the status for a failed read."""
     if partition.state not in (ReplicaState.LEADING, ReplicaState.FOLLOWING):
         return interrupted(partition)
@@ -483,17 +501,17 @@ def _readonly_end() -> RpcFailedError:
     return rpc_error(StatusCode.RESOURCE_EXHAUSTED, "End of readonly partition", Reason.END_OF_READONLY)
 
 
-def _check_running(partition: Partition, wanted: SubscriptionRange) -> None:
+def _check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> None:
     """Raise the status that ends a running subscription if the partition may not be read here any more."""
     if not _may_be_read(partition, replica=wanted.replica):
         raise interrupted(partition)
 
 
-def _may_be_read(partition: Partition, *, replica: bool) -> bool:
+def _may_be_read(partition: PartitionReplica, *, replica: bool) -> bool:
     return partition.readable if replica else partition.leads
 
 
-def ended(partition: Partition) -> RpcFailedError:
+def ended(partition: PartitionReplica) -> RpcFailedError:
     """Return the status that explains to a client why this server cannot serve the partition."""
     name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
     if partition.state is ReplicaState.DELETED:
@@ -512,7 +530,7 @@ def ended(partition: Partition) -> RpcFailedError:
     return rpc_error(StatusCode.UNAVAILABLE, f"{name} is {partition.state.value}; try again")
 
 
-def interrupted(partition: Partition) -> RpcFailedError:
+def interrupted(partition: PartitionReplica) -> RpcFailedError:
     """Return the status that ends a running subscription. It is UNAVAILABLE if the client should resubscribe
     on another server."""
     if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (

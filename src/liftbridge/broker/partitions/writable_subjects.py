@@ -13,7 +13,7 @@ Tests: tests/system/server/test_server_readonly.py.
 
 from __future__ import annotations
 
-from liftbridge.core.metadata.recorded_subjects import RecordedSubjects
+from liftbridge.core.metadata.recorded_subjects import RecordedSubjectSet
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import RESERVED_NAMES
 
@@ -23,14 +23,14 @@ class WritableSubjects:
 
     def __init__(self, state: ClusterState) -> None:
         self._state = state
-        self._recorded = RecordedSubjects(())
+        self._recorded = RecordedSubjectSet(())
         self._index = -1
 
     def __contains__(self, subject: str) -> bool:
         """Whether a writable stream records all messages on a subject, which may have wildcards."""
         if self._index != self._state.applied_index:
             self._index = self._state.applied_index
-            self._recorded = RecordedSubjects(
+            self._recorded = RecordedSubjectSet(
                 stream
                 for stream in self._state.streams.values()
                 if stream.name not in RESERVED_NAMES and not any(each.readonly for each in stream.partitions)

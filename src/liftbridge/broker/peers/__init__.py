@@ -15,8 +15,8 @@ from .model import (
     AddressBook,
     HandshakeError,
     LinkError,
-    LinkPurpose,
     LinkRefusalReason,
+    PeerLinkKind,
     RequestDeclinedError,
     ServerIdentity,
 )
@@ -29,7 +29,7 @@ __all__ = [
     "LinkError",
     "ServerIdentity",
     "PeerLinkManager",
-    "LinkPurpose",
+    "PeerLinkKind",
     "LinkRefusalReason",
     "RequestDeclinedError",
     "AddressBook",

@@ -14,16 +14,16 @@ from typing import Protocol, TypeAlias
 
 import trio
 
-from liftbridge.client._connections.connection import Call, Connection
+from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client.errors import RpcError, StatusCode, TlsError
 from liftbridge.client.options import Options
-from liftbridge.net.rpc import RawCall, RpcFailedError
+from liftbridge.net.rpc import RawGrpcCall, RpcFailedError
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.grpc_messages import message_frame
 
 from . import link_limits
 from .link_connection import connect
-from .model import HandshakeError, LinkError, LinkPurpose, LinkRefusalReason
+from .model import HandshakeError, LinkError, LinkRefusalReason, PeerLinkKind
 
 SERVICE = "liftbridge.Peers"
 
@@ -40,7 +40,7 @@ _REFUSALS = (
 OnMessages: TypeAlias = Callable[[list[bytes]], bool]
 
 
-class CallPipe(Protocol):
+class PeerCallEndpoint(Protocol):
     """Either end of a bidirectional gRPC call between two servers."""
 
     @property
@@ -72,10 +72,10 @@ class CallPipe(Protocol):
         task may be sending."""
 
 
-class HandshakeMessages:
+class HandshakeChannel:
     """A wrapper that sends and receives one message at a time on a call, for the link handshake."""
 
-    def __init__(self, pipe: CallPipe) -> None:
+    def __init__(self, pipe: PeerCallEndpoint) -> None:
         self._pipe = pipe
         self._inbox: list[bytes] = []
 
@@ -89,15 +89,15 @@ class HandshakeMessages:
         """Send a message. Raises LinkError."""
         await self._pipe.send(message_frame(message))
 
-    def end(self) -> tuple[CallPipe, list[bytes]]:
+    def end(self) -> tuple[PeerCallEndpoint, list[bytes]]:
         """Return the pipe, and the messages that have arrived after the handshake."""
         return self._pipe, self._inbox
 
 
-class AcceptedCall:
+class IncomingPeerCall:
     """The accepting server's end of a call between servers."""
 
-    def __init__(self, call: RawCall) -> None:
+    def __init__(self, call: RawGrpcCall) -> None:
         self._call = call
         self.send_at_once = call.send_at_once
 
@@ -128,10 +128,12 @@ class AcceptedCall:
             raise LinkError("the other server has ended it") from error
 
 
-class DialedCall:
+class OutgoingPeerCall:
     """The connecting server's end of a call to the server at `address`."""
 
-    def __init__(self, address: tuple[str, int], connection: Connection, call: Call) -> None:
+    def __init__(
+        self, address: tuple[str, int], connection: GrpcClientConnection, call: GrpcClientCall
+    ) -> None:
         self.address = address
         self._connection = connection
         self.send_at_once = call.send_at_once
@@ -167,21 +169,21 @@ class DialedCall:
 # The HTTP/2 keepalive is effectively disabled, because links send their own heartbeats.
 _options = partial(Options, connect_timeout=link_limits.CONNECT_SECONDS, keepalive_interval=3600)
 _OPTIONS = {
-    LinkPurpose.CONTROL: _options(
+    PeerLinkKind.CONTROL: _options(
         max_message_bytes=link_limits.MAX_PIECE + 1, write_buffer=4 * link_limits.MAX_PIECE
     ),
-    LinkPurpose.DATA: _options(
+    PeerLinkKind.DATA: _options(
         max_message_bytes=link_limits.MAX_PAYLOAD_BYTES, stream_window=4 * link_limits.MIB
     ),
-    LinkPurpose.CLUSTER: _options(max_message_bytes=link_limits.MAX_HANDSHAKE_BYTES),
+    PeerLinkKind.CLUSTER: _options(max_message_bytes=link_limits.MAX_HANDSHAKE_BYTES),
 }
 
 
 async def dial(
     address: tuple[str, int],
     tls: ssl.SSLContext | None,
-    purpose: LinkPurpose,
-    work: Callable[[DialedCall], Awaitable[None]],
+    purpose: PeerLinkKind,
+    work: Callable[[OutgoingPeerCall], Awaitable[None]],
     read_cycle: ReadCycle,
 ) -> None:
     """Connect, open a call, and run `work`. The connection is closed afterwards.
@@ -200,7 +202,7 @@ async def dial(
             if scope.cancelled_caught:
                 failed = LinkError(f"{connection.address} accepts connections but does not answer")
             else:
-                await work(DialedCall(address, connection, call))
+                await work(OutgoingPeerCall(address, connection, call))
         except (LinkError, HandshakeError) as error:
             failed = error  # raised outside the nursery, which would wrap it in a group
         nursery.cancel_scope.cancel()

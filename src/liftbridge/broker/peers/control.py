@@ -15,11 +15,18 @@ from typing import TypeAlias
 import trio
 
 from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
-from liftbridge.core.raft import Append, CodecError, Message, SnapshotChunk, decode_message, encode_message
+from liftbridge.core.raft import (
+    AppendEntriesRequest,
+    CodecError,
+    RaftMessageBase,
+    SnapshotChunk,
+    decode_message,
+    encode_message,
+)
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE
 
 from . import link_limits
-from .call_pipe import HandshakeMessages
+from .call_pipe import HandshakeChannel
 from .link import PeerLink
 from .model import LinkError, RequestDeclinedError, ServerIdentity
 from .priority_queues import MessagePriority, MessageReassembler, PrioritySendQueues
@@ -47,7 +54,7 @@ class _PendingRequest:
         self.error: Exception | None = None
 
 
-class ControlLink(PeerLink):
+class PeerControlLink(PeerLink):
     """A link that carries Raft messages, requests and responses between two servers.
 
     Arguments:
@@ -58,10 +65,10 @@ class ControlLink(PeerLink):
 
     def __init__(
         self,
-        messages: HandshakeMessages,
+        messages: HandshakeChannel,
         own: ServerIdentity,
         other: ServerIdentity,
-        deliver: Callable[[Message], None],
+        deliver: Callable[[RaftMessageBase], None],
         answer: RequestHandler,
     ) -> None:
         super().__init__(messages, other)
@@ -75,12 +82,12 @@ class ControlLink(PeerLink):
         self._answering: dict[int, trio.CancelScope] = {}
         self._answers: trio.Nursery | None = None
 
-    def send(self, message: Message) -> bool:
+    def send(self, message: RaftMessageBase) -> bool:
         """Send a Raft message. Returns False if it was dropped because the queue is full."""
         priority = MessagePriority.CONSENSUS
         if isinstance(message, SnapshotChunk):
             priority = MessagePriority.SNAPSHOTS
-        elif isinstance(message, Append) and message.entries:
+        elif isinstance(message, AppendEntriesRequest) and message.entries:
             priority = MessagePriority.ENTRIES
         return self.lost is None and self._out.put(priority, b"\x01" + encode_message(message))
 

@@ -27,13 +27,19 @@ from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.replication import credit
 from liftbridge.core.replication.codec import MAX_ALIASES, CodecError, FollowerCodec, LeaderCodec
-from liftbridge.core.replication.messages import NEVER, Data, FetchPosition, FetchResponse, ToFollower
+from liftbridge.core.replication.messages import (
+    NEVER,
+    FetchPosition,
+    FetchResponse,
+    ReplicationDataMessage,
+    ToFollower,
+)
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, message_frame, message_prefix
 
 from . import link_limits
-from .call_pipe import HandshakeMessages
-from .data_link import DataLink
+from .call_pipe import HandshakeChannel
+from .data_link import ReplicationLink
 from .model import LEVEL, LinkError, ServerIdentity
 
 
@@ -55,7 +61,7 @@ def _joined(records: list[bytes]) -> bytes:
     return b"".join(messages)
 
 
-class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
+class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
     """The follower's end of a replication link.
 
     Attributes:
@@ -66,7 +72,7 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
 
     def __init__(
         self,
-        messages: HandshakeMessages,
+        messages: HandshakeChannel,
         own: ServerIdentity,
         other: ServerIdentity,
         window: int,
@@ -75,11 +81,11 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         super().__init__(messages, other, read_cycle)
         self._clock: float | None = None  # the leader's timestamp, to be echoed
         self.leader = other.server_id
-        self.on_batch: Callable[[PartitionKey, Data, bytes], None] | None = None
+        self.on_batch: Callable[[PartitionKey, ReplicationDataMessage, bytes], None] | None = None
         self._own = own.server_id
         self._window = window
         self._codec = FollowerCodec(own.server_id)
-        self._receipts = credit.CreditReturner(window)
+        self._receipts = credit.FlowCreditReturner(window)
         self._outstanding = 0  # received bytes whose credit was not renewed
         self._fetches: dict[PartitionKey, FetchPosition] = {}
         self._forgotten: list[PartitionKey] = []
@@ -257,9 +263,13 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
 
     def _add(self, key: PartitionKey, said: ToFollower, payload: bytes) -> None:
         index = self._newest.get(key)
-        if index is not None and isinstance(said, Data) and not said.batches:
+        if index is not None and isinstance(said, ReplicationDataMessage) and not said.batches:
             waiting = self._inbox[index][1]
-            if isinstance(waiting, Data) and not waiting.batches and waiting.session == said.session:
+            if (
+                isinstance(waiting, ReplicationDataMessage)
+                and not waiting.batches
+                and waiting.session == said.session
+            ):
                 self._inbox[index] = (key, said, b"")  # the new message supersedes the earlier one
                 return
         if len(self._inbox) >= link_limits.MAX_QUEUED_MESSAGES:
@@ -268,7 +278,7 @@ class LinkToLeader(DataLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._inbox.append((key, said, payload))
 
 
-class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
+class LinkToFollower(ReplicationLink[tuple[PartitionKey, FetchPosition]]):
     """The leader's end of a replication link.
 
     `receive` returns the latest fetch position of each partition that has sent one. The list is empty if the
@@ -285,7 +295,7 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
 
     def __init__(
         self,
-        messages: HandshakeMessages,
+        messages: HandshakeChannel,
         other: ServerIdentity,
         window: int,
         quantum: int,
@@ -370,7 +380,7 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
             and self.turns.take(size)
         )
 
-    def send_batch(self, key: PartitionKey, data: Data | None, payload: bytes) -> None:
+    def send_batch(self, key: PartitionKey, data: ReplicationDataMessage | None, payload: bytes) -> None:
         """Send a batch for which `reserve` has returned True. If `data` is None, only release
         the reserved credit."""
         size = len(payload)
@@ -383,14 +393,16 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
         sent = self._pipe.send_at_once(b"".join((pack(0, len(described)), described, pack(0, size), payload)))
         assert sent, "`reserve` has checked that the batch fits"
 
-    def send_data_at_once(self, key: PartitionKey, data: Data, payload: bytes) -> None:
+    def send_data_at_once(self, key: PartitionKey, data: ReplicationDataMessage, payload: bytes) -> None:
         """Send like `send_data`, but without waiting. `takes` must have returned True."""
         head, size = self._encoded(key, data, len(payload))
         if head:
             sent = self._pipe.send_at_once(b"".join((head, message_prefix(size), payload)) if size else head)
             assert sent, "`takes` has checked that the batches fit"
 
-    async def send_data(self, key: PartitionKey, data: Data, payload: bytes | memoryview) -> None:
+    async def send_data(
+        self, key: PartitionKey, data: ReplicationDataMessage, payload: bytes | memoryview
+    ) -> None:
         """Send a message with its batches, after any queued responses, and wait until the
         connection accepts it.
 
@@ -417,7 +429,7 @@ class LinkToFollower(DataLink[tuple[PartitionKey, FetchPosition]]):
         finally:
             self._sending.release()
 
-    def _encoded(self, key: PartitionKey, data: Data, size: int) -> tuple[bytes, int]:
+    def _encoded(self, key: PartitionKey, data: ReplicationDataMessage, size: int) -> tuple[bytes, int]:
         """Encode the queued responses and the header for `data`. Also return the size of the payload
         that must follow."""
         records = self._encoded_answers()

@@ -21,7 +21,7 @@ from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE
 from liftbridge.net.sockets import ReadCycle
 
 from . import link_limits
-from .call_pipe import HandshakeMessages
+from .call_pipe import HandshakeChannel
 from .link import PeerLink
 from .model import LinkError, ServerIdentity
 
@@ -30,14 +30,14 @@ logger = logging.getLogger("liftbridge.peers")
 Received = TypeVar("Received")
 
 
-class DataLink(PeerLink, Generic[Received]):
+class ReplicationLink(PeerLink, Generic[Received]):
     """The base class for both ends of a replication link.
 
     Attributes:
         on_received: called within the read cycle with the items that `receive` would otherwise return.
     """
 
-    def __init__(self, messages: HandshakeMessages, other: ServerIdentity, read_cycle: ReadCycle) -> None:
+    def __init__(self, messages: HandshakeChannel, other: ServerIdentity, read_cycle: ReadCycle) -> None:
         super().__init__(messages, other)
         self.read_cycle = read_cycle
         self.on_received: Callable[[list[Received]], None] | None = None

@@ -30,12 +30,12 @@ from typing import Any, TypeVar
 from google.protobuf.message import DecodeError, Message
 
 from liftbridge.broker.datadir.identity import DataDirectoryError, check_server_id
-from liftbridge.broker.datadir.revision import RevisionStore
+from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.proto import internal_pb2
 
 from . import link_limits
-from .call_pipe import HandshakeMessages
-from .model import LEVEL, HandshakeError, LinkPurpose, LinkRefusalReason, ServerIdentity
+from .call_pipe import HandshakeChannel
+from .model import LEVEL, HandshakeError, LinkRefusalReason, PeerLinkKind, ServerIdentity
 
 VERSION = 1
 """The version of the handshake and of the basic protocol. Other versions are refused. Additions change the
@@ -60,14 +60,14 @@ class LinkHandshake:
 
     def __init__(
         self,
-        messages: HandshakeMessages,
-        purpose: LinkPurpose,
+        messages: HandshakeChannel,
+        purpose: PeerLinkKind,
         own: ServerIdentity | None,
         secret: bytes,
         level: int = LEVEL,
-        revisions: RevisionStore | None = None,
+        revisions: DataDirRevisionStore | None = None,
     ) -> None:
-        assert own is not None or purpose is LinkPurpose.CLUSTER, "this link needs a cluster"
+        assert own is not None or purpose is PeerLinkKind.CLUSTER, "this link needs a cluster"
         self._messages = messages
         self._purpose = purpose
         self._own = own
@@ -133,12 +133,12 @@ class LinkHandshake:
     def _check_claim(self, other: ServerIdentity | None, wanted: str) -> None:
         """Check the unverified identity of the other server, to abort early. Raises HandshakeError."""
         if other is None:
-            if self._purpose is not LinkPurpose.CLUSTER:
+            if self._purpose is not PeerLinkKind.CLUSTER:
                 raise HandshakeError(
                     LinkRefusalReason.NO_CLUSTER, f"server {wanted} belongs to no cluster yet"
                 )
             return
-        if self._own is not None and self._purpose is not LinkPurpose.CLUSTER:
+        if self._own is not None and self._purpose is not PeerLinkKind.CLUSTER:
             check_identity(self._own, other)
         if other.server_id != wanted:
             raise HandshakeError(
@@ -156,7 +156,7 @@ class LinkHandshake:
         hello = _read(internal_pb2.PeerHello, received)
         _check_form(hello.version, hello.nonce)
         other = _identity(hello.own) if hello.HasField("own") else None
-        if other is None and self._purpose is not LinkPurpose.CLUSTER:
+        if other is None and self._purpose is not PeerLinkKind.CLUSTER:
             raise HandshakeError(LinkRefusalReason.MALFORMED, "a server has to identify itself")
         self.window = hello.window
         self.level = min(self._level, hello.level)
@@ -189,7 +189,7 @@ class LinkHandshake:
         if revisions is None:
             return
         revisions.compare(known)
-        if self._purpose is LinkPurpose.CLUSTER or self._own is None or other is None:
+        if self._purpose is PeerLinkKind.CLUSTER or self._own is None or other is None:
             return
         if revisions.newer:
             raise HandshakeError(

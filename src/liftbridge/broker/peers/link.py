@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from .call_pipe import HandshakeMessages
+from .call_pipe import HandshakeChannel
 from .model import LinkError, ServerIdentity
 
 if sys.version_info < (3, 11):
@@ -33,7 +33,7 @@ class PeerLink:
         lost: why the link is lost. None while it is open.
     """
 
-    def __init__(self, messages: HandshakeMessages, other: ServerIdentity) -> None:
+    def __init__(self, messages: HandshakeChannel, other: ServerIdentity) -> None:
         self.other = other
         self.dialed: tuple[str, int] | None = None
         self.lost: str | None = None

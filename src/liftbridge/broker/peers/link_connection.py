@@ -8,7 +8,7 @@ from contextlib import ExitStack
 
 import trio
 
-from liftbridge.client._connections.connection import Connection, scheme_of
+from liftbridge.client._connections.connection import GrpcClientConnection, scheme_of
 from liftbridge.client._connections.socket_errors import is_tls, words
 from liftbridge.client.errors import StatusCode, TlsError, UnavailableError
 from liftbridge.client.options import Options
@@ -16,7 +16,7 @@ from liftbridge.net.sockets import ReadCycle, SocketConnection
 
 
 class _SocketTransport:
-    """An adapter that gives a `SocketConnection` the interface of the client's `Transport`."""
+    """An adapter that gives a `SocketConnection` the interface of the client's `ByteTransport`."""
 
     def __init__(self, connection: SocketConnection) -> None:
         self._connection = connection
@@ -44,8 +44,9 @@ class _SocketTransport:
 
 async def connect(
     host: str, port: int, tls: ssl.SSLContext | None, options: Options, read_cycle: ReadCycle
-) -> Connection:
-    """Connect to a server; the caller then runs `Connection.run`. Raises UnavailableError or TlsError."""
+) -> GrpcClientConnection:
+    """Connect to a server; the caller then runs `GrpcClientConnection.run`. Raises UnavailableError or
+    TlsError."""
     address = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
     try:
         with trio.fail_after(options.connect_timeout), ExitStack() as on_failure:
@@ -63,4 +64,4 @@ async def connect(
     except (OSError, ValueError) as error:  # ValueError: an invalid host name
         kind = TlsError if is_tls(error) else UnavailableError
         raise kind(StatusCode.UNAVAILABLE, f"cannot connect to {address}: {words(error)}") from error
-    return Connection(_SocketTransport(connection), address, scheme_of(tls), options)
+    return GrpcClientConnection(_SocketTransport(connection), address, scheme_of(tls), options)

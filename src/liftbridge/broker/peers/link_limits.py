@@ -76,7 +76,8 @@ SEND_OVERHEAD_BYTES = 1 * KIB
 """A leader that sends small batches yields to other tasks after MAX_BYTES_WITHOUT_YIELD bytes, counting this
 overhead for each send."""
 MAX_PAYLOAD_BYTES = 160 * MIB
-"""The maximum payload of one `Data` message. It must fit the largest batch, because batches are not split."""
+"""The maximum payload of one `ReplicationDataMessage` message. It must fit the largest batch, because batches
+are not split."""
 MAX_QUEUED_MESSAGES = 1 << 20
 """The maximum number of messages from a leader that a follower queues."""
 INLINE_BYTES = 16 * KIB

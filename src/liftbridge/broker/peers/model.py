@@ -53,7 +53,7 @@ class RequestDeclinedError(Exception):
     """The handler declined a request from another server without acting on it."""
 
 
-class LinkPurpose(Enum):
+class PeerLinkKind(Enum):
     """The kind of a link, which is also the name of its gRPC method."""
 
     CONTROL = "Control"

@@ -21,17 +21,17 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.datadir.revision import RevisionStore
+from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.broker.metadata.forwarding import UnreachableError
-from liftbridge.broker.timeouts import Timeouts
-from liftbridge.core.raft import Message
-from liftbridge.net.rpc import RawCall, RawService, StatusCode, rpc_error
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
+from liftbridge.core.raft import RaftMessageBase
+from liftbridge.net.rpc import RawGrpcCall, RawGrpcService, StatusCode, rpc_error
 from liftbridge.net.sockets import ReadCycle
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 
 from . import link_limits
-from .call_pipe import SERVICE, AcceptedCall, DialedCall, HandshakeMessages, dial
-from .control import ControlLink, RequestHandler
+from .call_pipe import SERVICE, HandshakeChannel, IncomingPeerCall, OutgoingPeerCall, dial
+from .control import PeerControlLink, RequestHandler
 from .data import LinkToFollower, LinkToLeader
 from .handshake import LinkHandshake, check_certificate, check_identity
 from .link import PeerLink
@@ -40,12 +40,12 @@ from .model import (
     AddressBook,
     HandshakeError,
     LinkError,
-    LinkPurpose,
     LinkRefusalReason,
+    PeerLinkKind,
     ServerIdentity,
 )
 from .reachability import ReachabilityCheck
-from .registry import LinkRegistry
+from .registry import PeerLinkRegistry
 
 logger = logging.getLogger("liftbridge.peers")
 
@@ -96,13 +96,13 @@ class PeerLinkManager:
         secret: bytes,
         ssl_context: ssl.SSLContext | None,
         whereabouts: AddressBook,
-        deliver: Callable[[Message], None],
+        deliver: Callable[[RaftMessageBase], None],
         answer: RequestHandler,
         window: int = link_limits.WINDOW,
         level: int = LEVEL,
         read_cycle: ReadCycle | None = None,
-        revisions: RevisionStore | None = None,
-        timeouts: Timeouts | None = None,
+        revisions: DataDirRevisionStore | None = None,
+        timeouts: FailureDetectionTimeouts | None = None,
     ) -> None:
         assert link_limits.MIN_WINDOW <= window <= link_limits.MAX_WINDOW, window
         self.dropped = 0
@@ -116,9 +116,9 @@ class PeerLinkManager:
         self._level = level
         self.read_cycle = read_cycle or ReadCycle()
         self._revisions = revisions
-        self._timeouts = timeouts or Timeouts()
+        self._timeouts = timeouts or FailureDetectionTimeouts()
         self._accept: Callable[[LinkToFollower], Awaitable[None]] | None = None
-        self._links = LinkRegistry()
+        self._links = PeerLinkRegistry()
         self._reach = ReachabilityCheck(whereabouts, self._links, self._try_to_reach)
         self._handshakes: Counter[str] = Counter()  # running handshakes by address
         self._demanded: dict[str, float] = {}  # when the last message for a server without a link was sent
@@ -130,11 +130,11 @@ class PeerLinkManager:
             self.use_tls(ssl_context)
 
     @property
-    def service(self) -> RawService:
+    def service(self) -> RawGrpcService:
         """The gRPC service for `RpcServer`."""
-        return RawService(
+        return RawGrpcService(
             SERVICE,
-            {purpose.value: partial(self._answer_call, purpose) for purpose in LinkPurpose},
+            {purpose.value: partial(self._answer_call, purpose) for purpose in PeerLinkKind},
             link_limits.MAX_PIECE + 1,
         )
 
@@ -184,7 +184,7 @@ class PeerLinkManager:
     async def _keep(self, server_id: str) -> None:
         """Keep a control link to a server while it is needed."""
         try:
-            backoff = Backoff(link_limits.FIRST_RECONNECT_DELAY, link_limits.MAX_RECONNECT_DELAY)
+            backoff = ExponentialBackoff(link_limits.FIRST_RECONNECT_DELAY, link_limits.MAX_RECONNECT_DELAY)
             while True:
                 while self._links.control_of(server_id) is not None:
                     await self._links.wait_changed()
@@ -200,21 +200,21 @@ class PeerLinkManager:
             self._dialing.discard(server_id)
 
     async def _wait_to_redial(
-        self, backoff: Backoff, server_id: str, tried: Sequence[tuple[str, int]]
+        self, backoff: ExponentialBackoff, server_id: str, tried: Sequence[tuple[str, int]]
     ) -> None:
         """Sleep for the next backoff delay, with jitter, or until the server's addresses change."""
         end = trio.current_time() + backoff.next_delay() * random.uniform(0.5, 1.0)  # noqa: S311  # jitter
         while self._address_book.by_server(server_id) == tried and (now := trio.current_time()) < end:  # noqa: ASYNC110
             await trio.sleep_until(min(end, now + link_limits.ADDRESS_POLL_INTERVAL))
 
-    async def _control(self, own: ServerIdentity, server_id: str, pipe: DialedCall) -> None:
+    async def _control(self, own: ServerIdentity, server_id: str, pipe: OutgoingPeerCall) -> None:
         """Open a control link, and run it until it is lost."""
-        messages, other = await self._shake_hands(own, server_id, pipe, LinkPurpose.CONTROL)
-        link = ControlLink(messages, own, other, self._deliver, self._answer)
+        messages, other = await self._shake_hands(own, server_id, pipe, PeerLinkKind.CONTROL)
+        link = PeerControlLink(messages, own, other, self._deliver, self._answer)
         link.dialed = pipe.address
         await self._run(link, answered=False)
 
-    def send(self, message: Message) -> None:
+    def send(self, message: RaftMessageBase) -> None:
         """Send a Raft message, or drop and count it if there is no link or the link's queue is full."""
         link = self._links.control(message.target)
         if link is None:
@@ -246,7 +246,7 @@ class PeerLinkManager:
 
     async def ask_anybody(self, kind: str, payload: bytes) -> bytes:
         """Send a request to one of `AddressBook.anybody()`. Raises as `ask` does."""
-        link: ControlLink | None = None
+        link: PeerControlLink | None = None
         with trio.move_on_after(link_limits.LINK_WAIT_TIMEOUT):
             while (link := self._any_link()) is None:
                 self._demand.set()
@@ -255,7 +255,7 @@ class PeerLinkManager:
             raise UnreachableError("there is no link to any server of the cluster")
         return await link.ask(kind, payload)
 
-    def _any_link(self) -> ControlLink | None:
+    def _any_link(self) -> PeerControlLink | None:
         links = [self._links.control_of(server_id) for server_id in self._address_book.anybody()]
         open_ones = [link for link in links if link is not None]
         return random.choice(open_ones) if open_ones else None  # noqa: S311 # only spreads the load
@@ -289,14 +289,14 @@ class PeerLinkManager:
         """
         found: list[ServerIdentity] = []
 
-        async def ask(server_id: str, pipe: DialedCall) -> None:
+        async def ask(server_id: str, pipe: OutgoingPeerCall) -> None:
             handshake = LinkHandshake(
-                HandshakeMessages(pipe), LinkPurpose.CLUSTER, self._own(), b"", self._level
+                HandshakeChannel(pipe), PeerLinkKind.CLUSTER, self._own(), b"", self._level
             )
             with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
                 found.append(_member(await handshake.ask_claim(server_id)))
 
-        await self._dial(server_id, addresses, ask, LinkPurpose.CLUSTER)
+        await self._dial(server_id, addresses, ask, PeerLinkKind.CLUSTER)
         return found[0].cluster_id if found else None
 
     async def _try_to_reach(self, server_id: str) -> str:
@@ -310,13 +310,13 @@ class PeerLinkManager:
         found: list[ServerIdentity] = []
         answers = 0
 
-        async def ask(server_id: str, pipe: DialedCall) -> None:
+        async def ask(server_id: str, pipe: OutgoingPeerCall) -> None:
             nonlocal answers
-            _, other = await self._handshake_with(self._own(), server_id, pipe, LinkPurpose.CLUSTER)
+            _, other = await self._handshake_with(self._own(), server_id, pipe, PeerLinkKind.CLUSTER)
             answers += 1
             found.append(_member(other))
 
-        reason = await self._dial(server_id, addresses, ask, LinkPurpose.CLUSTER)
+        reason = await self._dial(server_id, addresses, ask, PeerLinkKind.CLUSTER)
         return found[0] if found else None, "" if answers else reason
 
     # Data links
@@ -328,13 +328,13 @@ class PeerLinkManager:
         `session` runs for each link and is cancelled when the link is lost. When it returns, the link is
         closed and opened again. Its errors are passed on, except LinkError.
         """
-        backoff = Backoff(link_limits.FIRST_RECONNECT_DELAY, link_limits.MAX_RECONNECT_DELAY)
+        backoff = ExponentialBackoff(link_limits.FIRST_RECONNECT_DELAY, link_limits.MAX_RECONNECT_DELAY)
         while True:
             addresses = self._address_book.by_server(leader)
             own = self._own()
             if own is not None:
                 work = partial(self._follow, own, session)
-                if not await self._dial(leader, addresses, work, LinkPurpose.DATA):
+                if not await self._dial(leader, addresses, work, PeerLinkKind.DATA):
                     backoff.reset()
             await self._wait_to_redial(backoff, leader, addresses)
 
@@ -343,9 +343,9 @@ class PeerLinkManager:
         own: ServerIdentity,
         session: Callable[[LinkToLeader], Awaitable[None]],
         leader: str,
-        pipe: DialedCall,
+        pipe: OutgoingPeerCall,
     ) -> None:
-        messages, other = await self._shake_hands(own, leader, pipe, LinkPurpose.DATA)
+        messages, other = await self._shake_hands(own, leader, pipe, PeerLinkKind.DATA)
         link = LinkToLeader(messages, own, other, self._window, self.read_cycle)
         link.dialed = pipe.address
         await self._run(link, partial(session, link), answered=False)
@@ -361,8 +361,8 @@ class PeerLinkManager:
         self,
         server_id: str,
         addresses: Sequence[tuple[str, int]],
-        work: Callable[[str, DialedCall], Awaitable[None]],
-        purpose: LinkPurpose = LinkPurpose.CONTROL,
+        work: Callable[[str, OutgoingPeerCall], Awaitable[None]],
+        purpose: PeerLinkKind = PeerLinkKind.CONTROL,
     ) -> str:
         """Try a server's addresses until one accepts a link, and run `work` on it.
 
@@ -387,8 +387,8 @@ class PeerLinkManager:
         return reasons[0] if reasons else "its address is not known"
 
     async def _shake_hands(
-        self, own: ServerIdentity, server_id: str, pipe: DialedCall, purpose: LinkPurpose
-    ) -> tuple[HandshakeMessages, ServerIdentity]:
+        self, own: ServerIdentity, server_id: str, pipe: OutgoingPeerCall, purpose: PeerLinkKind
+    ) -> tuple[HandshakeChannel, ServerIdentity]:
         messages, other = await self._handshake_with(own, server_id, pipe, purpose)
         assert other is not None, "the handshake rejects a server without an identity"
         check_identity(own, other)
@@ -396,9 +396,9 @@ class PeerLinkManager:
         return messages, other
 
     async def _handshake_with(
-        self, own: ServerIdentity | None, server_id: str, pipe: DialedCall, purpose: LinkPurpose
-    ) -> tuple[HandshakeMessages, ServerIdentity | None]:
-        messages = HandshakeMessages(pipe)
+        self, own: ServerIdentity | None, server_id: str, pipe: OutgoingPeerCall, purpose: PeerLinkKind
+    ) -> tuple[HandshakeChannel, ServerIdentity | None]:
+        messages = HandshakeChannel(pipe)
         with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
             try:
                 handshake = self._handshake(messages, purpose, own)
@@ -411,13 +411,13 @@ class PeerLinkManager:
         raise LinkError(f"server {server_id} does not answer the handshake")
 
     def _handshake(
-        self, messages: HandshakeMessages, purpose: LinkPurpose, own: ServerIdentity | None
+        self, messages: HandshakeChannel, purpose: PeerLinkKind, own: ServerIdentity | None
     ) -> LinkHandshake:
         return LinkHandshake(messages, purpose, own, self._secret, self._level, self._revisions)
 
     # Incoming connections
 
-    async def _answer_call(self, purpose: LinkPurpose, call: RawCall) -> None:
+    async def _answer_call(self, purpose: PeerLinkKind, call: RawGrpcCall) -> None:
         """Process a call from another server, or from a client that claims to be one."""
         address = call.context.peer.rpartition(":")[0]
         self._handshakes[address] += 1
@@ -454,25 +454,25 @@ class PeerLinkManager:
                 f"{all_of_them - 1} handshakes are in progress, {same - 1} of them from {address}",
             )
 
-    async def _accept_link(self, purpose: LinkPurpose, call: RawCall) -> PeerLink | None:
+    async def _accept_link(self, purpose: PeerLinkKind, call: RawGrpcCall) -> PeerLink | None:
         """Perform the handshake. Returns the link, or None if the call needs none. Raises HandshakeError."""
         own = self._own()
-        if purpose is not LinkPurpose.CLUSTER and own is None:
+        if purpose is not PeerLinkKind.CLUSTER and own is None:
             raise HandshakeError(LinkRefusalReason.NO_CLUSTER, "this server belongs to no cluster yet")
-        if purpose is LinkPurpose.DATA and self._accept is None:
+        if purpose is PeerLinkKind.DATA and self._accept is None:
             raise HandshakeError(LinkRefusalReason.NO_CLUSTER, "this server leads no partitions yet")
-        messages = HandshakeMessages(AcceptedCall(call))
+        messages = HandshakeChannel(IncomingPeerCall(call))
         handshake = self._handshake(messages, purpose, own)
         with trio.move_on_after(link_limits.HANDSHAKE_SECONDS):
             other = await handshake.answer()
-            if purpose is LinkPurpose.CLUSTER:
+            if purpose is PeerLinkKind.CLUSTER:
                 await handshake.welcome()
                 return None
             assert own is not None, purpose
             assert other is not None, purpose
             self._check(own, other, call)
             link: PeerLink
-            if purpose is LinkPurpose.DATA:
+            if purpose is PeerLinkKind.DATA:
                 if not link_limits.MIN_WINDOW <= handshake.window <= link_limits.MAX_WINDOW:
                     raise HandshakeError(
                         LinkRefusalReason.MALFORMED, f"a window of {handshake.window} bytes is out of range"
@@ -481,7 +481,7 @@ class PeerLinkManager:
                     messages, other, handshake.window, link_limits.QUANTUM, self.read_cycle, handshake.level
                 )
             else:
-                link = ControlLink(messages, own, other, self._deliver, self._answer)
+                link = PeerControlLink(messages, own, other, self._deliver, self._answer)
             self._links.make_room(link)
             await handshake.welcome()
             return link
@@ -489,7 +489,7 @@ class PeerLinkManager:
             LinkRefusalReason.MALFORMED, f"no handshake within {link_limits.HANDSHAKE_SECONDS:g} seconds"
         )
 
-    def _check(self, own: ServerIdentity, other: ServerIdentity, call: RawCall) -> None:
+    def _check(self, own: ServerIdentity, other: ServerIdentity, call: RawGrpcCall) -> None:
         """Check whether an authenticated server may have a link. Raises HandshakeError."""
         if self._tls is not None and not self._secret:
             addresses = self._address_book.by_server(other.server_id)
@@ -503,7 +503,7 @@ class PeerLinkManager:
         self, link: PeerLink, work: Callable[[], Awaitable[None]] | None = None, *, answered: bool
     ) -> None:
         self._links.add(link, answered=answered)
-        kind = "control" if isinstance(link, ControlLink) else "data"
+        kind = "control" if isinstance(link, PeerControlLink) else "data"
         logger.info("%s link with server %s", kind, link.other.server_id)
         try:
             await link.run(self._timeouts.link_silence, work)

@@ -16,7 +16,7 @@ import trio
 
 from . import link_limits
 from .model import AddressBook
-from .registry import LinkRegistry
+from .registry import PeerLinkRegistry
 
 ConnectAttempt = Callable[[str], Awaitable[str]]
 
@@ -31,7 +31,7 @@ class ReachabilityCheck:
         failures: the unreachable servers with the reasons.
     """
 
-    def __init__(self, address_book: AddressBook, links: LinkRegistry, connect: ConnectAttempt) -> None:
+    def __init__(self, address_book: AddressBook, links: PeerLinkRegistry, connect: ConnectAttempt) -> None:
         self.failures: dict[str, str] = {}
         self._address_book = address_book
         self._links = links

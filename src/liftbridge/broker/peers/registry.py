@@ -3,7 +3,7 @@
 Invariants:
 - All links with one server id belong to the same process, and so do all links with one Raft node. A process
   with the id of another linked process is a duplicate and is refused. After a restart, the links of the old
-  process end within `Timeouts.link_silence`, and then the new one is accepted.
+  process end within `FailureDetectionTimeouts.link_silence`, and then the new one is accepted.
 - The number of links is limited, in total and for each server.
 """
 
@@ -16,7 +16,7 @@ from typing import TypeVar
 import trio
 
 from . import link_limits
-from .control import ControlLink
+from .control import PeerControlLink
 from .data import LinkToFollower
 from .link import PeerLink
 from .model import HandshakeError, LinkRefusalReason, ServerIdentity
@@ -25,7 +25,7 @@ _Key = TypeVar("_Key", str, int)
 _Link = TypeVar("_Link", bound=PeerLink)
 
 
-class LinkRegistry:
+class PeerLinkRegistry:
     """The table of open links to other servers. `count` is the number of incoming links.
 
     Lookups skip a link as soon as it is lost, even if its tasks are still running.
@@ -33,7 +33,7 @@ class LinkRegistry:
 
     def __init__(self) -> None:
         self._links: dict[str, list[PeerLink]] = {}
-        self._controls: dict[int, list[ControlLink]] = {}
+        self._controls: dict[int, list[PeerControlLink]] = {}
         self._answered: dict[str, list[PeerLink]] = {}  # the links that other servers have opened
         self.count = 0
         self._changed = trio.Event()
@@ -43,17 +43,17 @@ class LinkRegistry:
         """The ids of the servers with links."""
         return self._links.keys()
 
-    def control(self, node: int) -> ControlLink | None:
+    def control(self, node: int) -> PeerControlLink | None:
         """Return the oldest control link to a Raft node, or None."""
         for link in self._controls.get(node, ()):
             if link.lost is None:
                 return link
         return None
 
-    def control_of(self, server_id: str) -> ControlLink | None:
+    def control_of(self, server_id: str) -> PeerControlLink | None:
         """Return the oldest control link to a server, or None."""
         for link in self._links.get(server_id, ()):
-            if isinstance(link, ControlLink) and link.lost is None:
+            if isinstance(link, PeerControlLink) and link.lost is None:
                 return link
         return None
 
@@ -95,7 +95,7 @@ class LinkRegistry:
     def add(self, link: PeerLink, *, answered: bool) -> None:
         server_id = link.other.server_id
         self._links.setdefault(server_id, []).append(link)
-        if isinstance(link, ControlLink):
+        if isinstance(link, PeerControlLink):
             self._controls.setdefault(link.other.node_id, []).append(link)
         if answered:
             self._answered.setdefault(server_id, []).append(link)
@@ -105,7 +105,7 @@ class LinkRegistry:
     def remove(self, link: PeerLink, *, answered: bool) -> None:
         server_id = link.other.server_id
         _remove(self._links, server_id, link)
-        if isinstance(link, ControlLink):
+        if isinstance(link, PeerControlLink):
             _remove(self._controls, link.other.node_id, link)
         if answered:
             _remove(self._answered, server_id, link)

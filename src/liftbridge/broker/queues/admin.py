@@ -16,7 +16,7 @@ from typing import Any
 import trio
 from google.protobuf.message import Message
 
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.queues.commands import change_job, seek
 from liftbridge.broker.queues.description import describe, open_jobs
 from liftbridge.broker.queues.leaders import Answer, error_status
@@ -111,7 +111,7 @@ class QueueAdmin:
                     )
         return response
 
-    async def _state(self, name: Name) -> tuple[Partition, QueueState | None, RunningQueue | None]:
+    async def _state(self, name: Name) -> tuple[PartitionReplica, QueueState | None, RunningQueue | None]:
         """Return the partition, the state and, if loaded, the running instance of a locally led queue.
 
         This is read-only: it neither resumes a paused partition nor loads the copied queue of a mirror.

@@ -17,7 +17,7 @@ from collections.abc import Callable, Sequence
 from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.quotas.reading import ReadThrottle
 from liftbridge.core.queues.state import WorkerCall
-from liftbridge.net.rpc import MessageFrames, Request, RpcFailedError
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import message_frame
 
@@ -32,7 +32,7 @@ class WorkResponseSender:
     """
 
     def __init__(
-        self, call: WorkerCall, request: Request, opened: pb.Opened, reader: ReadThrottle | None
+        self, call: WorkerCall, request: RpcRequest, opened: pb.Opened, reader: ReadThrottle | None
     ) -> None:
         self.call = call
         self.opened: pb.Opened | None = opened
@@ -125,7 +125,7 @@ class WorkResponseSender:
         """Send buffered responses until the call ends. Raises the error that was passed to `fail`."""
         while self._error is None:
             if self._waiting:
-                await self._request.send(MessageFrames(self._waiting[0]))
+                await self._request.send(EncodedGrpcMessages(self._waiting[0]))
                 del self._waiting[0]
                 if not self._waiting:
                     drained()

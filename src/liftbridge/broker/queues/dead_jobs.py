@@ -23,7 +23,7 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.internal_streams.creation import messages_in
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
 from liftbridge.core.metadata.validation import shown
@@ -42,11 +42,11 @@ DEAD_LETTER_BATCH_SIZE = 1000
 logger = logging.getLogger("liftbridge.queues")
 
 
-class OwningQueue(Protocol):
+class RunningQueueProtocol(Protocol):
     """The members of `RunningQueue` that the management of its dead jobs needs."""
 
     name: pb.Name
-    partition: Partition
+    partition: PartitionReplica
     core: QueueStateMachine
 
     @property
@@ -72,7 +72,7 @@ class DeadJobManager:
         wakeup: set by the queue when there are dead letters to store.
     """
 
-    def __init__(self, queue: OwningQueue, dead_letters: DeadLetterStore) -> None:
+    def __init__(self, queue: RunningQueueProtocol, dead_letters: DeadLetterStore) -> None:
         self.problem = ""
         self.wakeup = AutoResetEvent()
         self._queue, self._core, self._partition = queue, queue.core, queue.partition

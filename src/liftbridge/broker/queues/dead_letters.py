@@ -23,16 +23,16 @@ from itertools import zip_longest
 import trio
 
 from liftbridge._log import RecordFilter
-from liftbridge.broker.config import Config
+from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.config.partition_settings import in_effect, partition_settings
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.leader_role import LeaderRole
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.queues.leaders import PartitionLeaderClient, append, committed, scan
-from liftbridge.core.metadata.model import Stream, StreamSettings, is_unfinished
-from liftbridge.core.metadata.operations import CreateStream
+from liftbridge.core.metadata.model import StreamRecord, StreamSettings, is_unfinished
+from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.metadata.stream_operations import EditStream
+from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.core.metadata.validation import dead_letter_namespace, dead_letter_subject
 from liftbridge.core.queues.state import DeadLetterRange
 from liftbridge.log import BatchBuilder
@@ -51,7 +51,7 @@ _TIMING_HEADERS = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
 logger = logging.getLogger("liftbridge.queues")
 
 
-def queue_id(partition: Partition, group: str, letters: DeadLetterRange) -> str:
+def queue_id(partition: PartitionReplica, group: str, letters: DeadLetterRange) -> str:
     """Return the id that marks the dead letters of a queue in one partition. A copied queue keeps its id."""
     return f"{(letters.origin or partition.stream.stream_id.bytes).hex()}/{partition.model.id}/{group}"
 
@@ -98,7 +98,7 @@ def _origin(letter: api_pb2.Message) -> int:
     return int(letter.headers[f"{DEAD_LETTER_HEADER}Offset"])
 
 
-def _longer_retention(config: Config, of: Stream, dead: Stream) -> dict[str, int]:
+def _longer_retention(config: ServerConfig, of: StreamRecord, dead: StreamRecord) -> dict[str, int]:
     """Return the settings that a dead-letter stream needs to retain dead letters as long as their jobs.
 
     The dead-letter stream holds the dead letters of all partitions and groups, so no size limit would be
@@ -112,14 +112,16 @@ def _longer_retention(config: Config, of: Stream, dead: Stream) -> dict[str, int
     return needed
 
 
-async def extend_retention(config: Config, controller: Controller, name: str, *, edited: bool) -> None:
+async def extend_retention(
+    config: ServerConfig, controller: MetadataController, name: str, *, edited: bool
+) -> None:
     """Extend the retention of a dead-letter stream to that of its parent. Raises MetadataError.
 
     A limit that is set explicitly on the dead-letter stream is an operator's choice and is kept, unless the
     server created that stream and the retention of the jobs has just been `edited`.
     """
 
-    def extension(state: ClusterState) -> EditStream | None:
+    def extension(state: ClusterState) -> EditStreamOperation | None:
         of, dead = state.streams.get(name), state.streams.get(name + DEAD_LETTER_SUFFIX)
         if of is None or dead is None or is_unfinished(dead) or (dead.mirror is not None and not edited):
             return None
@@ -129,7 +131,9 @@ async def extend_retention(config: Config, controller: Controller, name: str, *,
         elif dead_letter_namespace(dead.name, dead.subject) is None:
             return None  # a user created this stream, and it may be unrelated to queues
         settings = StreamSettings(**needed)  # type: ignore[arg-type]
-        return EditStream(dead.name, dead.stream_id, settings, (), dead.guarantees) if needed else None
+        return (
+            EditStreamOperation(dead.name, dead.stream_id, settings, (), dead.guarantees) if needed else None
+        )
 
     if extension(controller.state) is not None and await controller.change(extension) is not None:
         logger.info("stream %s now keeps dead letters as long as their jobs", name + DEAD_LETTER_SUFFIX)
@@ -138,7 +142,7 @@ async def extend_retention(config: Config, controller: Controller, name: str, *,
 class DeadLetterStore:
     """Access to the dead-letter streams of all queues. Methods raise RpcFailedError and MetadataError."""
 
-    def __init__(self, config: Config, leaders: PartitionLeaderClient) -> None:
+    def __init__(self, config: ServerConfig, leaders: PartitionLeaderClient) -> None:
         self._config = config
         self._leaders = leaders
         # Dead letters are stored under this subject. No stream subscribes to it, so a copy that a client
@@ -147,17 +151,17 @@ class DeadLetterStore:
         self._locks: dict[bytes, trio.Lock] = {}
         leaders.serve(LETTERS, pb.LettersRequest, self._answer)
 
-    async def find_stream(self, of: Stream) -> Stream | None:
+    async def find_stream(self, of: StreamRecord) -> StreamRecord | None:
         """Return the dead-letter stream of a stream, if it exists, after catching up with the controller."""
         await self._leaders.refresh()
         return self._leaders.state.streams.get(of.name + DEAD_LETTER_SUFFIX)
 
-    async def create_stream(self, of: Stream) -> Stream:
+    async def create_stream(self, of: StreamRecord) -> StreamRecord:
         """Return the dead-letter stream of a stream, creating it with the same durability if necessary."""
         controller, name = self._leaders.controller, of.name + DEAD_LETTER_SUFFIX
         wanted = len(of.partitions[0].target)
 
-        def creation(state: ClusterState) -> CreateStream | None:
+        def creation(state: ClusterState) -> CreateStreamOperation | None:
             if name in state.streams:
                 return None
             inheriting = replace(of, settings=StreamSettings())
@@ -190,7 +194,7 @@ class DeadLetterStore:
 
     async def find(
         self,
-        of: Partition,
+        of: PartitionReplica,
         group: str,
         letters: DeadLetterRange,
         start: int,
@@ -230,7 +234,7 @@ class DeadLetterStore:
             since = answer.next
         return found[:most]
 
-    async def ask(self, stream: Stream, request: pb.LettersRequest) -> pb.LettersAnswer:
+    async def ask(self, stream: StreamRecord, request: pb.LettersRequest) -> pb.LettersAnswer:
         request.stream, request.stream_id = stream.name, stream.stream_id.bytes
         return await self._leaders.ask((stream.name, 0), LETTERS, request, pb.LettersAnswer)
 
@@ -254,7 +258,7 @@ class DeadLetterStore:
                 self._locks.pop(request.stream_id, None)
 
     def _append_missing(
-        self, partition: Partition, leading: LeaderRole, letters: Sequence[bytes], stored: set[int]
+        self, partition: PartitionReplica, leading: LeaderRole, letters: Sequence[bytes], stored: set[int]
     ) -> None:
         builder, now = BatchBuilder(), time.time_ns()
         for letter in map(api_pb2.Message.FromString, letters):
@@ -273,14 +277,14 @@ class DeadLetterStore:
             append(partition, leading, builder)
 
     def _scan(
-        self, partition: Partition, request: pb.LettersRequest, first: int, limit: int
+        self, partition: PartitionReplica, request: pb.LettersRequest, first: int, limit: int
     ) -> AsyncGenerator[api_pb2.Message, None]:
         headers = [(f"{DEAD_LETTER_HEADER}Id".encode(), request.queue.encode())]
         headers += [(f"{DEAD_LETTER_HEADER}Offset".encode(), b"%d" % offset) for offset in request.job]
         only = RecordFilter(subjects=[self._subjects_in(partition.stream)], headers=headers)
         return scan(partition, max(first, partition.model.purged), limit, only)
 
-    def _subjects_in(self, stream: Stream) -> bytes:
+    def _subjects_in(self, stream: StreamRecord) -> bytes:
         """Return the subject filter that selects dead letters.
 
         A wildcard is used where that is safe, because restored and mirrored dead letters have the namespace
@@ -289,7 +293,7 @@ class DeadLetterStore:
         records_such = any(each.endswith((DEAD_LETTER_SUFFIX, "*", ">")) for each in stream.subjects)
         return self._subject if records_such else b"*" + DEAD_LETTER_SUFFIX.encode()
 
-    async def _find(self, partition: Partition, request: pb.LettersRequest) -> pb.LettersAnswer:
+    async def _find(self, partition: PartitionReplica, request: pb.LettersRequest) -> pb.LettersAnswer:
         answer = pb.LettersAnswer(next=request.until)
         async with aclosing(self._scan(partition, request, request.since, request.until)) as letters:
             async for letter in letters:
@@ -303,7 +307,7 @@ class DeadLetterStore:
                 answer.timestamps.append(letter.timestamp)
         return answer
 
-    async def _read(self, partition: Partition, request: pb.LettersRequest) -> pb.LettersAnswer:
+    async def _read(self, partition: PartitionReplica, request: pb.LettersRequest) -> pb.LettersAnswer:
         """Read dead letters by offset, up to the size limit. The response lists the offsets tried."""
         answer, size = pb.LettersAnswer(), 0
         for offset in request.offsets:

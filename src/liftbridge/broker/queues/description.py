@@ -12,7 +12,7 @@ from contextlib import aclosing
 
 import trio
 
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.queues.leaders import scan
 from liftbridge.core.queues.delays import SECOND
 from liftbridge.core.queues.state import MILLISECOND, QueueState
@@ -40,7 +40,7 @@ _COUNTERS = (
 )
 
 
-async def count_unread(partition: Partition, offset: int, end: int) -> int:
+async def count_unread(partition: PartitionReplica, offset: int, end: int) -> int:
     """Return the number of messages in an offset range, or its length if the log cannot be read."""
     count = None
     if offset < end and partition.data.is_open:
@@ -48,7 +48,7 @@ async def count_unread(partition: Partition, offset: int, end: int) -> int:
     return max(0, end - offset) if count is None else count
 
 
-async def describe(state: QueueState, partition: Partition, limit: str = "") -> pb.QueuePartition:
+async def describe(state: QueueState, partition: PartitionReplica, limit: str = "") -> pb.QueuePartition:
     """Return the statistics of a queue in one partition, without `open_jobs`. Raises RpcFailedError."""
     jobs, workers, data = state.jobs, state.workers.values(), partition.data
     start, end = data.bounds or (0, 0)

@@ -20,7 +20,7 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.leader_role import LeaderRole
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere
@@ -122,7 +122,7 @@ class PartitionLeaderClient:
             raise rpc_error(StatusCode(envelope.code), envelope.text)
         return answer_type.FromString(envelope.answer)
 
-    async def leading(self, name: str, number: int) -> tuple[Partition, LeaderRole]:
+    async def leading(self, name: str, number: int) -> tuple[PartitionReplica, LeaderRole]:
         """Return a partition that this server leads, and its leader role. A paused partition is resumed."""
         if name not in self.state.streams or number >= len(self.state.streams[name].partitions):
             await self.refresh()  # the partition may have just been created
@@ -153,12 +153,12 @@ class PartitionLeaderClient:
             raise rpc_error(StatusCode.UNAVAILABLE, error.text) from error
 
 
-def deposed(partition: Partition) -> RpcFailedError:
+def deposed(partition: PartitionReplica) -> RpcFailedError:
     """Return the error for a request that was interrupted by a leader change."""
     return rpc_error(StatusCode.UNAVAILABLE, f"the leader of {partition} has changed; call again")
 
 
-def append(partition: Partition, leading: LeaderRole, builder: BatchBuilder) -> None:
+def append(partition: PartitionReplica, leading: LeaderRole, builder: BatchBuilder) -> None:
     """Append records that the server itself has produced. Raises RpcFailedError if that fails."""
     try:
         if not leading.append_own(builder):
@@ -167,7 +167,7 @@ def append(partition: Partition, leading: LeaderRole, builder: BatchBuilder) -> 
         raise rpc_error(StatusCode.UNAVAILABLE, f"{partition} cannot store messages: {error}") from error
 
 
-async def committed(partition: Partition, leading: LeaderRole) -> int:
+async def committed(partition: PartitionReplica, leading: LeaderRole) -> int:
     """Wait until the current contents of the log are committed, and return the offset after them."""
     end = 0 if leading.ended else partition.data.log.next_offset
     while not leading.ended and partition.data.high_watermark + 1 < end:
@@ -178,7 +178,7 @@ async def committed(partition: Partition, leading: LeaderRole) -> int:
 
 
 async def scan(
-    partition: Partition, offset: int, limit: int, only: RecordFilter | None = None
+    partition: PartitionReplica, offset: int, limit: int, only: RecordFilter | None = None
 ) -> AsyncGenerator[api_pb2.Message, None]:
     """Yield the messages in an offset range that match a filter, including uncommitted ones."""
     while offset < limit:

@@ -17,7 +17,7 @@ from liftbridge.net.rpc import StatusCode, rpc_error
 
 
 @dataclass
-class _RunningLoad:
+class _BackgroundLoadState:
     ended: trio.Event = field(default_factory=trio.Event)
     error: Exception | None = None
 
@@ -27,7 +27,7 @@ class BackgroundLoader:
 
     def __init__(self, tasks: trio.Nursery) -> None:
         self._tasks = tasks
-        self._running: dict[Hashable, _RunningLoad] = {}
+        self._running: dict[Hashable, _BackgroundLoadState] = {}
 
     async def run(self, key: Hashable, load: Callable[[], Awaitable[None]]) -> bool:
         """Start a load, wait for it and raise its error, if any.
@@ -39,7 +39,7 @@ class BackgroundLoader:
         if running is None:
             if self._tasks.cancel_scope.cancel_called:
                 raise rpc_error(StatusCode.UNAVAILABLE, "the server is shutting down; call the next leader")
-            running = self._running[key] = _RunningLoad()
+            running = self._running[key] = _BackgroundLoadState()
             self._tasks.start_soon(self._run, key, load)
         await running.ended.wait()
         if is_own and running.error is not None:

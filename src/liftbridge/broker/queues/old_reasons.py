@@ -16,12 +16,12 @@ from collections import defaultdict
 
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.queues.stored import PAGE, UNKNOWN_REASON
-from liftbridge.core.queues.table import QueueTable, split_key
+from liftbridge.core.queues.table import QueueStateTable, split_key
 from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 
 
-class LegacyFailureReasons:
+class LegacyFailureReasonIndex:
     """The records in one partition of `__cursors` in which version 0.3 stored failure reasons of jobs."""
 
     def __init__(self) -> None:
@@ -37,7 +37,7 @@ class LegacyFailureReasons:
                     (record.offset, record.key)
                 )
 
-    def of_erased_jobs(self, state: ClusterState, table: QueueTable) -> list[int]:
+    def of_erased_jobs(self, state: ClusterState, table: QueueStateTable) -> list[int]:
         """Return the offsets of the superseded records that contain the failure reason of an erased job."""
         found = set()
         for (name, number), jobs in self._records.items():

@@ -17,21 +17,21 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.queues.dead_letters import DeadLetterStore, extend_retention
 from liftbridge.broker.queues.description import add_metrics, count_unread, describe
-from liftbridge.broker.queues.isolation_polls import IsolationPoller
+from liftbridge.broker.queues.isolation_polls import WorkerIsolationPoller
 from liftbridge.broker.queues.leaders import PartitionLeaderClient, deposed
 from liftbridge.broker.queues.loading import BackgroundLoader
 from liftbridge.broker.queues.running import QueueDependencies, RunningQueue, now
-from liftbridge.broker.queues.store import Erase, QueueStore
+from liftbridge.broker.queues.store import Erase, QueueStateStore
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.broker.timeouts import Timeouts
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import QUEUES_LEVEL
 from liftbridge.core.metadata.model import is_unfinished
-from liftbridge.core.metadata.operations import DeleteStream
-from liftbridge.core.metadata.stream_operations import EraseMessages
+from liftbridge.core.metadata.operations import DeleteStreamOperation
+from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
 from liftbridge.core.metadata.validation import CURSORS_STREAM, MAX_NAME_LENGTH, RESERVED_NAMES, shown
 from liftbridge.core.queues.core import QueueStateMachine
 from liftbridge.core.queues.delays import SECOND
@@ -61,10 +61,10 @@ class QueueManager:
 
     def __init__(self, services: ServiceRegistry, tasks: trio.Nursery, erase: Erase) -> None:
         self.leaders = PartitionLeaderClient(services)
-        self.store = QueueStore(self.leaders, tasks, erase)
+        self.store = QueueStateStore(self.leaders, tasks, erase)
         self.max_open = services.config.queues.max_open_jobs
         self.dead_letters = DeadLetterStore(services.config, self.leaders)
-        polls = IsolationPoller(self.leaders, self._reserve_workers)
+        polls = WorkerIsolationPoller(self.leaders, self._reserve_workers)
         self._services = QueueDependencies(self.leaders.state, self.store, self.dead_letters, polls)
         self._config = services.config
         self._max_metrics = services.config.http.metrics_max_partitions
@@ -120,7 +120,7 @@ class QueueManager:
         if answer.outcome == Answer.FENCED or leading.ended or partition.state is not ReplicaState.LEADING:
             raise deposed(partition)
         if HEAD in answer.parts:
-            overlap = 0 if leading.followers is None else int(Timeouts.lease * SECOND)
+            overlap = 0 if leading.followers is None else int(FailureDetectionTimeouts.lease * SECOND)
             state = await trio.to_thread.run_sync(decode, answer.parts, now(), overlap)
         elif create:
             state = await _new_state(partition, new_only=new_only and not answer.added)
@@ -144,7 +144,7 @@ class QueueManager:
         self._tasks.start_soon(self._run, key, queue)
         await queue.stored()
 
-    async def _may_load(self, partition: Partition, fence: pb.Fence, *, create: bool) -> bool:
+    async def _may_load(self, partition: PartitionReplica, fence: pb.Fence, *, create: bool) -> bool:
         """Return whether a queue may be loaded now.
 
         Once a queue is loaded, it accepts no more state from a restore or from a mirror's source. A queue
@@ -160,7 +160,7 @@ class QueueManager:
         answer = await self.store.ask(Request(kind=Request.READ, fence=fence))
         return HEAD in answer.parts and not is_copy(answer.parts)
 
-    async def _is_paused(self, added: Partition, group: str) -> bool:
+    async def _is_paused(self, added: PartitionReplica, group: str) -> bool:
         """Return whether a queue is paused in partition 0. A newly added partition inherits that state."""
         fence = fence_of(added, group)
         fence.name.partition = 0
@@ -199,9 +199,9 @@ class QueueManager:
     def _note(self, _index: int, operation: object, _outcome: object) -> None:
         if self._stopping or CURSORS_STREAM not in self.leaders.state.streams:
             return
-        if isinstance(operation, DeleteStream):
+        if isinstance(operation, DeleteStreamOperation):
             self._tasks.start_soon(self._remove_deleted, operation.name)
-        elif isinstance(operation, EraseMessages) and operation.name != CURSORS_STREAM:
+        elif isinstance(operation, EraseMessagesOperation) and operation.name != CURSORS_STREAM:
             number = self.store.partition_of(operation.name)
             if self.store.cursors().partitions[number].leader == self.leaders.controller.broker:
                 self._tasks.start_soon(self.store.erase_old_reasons, number)
@@ -259,7 +259,7 @@ class QueueManager:
         add_metrics(found, self._described, self._max_metrics)
 
 
-def fence_of(partition: Partition, group: str) -> pb.Fence:
+def fence_of(partition: PartitionReplica, group: str) -> pb.Fence:
     """Return a fencing token with a new random run id, for loading a queue."""
     return pb.Fence(
         name=pb.Name(stream=partition.stream.name, partition=partition.model.id, group=group),
@@ -270,7 +270,7 @@ def fence_of(partition: Partition, group: str) -> pb.Fence:
     )
 
 
-async def _new_state(partition: Partition, *, new_only: bool) -> QueueState:
+async def _new_state(partition: PartitionReplica, *, new_only: bool) -> QueueState:
     start, end = partition.data.start_offset, partition.data.high_watermark + 1
     if new_only or start >= end:
         return QueueState(next=max(start, end))

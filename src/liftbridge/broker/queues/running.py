@@ -27,15 +27,15 @@ import trio
 
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.partitions.leader_role import LeaderRole
-from liftbridge.broker.partitions.partition import Partition, ReplicaState
+from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, read_batch
 from liftbridge.broker.queues.calls import WorkResponseSender
 from liftbridge.broker.queues.dead_jobs import RETRY_DELAY, DeadJobManager, DeadLettersUnavailableError
 from liftbridge.broker.queues.dead_letters import DeadLetterStore
-from liftbridge.broker.queues.isolation_polls import IsolationPoller
+from liftbridge.broker.queues.isolation_polls import WorkerIsolationPoller
 from liftbridge.broker.queues.leaders import deposed
-from liftbridge.broker.queues.store import QueueStore
+from liftbridge.broker.queues.store import QueueStateStore
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import shown
 from liftbridge.core.queues.core import MAX_DELAYED, QueueStateMachine
@@ -70,9 +70,9 @@ class QueueDependencies(NamedTuple):
     """The components that all running queues of a server share."""
 
     cluster: ClusterState
-    store: QueueStore
+    store: QueueStateStore
     dead_letters: DeadLetterStore
-    polls: IsolationPoller
+    polls: WorkerIsolationPoller
 
 
 class JobBatch(NamedTuple):
@@ -103,7 +103,7 @@ class RunningQueue:
 
     def __init__(
         self,
-        partition: Partition,
+        partition: PartitionReplica,
         leading: LeaderRole,
         fence: pb.Fence,
         core: QueueStateMachine,

@@ -21,13 +21,13 @@ import trio
 from liftbridge._log import RecordFilter
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.leader_role import LeaderRole
-from liftbridge.broker.partitions.partition import Partition
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.queues.leaders import REQUEST_TIMEOUT, PartitionLeaderClient, append, committed, scan
 from liftbridge.broker.queues.loading import BackgroundLoader
-from liftbridge.broker.queues.old_reasons import LegacyFailureReasons
-from liftbridge.core.metadata.model import Stream
+from liftbridge.broker.queues.old_reasons import LegacyFailureReasonIndex
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import CURSORS_STREAM
-from liftbridge.core.queues.table import Answer, QueueTable, Record, Request
+from liftbridge.core.queues.table import Answer, QueueStateTable, Record, Request
 from liftbridge.log import BatchBuilder
 from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
 from liftbridge.proto import queue_state_pb2 as pb
@@ -35,25 +35,25 @@ from liftbridge.protocol.metadata_errors import MetadataError
 
 STORE = "queues.store"
 
-Erase = Callable[[Stream, int, Sequence[int]], Awaitable[None]]
+Erase = Callable[[StreamRecord, int, Sequence[int]], Awaitable[None]]
 """A function that erases offsets of a partition, skipping those that are already erased."""
 
 logger = logging.getLogger("liftbridge.queues")
 
 
-class QueueStore:
+class QueueStateStore:
     """The persistent state of all queues, in `__cursors`. Methods raise RpcFailedError and MetadataError."""
 
     def __init__(self, leaders: PartitionLeaderClient, tasks: trio.Nursery, erase: Erase) -> None:
         self._tasks, self._erase = tasks, erase
-        self._old_reasons: dict[int, LegacyFailureReasons] = {}
+        self._old_reasons: dict[int, LegacyFailureReasonIndex] = {}
         self._leaders = leaders
         self._subject = f"{leaders.controller.namespace}.queues".encode()
-        self._tables: dict[int, tuple[LeaderRole, QueueTable]] = {}
+        self._tables: dict[int, tuple[LeaderRole, QueueStateTable]] = {}
         self._loads = BackgroundLoader(tasks)
         leaders.serve(STORE, Request, self._answer)
 
-    def cursors(self) -> Stream:
+    def cursors(self) -> StreamRecord:
         """Return the stream `__cursors`, or raise FAILED_PRECONDITION if cursors are disabled."""
         stream = self._leaders.state.streams.get(CURSORS_STREAM)
         if stream is None:
@@ -104,7 +104,7 @@ class QueueStore:
             await committed(partition, leading)
         return answer
 
-    def _list(self, table: QueueTable, stream: str) -> tuple[Answer, list[Record]]:
+    def _list(self, table: QueueStateTable, stream: str) -> tuple[Answer, list[Record]]:
         """Return the queues that exist, and the records that remove those of deleted streams."""
         answer, records, state = Answer(), [], self._leaders.state
         for fence in table.fences(stream):
@@ -116,14 +116,18 @@ class QueueStore:
                 records += table.removal(fence.name)
         return answer, records
 
-    async def _table(self, partition: Partition, leading: LeaderRole) -> QueueTable:
+    async def _table(self, partition: PartitionReplica, leading: LeaderRole) -> QueueStateTable:
         number = partition.model.id
         while number not in self._tables or self._tables[number][0] is not leading:
             await self._loads.run(number, partial(self._load, partition, leading))
         return self._tables[number][1]
 
-    async def _load(self, partition: Partition, leading: LeaderRole) -> None:
-        table, reasons, end = QueueTable(), LegacyFailureReasons(), await committed(partition, leading)
+    async def _load(self, partition: PartitionReplica, leading: LeaderRole) -> None:
+        table, reasons, end = (
+            QueueStateTable(),
+            LegacyFailureReasonIndex(),
+            await committed(partition, leading),
+        )
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])
             reasons.note(message)

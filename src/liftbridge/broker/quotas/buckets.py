@@ -19,7 +19,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.native._wire import BURST_SECONDS, QuotaBuckets
+from liftbridge.native._wire import BURST_SECONDS, QuotaRateLimiter
 
 # Large batches are charged in slices of this many seconds' worth of quota, so that calls alternate and
 # messages flow evenly.
@@ -37,7 +37,7 @@ class _SenderQueue:
 
 
 @dataclass(slots=True)
-class _BucketWaiters:
+class _TokenBucketWaitQueue:
     """The calls that are waiting for one token bucket. Senders take turns through the
     FIFO lock `turn`."""
 
@@ -49,7 +49,7 @@ class _BucketWaiters:
         return bool(self.lines) or now - self.delayed_at < RECENT_SECONDS
 
 
-class Quota(QuotaBuckets):
+class TokenBucketQuota(QuotaRateLimiter):
     """A rate limit that applies separately to each owner, which is a client or a stream.
 
     A quota with rate 0 is disabled and must not be used.
@@ -67,7 +67,7 @@ class Quota(QuotaBuckets):
         self.slice = max(1, min(int(rate * SLICE_SECONDS), 1 << 30))
         self.delays = 0
         self.delay_seconds = 0.0
-        self._queues: dict[str, _BucketWaiters] = {}
+        self._queues: dict[str, _TokenBucketWaitQueue] = {}
 
     def available(self, owner: str) -> float:
         """Return the tokens that a client or stream has left. Calls must wait while this is negative."""
@@ -89,7 +89,7 @@ class Quota(QuotaBuckets):
         if self.take_at_once(owner, amount):
             return
         bucket, began = self.buckets[owner], trio.current_time()
-        queue = self._queues.setdefault(owner, _BucketWaiters(began))
+        queue = self._queues.setdefault(owner, _TokenBucketWaitQueue(began))
         line = queue.lines.setdefault(sender, _SenderQueue())
         line.calls += 1
         bucket.waiting += 1

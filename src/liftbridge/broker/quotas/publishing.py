@@ -24,10 +24,10 @@ from collections.abc import Callable, Collection
 
 import trio
 
-from liftbridge.broker.config import Config
-from liftbridge.broker.quotas.buckets import Quota
+from liftbridge.broker.config import ServerConfig
+from liftbridge.broker.quotas.buckets import TokenBucketQuota
 from liftbridge.native._wire import QuotaMeter
-from liftbridge.net.rpc import CallContext, Request, RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import CallContext, RpcFailedError, RpcRequest, StatusCode, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
@@ -38,7 +38,7 @@ NOTICE_INTERVAL = 0.25
 # A unary call waits for at most this fraction of its timeout, which leaves time for the ack or the error.
 MAX_WAIT_FRACTION = 0.8
 
-Charge = tuple[Quota, str, int]
+Charge = tuple[TokenBucketQuota, str, int]
 """A quota, the client or stream, and the amount."""
 
 
@@ -53,12 +53,16 @@ class PublishQuotas:
         refused: the number of unary calls that were rejected because they could not wait.
     """
 
-    def __init__(self, config: Config, client_of: Callable[[CallContext], str]) -> None:
+    def __init__(self, config: ServerConfig, client_of: Callable[[CallContext], str]) -> None:
         quotas = config.quotas
-        self.stream_bytes = Quota("quotas.stream.publish.bytes", quotas.stream_publish_bytes, of_streams=True)
+        self.stream_bytes = TokenBucketQuota(
+            "quotas.stream.publish.bytes", quotas.stream_publish_bytes, of_streams=True
+        )
         of_clients = (
-            Quota("quotas.client.publish.bytes", quotas.client_publish_bytes),
-            Quota("quotas.client.publish.messages", quotas.client_publish_messages, counts_messages=True),
+            TokenBucketQuota("quotas.client.publish.bytes", quotas.client_publish_bytes),
+            TokenBucketQuota(
+                "quotas.client.publish.messages", quotas.client_publish_messages, counts_messages=True
+            ),
         )
         self.active = tuple(quota for quota in (*of_clients, self.stream_bytes) if quota.rate)
         self.refused = 0
@@ -132,7 +136,7 @@ class PublishThrottle:
     On request, it notifies the client of delays, so that the client does not mistake late acks for lost ones.
     """
 
-    def __init__(self, request: Request) -> None:
+    def __init__(self, request: RpcRequest) -> None:
         self._request = request
         asked = any(name == DELAYS for name, _ in request.context.metadata)
         self._notice_at = -math.inf if asked else math.inf

@@ -12,23 +12,23 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from liftbridge.broker.quotas.buckets import Quota
+from liftbridge.broker.quotas.buckets import TokenBucketQuota
 from liftbridge.native._wire import whole_messages
-from liftbridge.net.rpc import MessageFrames, Request, ResponseOutlet
+from liftbridge.net.rpc import EncodedGrpcMessages, NonblockingResponseSender, RpcRequest
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 
 _LARGEST_MESSAGE = (1 << 32) - 1
 
 
 class ReadThrottle:
-    """The read throttle of one call. It wraps the call's `ResponseOutlet`, and delays the batches that
-    its task sends."""
+    """The read throttle of one call. It wraps the call's `NonblockingResponseSender`, and delays the batches
+    that its task sends."""
 
-    def __init__(self, quota: Quota, client: str, request: Request) -> None:
+    def __init__(self, quota: TokenBucketQuota, client: str, request: RpcRequest) -> None:
         self._quota = quota
         self._client = client
         self._peer = request.context.peer
-        self._outlet: ResponseOutlet = request.outlet
+        self._outlet: NonblockingResponseSender = request.outlet
 
     @property
     def room(self) -> int:
@@ -52,8 +52,8 @@ class ReadThrottle:
         await self._quota.take(self._client, size, self._peer)
 
     async def paced(
-        self, batches: AsyncGenerator[MessageFrames, None]
-    ) -> AsyncGenerator[MessageFrames, None]:
+        self, batches: AsyncGenerator[EncodedGrpcMessages, None]
+    ) -> AsyncGenerator[EncodedGrpcMessages, None]:
         """Yield a subscription's batches in slices, at the rate of the quota.
 
         The handshake is not delayed, because clients apply a timeout to it.
@@ -66,5 +66,5 @@ class ReadThrottle:
                     end, _, length = whole_messages(rest[: self._quota.slice + PREFIX_SIZE], _LARGEST_MESSAGE)
                     end = end or PREFIX_SIZE + length
                     await self.wait(end)
-                    yield MessageFrames(rest[:end])
+                    yield EncodedGrpcMessages(rest[:end])
                     rest = rest[end:]

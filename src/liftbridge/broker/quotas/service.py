@@ -22,14 +22,14 @@ import trio
 from liftbridge.broker.authz import identity_of
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.partitions.service import PartitionService
-from liftbridge.broker.quotas.buckets import RECENT_SECONDS, Quota
+from liftbridge.broker.quotas.buckets import RECENT_SECONDS, TokenBucketQuota
 from liftbridge.broker.quotas.publishing import PublishQuotas
 from liftbridge.broker.quotas.reading import ReadThrottle
 from liftbridge.broker.replication.replica import key_of
-from liftbridge.broker.services import Service, ServiceRegistry
+from liftbridge.broker.services import BaseServerService, ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.net.rpc import CallContext, Request, client_address
+from liftbridge.net.rpc import CallContext, RpcRequest, client_address
 from liftbridge.proto import cluster_pb2
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -40,7 +40,7 @@ MAX_NAMED = 20
 logger = logging.getLogger("liftbridge.quotas")
 
 
-class QuotaService(Service):
+class QuotaService(BaseServerService):
     """The service that owns the publish and read quotas, and reports who exceeds them."""
 
     def __init__(self, services: ServiceRegistry) -> None:
@@ -48,7 +48,7 @@ class QuotaService(Service):
         self._streams = services[PartitionService].streams
         self._paths = services[PartitionService].publisher.paths
         self._publishing = publishing = PublishQuotas(services.config, self._client_of)
-        self._read = Quota("quotas.client.read.bytes", services.config.quotas.client_read_bytes)
+        self._read = TokenBucketQuota("quotas.client.read.bytes", services.config.quotas.client_read_bytes)
         self._of_streams = publishing.stream_bytes
         self._all = [quota for quota in (*publishing.active, self._read) if quota.rate]
         self.publishing = publishing if publishing.active else None
@@ -68,7 +68,7 @@ class QuotaService(Service):
         """Return the streams whose quotas apply to a message on a subject."""
         return self._paths.recorders(subject) if self._of_streams.rate else ()
 
-    def reader(self, request: Request) -> ReadThrottle | None:
+    def reader(self, request: RpcRequest) -> ReadThrottle | None:
         """Return the throttle for a call that reads messages, or None if there is no read quota."""
         if not self._read.rate:
             return None

@@ -16,21 +16,21 @@ from typing import Protocol
 
 import trio
 
-from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.peers import LinkToLeader
 from liftbridge.broker.replication.replica import ReplicaLog, isolated, key_of
-from liftbridge.core.metadata.model import Partition as PartitionModel
+from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.follower import (
-    AppendBatches,
-    CommittedDataLost,
-    Follower,
-    ResetLog,
-    RestartSession,
-    TruncateLog,
-    WaitForMetadata,
+    AppendBatchesAction,
+    FailReplicaAction,
+    FollowerStateMachine,
+    ResetLogAction,
+    RestartSessionAction,
+    TruncateLogAction,
+    WaitForMetadataAction,
 )
 from liftbridge.core.replication.leader_progress import LeaderStallTimer
-from liftbridge.core.replication.messages import Data, ToFollower
+from liftbridge.core.replication.messages import ReplicationDataMessage, ToFollower
 from liftbridge.log import LogError, ReceivedBatches
 
 RETRY_DELAY = 0.5
@@ -38,8 +38,8 @@ RETRY_DELAY = 0.5
 logger = logging.getLogger("liftbridge.replication")
 
 
-class FetcherOwner(Protocol):
-    """The interface of the `Replicator` that its fetchers use."""
+class FetcherOwnerInterface(Protocol):
+    """The interface of the `PartitionReplicator` that its fetchers use."""
 
     broker: str
     max_lag: float
@@ -47,10 +47,10 @@ class FetcherOwner(Protocol):
     @property
     def broker_epoch(self) -> int: ...
 
-    def forget(self, fetcher: Fetcher) -> None: ...
+    def forget(self, fetcher: ReplicaFetcher) -> None: ...
 
 
-class Fetcher:
+class ReplicaFetcher:
     """Fetches the messages of one partition, in one leader epoch."""
 
     __slots__ = (
@@ -69,7 +69,12 @@ class Fetcher:
     )
 
     def __init__(
-        self, server: FetcherOwner, partition: ReplicaLog, machine: Follower, leader: str, broker_epoch: int
+        self,
+        server: FetcherOwnerInterface,
+        partition: ReplicaLog,
+        machine: FollowerStateMachine,
+        leader: str,
+        broker_epoch: int,
     ) -> None:
         self._server = server
         self._broker_epoch = broker_epoch
@@ -84,7 +89,7 @@ class Fetcher:
         self._idle: trio.Event | None = None  # set at the end of a truncation; None without one
         self._rejected = False  # whether a rejection of the leader's data has been logged
 
-    def follows(self, model: PartitionModel) -> bool:
+    def follows(self, model: PartitionRecord) -> bool:
         """Whether this fetcher is still valid for the partition's new metadata."""
         return (
             not self._stopped
@@ -146,24 +151,24 @@ class Fetcher:
     def receive(self, message: ToFollower, payload: bytes) -> None:
         """Handle a message of the leader."""
         action = self.machine.receive(message)
-        if isinstance(action, AppendBatches):
-            assert isinstance(message, Data), message
+        if isinstance(action, AppendBatchesAction):
+            assert isinstance(message, ReplicationDataMessage), message
             self._append(message, action.count, payload)
-        elif isinstance(action, TruncateLog | ResetLog):
+        elif isinstance(action, TruncateLogAction | ResetLogAction):
             self._idle = trio.Event()
             self._spawn(partial(self._truncate, action))
-        elif isinstance(action, RestartSession):
+        elif isinstance(action, RestartSessionAction):
             if action.reason is not None:
                 self.note_rejected(action.reason.value)
             self.begin()
-        elif isinstance(action, WaitForMetadata):
+        elif isinstance(action, WaitForMetadataAction):
             if action.retry:
                 self._spawn(self._begin_later)
-        elif isinstance(action, CommittedDataLost):
+        elif isinstance(action, FailReplicaAction):
             self._damaged(action)
         self.partition.role.advanced()
 
-    def _append(self, message: Data, count: int, payload: bytes) -> None:
+    def _append(self, message: ReplicationDataMessage, count: int, payload: bytes) -> None:
         log = self.partition.log
         try:
             received = _received(message, payload)
@@ -196,11 +201,11 @@ class Fetcher:
         await trio.sleep(RETRY_DELAY)
         self.begin()
 
-    async def _truncate(self, action: TruncateLog | ResetLog) -> None:
+    async def _truncate(self, action: TruncateLogAction | ResetLogAction) -> None:
         """Remove the records that the leader does not have, in a worker thread."""
         assert self._idle is not None
         log = self.partition.log
-        cut = log.maintenance.truncate if isinstance(action, TruncateLog) else log.maintenance.begin_at
+        cut = log.maintenance.truncate if isinstance(action, TruncateLogAction) else log.maintenance.begin_at
         logger.info(
             "%s: truncating the log at offset %d; it ended at %d",
             self.partition,
@@ -228,11 +233,11 @@ class Fetcher:
         while self._idle is not None:
             await self._idle.wait()
 
-    def _damaged(self, action: CommittedDataLost) -> None:
+    def _damaged(self, action: FailReplicaAction) -> None:
         self.partition.fail(
             f"the leader's log ends at offset {action.offset}, but messages up to offset "
             f"{action.high_watermark} were committed here: one of the two has lost committed messages",
-            ProblemCause.LOG_DAMAGED,
+            PartitionProblemCause.LOG_DAMAGED,
         )
 
     def end(self) -> None:
@@ -241,8 +246,9 @@ class Fetcher:
         self._server.forget(self)
 
 
-def _received(message: Data, payload: bytes) -> ReceivedBatches:
-    """Parse the payload of a `Data` message. Raises ValueError if it does not match the message's batches."""
+def _received(message: ReplicationDataMessage, payload: bytes) -> ReceivedBatches:
+    """Parse the payload of a `ReplicationDataMessage` message. Raises ValueError if it does not match the
+    message's batches."""
     batches = message.batches
     received = ReceivedBatches(payload, batches[0].first)
     if received.number != len(batches):

@@ -20,27 +20,26 @@ from itertools import takewhile
 
 import trio
 
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.peers import LinkToFollower
 from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.metadata.replica_operations import AlterIsr, IsrChange
-from liftbridge.core.metadata.replicas import Changed
-from liftbridge.core.replication.acks import AckLimits
-from liftbridge.core.replication.isr import UnknownOutcome
-from liftbridge.core.replication.leader import Leader, SendPosition
-from liftbridge.core.replication.lease import Lease
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
+from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
+from liftbridge.core.metadata.replicas import ClusterOperationResult
+from liftbridge.core.replication.acks import AckOffsetLimits
+from liftbridge.core.replication.isr import UnknownProposalOutcome
+from liftbridge.core.replication.leader import LeaderStateMachine, SendPosition
+from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.core.replication.messages import (
     BatchInfo,
-    Data,
     FenceReason,
-    FetchAccepted,
-    FetchFenced,
+    FetchAcceptedResponse,
+    FetchFencedResponse,
     FetchPosition,
-    LogStartAhead,
+    LogStartAheadResponse,
+    ReplicationDataMessage,
 )
 from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogError, ReceivedBatches
 from liftbridge.net.sockets import ReadCycle
@@ -98,7 +97,7 @@ class _FetchSession:
     last_sent: tuple[int, int] | None = None
 
 
-class LedPartitions:
+class LedPartitionRegistry:
     """All replicated partitions that this server leads, with their shared links and timers.
 
     Arguments:
@@ -107,9 +106,15 @@ class LedPartitions:
         read_cycle: the read cycle, which batches the writes to followers.
     """
 
-    def __init__(self, controller: Controller, lease: Lease, max_lag: float, read_cycle: ReadCycle) -> None:
+    def __init__(
+        self,
+        controller: MetadataController,
+        lease: PartitionLeaderLease,
+        max_lag: float,
+        read_cycle: ReadCycle,
+    ) -> None:
         self.lease = lease
-        self.partitions: dict[PartitionKey, PartitionFollowers] = {}
+        self.partitions: dict[PartitionKey, PartitionFollowerTracker] = {}
         self.links: dict[LinkToFollower, FollowerLink] = {}
         self._controller = controller
         self._max_lag = max_lag
@@ -118,17 +123,17 @@ class LedPartitions:
         self._isr_to_check: dict[PartitionKey, None] = {}
         self._isr_changed = trio.Event()
         self._awaiting_lease: dict[
-            PartitionFollowers, None
+            PartitionFollowerTracker, None
         ] = {}  # partitions whose acks may be waiting for the lease
         # Partitions whose new high watermark has not been sent yet, and since when, oldest first.
-        self.unsent_watermarks: dict[PartitionFollowers, float] = {}
+        self.unsent_watermarks: dict[PartitionFollowerTracker, float] = {}
         self._timer = trio.CancelScope()  # wakes `send_delayed_watermarks`
         self._timer_due = math.inf
         self._committed_sent = -math.inf  # when a high watermark was last sent without delay
 
-    def begin(self, partition: ReplicaLog) -> PartitionFollowers:
+    def begin(self, partition: ReplicaLog) -> PartitionFollowerTracker:
         """Start to lead a partition. Its log must contain the start of the leader epoch."""
-        machine = Leader(
+        machine = LeaderStateMachine(
             self._controller.broker,
             partition.stream.stream_id,
             partition.model,
@@ -139,11 +144,11 @@ class LedPartitions:
             max_lag=self._max_lag,
             now=trio.current_time(),
         )
-        followers = PartitionFollowers(self, partition, machine)
+        followers = PartitionFollowerTracker(self, partition, machine)
         self.partitions[followers.key] = followers
         return followers
 
-    def forget(self, followers: PartitionFollowers) -> None:
+    def forget(self, followers: PartitionFollowerTracker) -> None:
         """Remove a partition that this server no longer leads."""
         if self.partitions.get(followers.key) is followers:
             del self.partitions[followers.key]
@@ -157,7 +162,8 @@ class LedPartitions:
                 if session is not None and continued:
                     # Pausing or resuming reopens the log in the same epoch. Make the follower fetch again.
                     link.send(
-                        followers.key, FetchFenced(followers.machine.epoch, session, FenceReason.OLD_SESSION)
+                        followers.key,
+                        FetchFencedResponse(followers.machine.epoch, session, FenceReason.OLD_SESSION),
                     )
 
     def lost(self, follower: FollowerLink) -> None:
@@ -171,7 +177,7 @@ class LedPartitions:
         brokers = self._controller.state.brokers.values()
         return {broker.id: broker.epoch for broker in brokers if broker.state is BrokerState.ACTIVE}
 
-    def schedule_watermark(self, followers: PartitionFollowers, now: float) -> None:
+    def schedule_watermark(self, followers: PartitionFollowerTracker, now: float) -> None:
         """Schedule a new high watermark to be sent to the followers.
 
         After an idle period it is sent at once, otherwise with the next batch or within WATERMARK_DELAY.
@@ -207,15 +213,15 @@ class LedPartitions:
                     if self.unsent_watermarks.pop(followers, None) is not None:
                         followers.offer()
 
-    def await_lease(self, followers: PartitionFollowers) -> None:
+    def await_lease(self, followers: PartitionFollowerTracker) -> None:
         """Remember to retry a partition's acks, which are waiting for the lease."""
         self._awaiting_lease[followers] = None
 
-    def lacks_lease(self, followers: PartitionFollowers, now: float) -> bool:
+    def lacks_lease(self, followers: PartitionFollowerTracker, now: float) -> bool:
         """Whether the lease has expired, or the partition still holds back acks from an earlier expiry."""
         return now >= self.lease.until or followers in self._awaiting_lease
 
-    def check_isr(self, followers: PartitionFollowers) -> None:
+    def check_isr(self, followers: PartitionFollowerTracker) -> None:
         """Check soon whether the ISR of a partition has to change."""
         machine = followers.machine
         if len(machine.isr.committed) != len(followers.partition.model.replicas):
@@ -233,7 +239,7 @@ class LedPartitions:
             now = trio.current_time()
             if now - since >= self._max_lag / 5:
                 since = now
-                candidates: Iterable[PartitionFollowers] = self.partitions.values()
+                candidates: Iterable[PartitionFollowerTracker] = self.partitions.values()
             else:
                 candidates = [self.partitions[key] for key in self._isr_to_check if key in self.partitions]
             self._isr_to_check.clear()
@@ -256,19 +262,21 @@ class LedPartitions:
                 with isolated(followers.partition):
                     followers.partition.role.advanced()
 
-    async def _alter(self, proposals: list[tuple[PartitionFollowers, IsrChange]]) -> None:
+    async def _alter(self, proposals: list[tuple[PartitionFollowerTracker, IsrChange]]) -> None:
         try:
-            outcome = await self._controller.propose(AlterIsr(tuple(change for _, change in proposals)))
+            outcome = await self._controller.propose(
+                AlterIsrOperation(tuple(change for _, change in proposals))
+            )
         except MetadataError as error:
             logger.info("the ISR was not changed yet: %s", error.text)
             results = None
         else:
-            assert isinstance(outcome, Changed), outcome
+            assert isinstance(outcome, ClusterOperationResult), outcome
             results = outcome.results
         now = trio.current_time()
         for number, (followers, change) in enumerate(proposals):
             with isolated(followers.partition):
-                result = UnknownOutcome.UNKNOWN if results is None else results[number]
+                result = UnknownProposalOutcome.UNKNOWN if results is None else results[number]
                 followers.machine.resolve(change, result, now)
                 followers.partition.role.advanced()
                 followers.offer()
@@ -282,12 +290,12 @@ class LedPartitions:
                     followers.metadata(followers.partition.model)
 
 
-class PartitionFollowers:
+class PartitionFollowerTracker:
     """The followers of one partition, in one leader epoch. `committed_at` is the time of the last commit."""
 
     __slots__ = ("_led", "_repairing", "_sessions", "committed_at", "key", "machine", "partition")
 
-    def __init__(self, led: LedPartitions, partition: ReplicaLog, machine: Leader) -> None:
+    def __init__(self, led: LedPartitionRegistry, partition: ReplicaLog, machine: LeaderStateMachine) -> None:
         self._led = led
         self.partition = partition
         self.machine = machine
@@ -361,17 +369,18 @@ class PartitionFollowers:
         return None if session is None else session.number
 
     def begins_anew(self) -> None:
-        """Send `LogStartAhead` to all followers, because the empty log now starts at a different offset."""
+        """Send `LogStartAheadResponse` to all followers, because the empty log now starts at a different
+        offset."""
         start = self.partition.log.start_offset
         for follower, session in self._sessions.items():
-            follower.link.send(self.key, LogStartAhead(self.machine.epoch, session.number, start))
+            follower.link.send(self.key, LogStartAheadResponse(self.machine.epoch, session.number, start))
 
     def note_followers(self) -> None:
         """Record which followers have live links."""
         for follower, session in self._sessions.items():
             self.machine.followed(follower.link.broker, session.number, follower.link.followed_at)
 
-    def commit(self) -> AckLimits:
+    def commit(self) -> AckOffsetLimits:
         """Advance the high watermark after a local append or sync. Returns the resulting ack limits."""
         machine, led = self.machine, self._led
         before, now = machine.high_watermark, led.now()
@@ -384,7 +393,7 @@ class PartitionFollowers:
                 led.await_lease(self)
         return machine.acks(led.lease, now)
 
-    def metadata(self, model: PartitionModel) -> None:
+    def metadata(self, model: PartitionRecord) -> None:
         """Apply changed metadata. This broker is still the leader."""
         before, now = self.machine.high_watermark, trio.current_time()
         self.machine.metadata(model, self._led.broker_epochs(), now)
@@ -400,9 +409,9 @@ class PartitionFollowers:
         answer = machine.handle_fetch(fetch, now)
         if begins:
             self._sessions[follower] = _FetchSession(key, fetch.session)
-        if begins or not isinstance(answer, FetchAccepted):
+        if begins or not isinstance(answer, FetchAcceptedResponse):
             follower.link.send(key, answer)
-        if isinstance(answer, FetchAccepted):
+        if isinstance(answer, FetchAcceptedResponse):
             if begins or machine.has_more(fetch.broker):
                 follower.link.turns.offer(self.key)
                 follower.send_soon()
@@ -466,8 +475,8 @@ class PartitionFollowers:
 
     def _data(
         self, follower: FollowerLink, place: SendPosition, described: list[tuple[int, int, int, int]]
-    ) -> Data | None:
-        """Return the `Data` message for these batches, and count them as sent.
+    ) -> ReplicationDataMessage | None:
+        """Return the `ReplicationDataMessage` message for these batches, and count them as sent.
 
         Returns None if the session has ended or the message would tell the follower nothing new.
         """

@@ -31,10 +31,10 @@ from functools import partial
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.replication.replica import AskBroker, decode_key, encode_key
-from liftbridge.broker.timeouts import Timeouts
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.native._wire import PartitionSink
@@ -50,7 +50,7 @@ logger = logging.getLogger("liftbridge.cluster")
 
 
 @dataclass(eq=False)
-class _HeldPartition:
+class _HeldPartitionMessages:
     """The held messages of a partition.
 
     Attributes:
@@ -102,7 +102,7 @@ class _RequestBatcher:
         return mine.answer.get(key)
 
 
-class HandoverBuffer:
+class LeaderHandoverBuffer:
     """Exchanges held messages with other brokers, while `run` runs.
 
     Arguments:
@@ -114,12 +114,12 @@ class HandoverBuffer:
 
     def __init__(
         self,
-        controller: Controller,
+        controller: MetadataController,
         ingest: NatsConnection,
         acks: NatsConnection,
         ask: AskBroker,
         linked: Callable[[str], bool],
-        timeouts: Timeouts,
+        timeouts: FailureDetectionTimeouts,
     ) -> None:
         self.timeouts = timeouts
         self._controller = controller
@@ -127,7 +127,7 @@ class HandoverBuffer:
         self._acks = acks
         self._ask = ask
         self._linked = linked
-        self._held: dict[PartitionKey, _HeldPartition] = {}
+        self._held: dict[PartitionKey, _HeldPartitionMessages] = {}
         self._finishing = trio.Lock()
         self._wakeup = trio.Event()
         self._batchers: dict[tuple[str, str], _RequestBatcher] = {}
@@ -146,7 +146,7 @@ class HandoverBuffer:
         assert key not in self._held, f"{name} still has held messages from an earlier handover"
         sink.holding = True
         expiry = trio.current_time() + self.timeouts.handover_expiry
-        self._held[key] = _HeldPartition(name, sink, sids, group, expiry)
+        self._held[key] = _HeldPartitionMessages(name, sink, sids, group, expiry)
         self._wakeup.set()
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
@@ -184,7 +184,7 @@ class HandoverBuffer:
                 len(messages),
             )
 
-    async def _finish(self, partitions: Iterable[_HeldPartition]) -> None:
+    async def _finish(self, partitions: Iterable[_HeldPartitionMessages]) -> None:
         """Unsubscribe, and collect the messages that were still in flight."""
         with trio.CancelScope(shield=True):
             async with self._finishing:
@@ -197,13 +197,13 @@ class HandoverBuffer:
                     held.messages += held.sink.take_held()
                     self._send_refusals(held)
 
-    def _send_refusals(self, held: _HeldPartition) -> None:
+    def _send_refusals(self, held: _HeldPartitionMessages) -> None:
         """Send negative acks for the messages that did not fit in the holding buffer."""
         refusals = held.sink.refusals()
         if refusals:
             self._acks.enqueue(refusals)
 
-    def _expire(self, held: _HeldPartition) -> None:
+    def _expire(self, held: _HeldPartitionMessages) -> None:
         if held.sids:
             for sid in held.sids:
                 self._ingest.unsubscribe(sid)

@@ -18,8 +18,8 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
-from liftbridge.broker.replication.range_transfer import RangeRefusedError, asked_replica
-from liftbridge.broker.replication.replica import AskBroker, Replica, encode_key, key_of
+from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, asked_replica
+from liftbridge.broker.replication.replica import AskBroker, RepairableReplica, encode_key, key_of
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.log import CorruptBatchError, Log, LogError, differing_digests, xxh64
@@ -53,7 +53,7 @@ class ReplicaDifference:
         return f"replicas have different messages at {where}: {sides}"
 
 
-class RangeComparison:
+class ReplicaRangeComparator:
     """Compares ranges of the partitions that this server leads, and answers other leaders.
 
     Arguments:
@@ -67,10 +67,10 @@ class RangeComparison:
     def __init__(
         self,
         broker: str,
-        find: Callable[[PartitionKey], Replica | None],
+        find: Callable[[PartitionKey], RepairableReplica | None],
         ask: AskBroker,
         spend: Spend,
-        damaged: Callable[[Replica, int], None],
+        damaged: Callable[[RepairableReplica, int], None],
     ) -> None:
         self._broker = broker
         self._find = find
@@ -83,7 +83,7 @@ class RangeComparison:
         question = decode_message(internal_pb2.CompareRange, payload, "a request for a comparison")
         try:
             replica = asked_replica(question, self._broker, self._find)
-        except RangeRefusedError as error:
+        except RangeRequestRefusedError as error:
             return internal_pb2.ComparedRange(refusal=str(error)).SerializeToString()
         answer = internal_pb2.ComparedRange()
         following = min(question.next, replica.data.high_watermark + 1)
@@ -110,7 +110,9 @@ class RangeComparison:
             size += len(digests)
         return b"".join(parts), place
 
-    async def compare(self, replica: Replica, first: int, following: int) -> list[ReplicaDifference]:
+    async def compare(
+        self, replica: RepairableReplica, first: int, following: int
+    ) -> list[ReplicaDifference]:
         """Compare a range with all in-sync replicas. Returns the differences.
 
         Replicas that do not respond are skipped. Raises OSError, LogError.
@@ -122,7 +124,7 @@ class RangeComparison:
                 replica.data.log.reader.digests, first, following, RANGE_BYTES
             )
             await trio.to_thread.run_sync(self._spend, read)
-            found = _ComparisonResults(self._broker)
+            found = _ReplicaComparisonResults(self._broker)
             others = [each for each in replica.model.isr if each != self._broker]
             for broker in others:
                 reached = min(
@@ -135,11 +137,11 @@ class RangeComparison:
     async def _compare_with(
         self,
         broker: str,
-        replica: Replica,
+        replica: RepairableReplica,
         first: int,
         following: int,
         digests: bytes,
-        found: _ComparisonResults,
+        found: _ReplicaComparisonResults,
     ) -> int:
         """Compare a range with one replica. Returns the offset at which the comparison ended."""
         question = internal_pb2.CompareRange(
@@ -169,7 +171,7 @@ class RangeComparison:
 
 
 @dataclass
-class _ComparisonResults:
+class _ReplicaComparisonResults:
     """The replicas' responses for one range, with the digests that differ from the leader's by offset.
 
     Attributes:

@@ -15,21 +15,21 @@ from functools import partial
 import trio
 from google.protobuf.message import DecodeError
 
-from liftbridge.broker.replication.replica import AskBroker, Replica, decode_key, encode_key, key_of
+from liftbridge.broker.replication.replica import AskBroker, RepairableReplica, decode_key, encode_key, key_of
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operation_format import decode_message
-from liftbridge.log import LogError, RangePiece, read_range
+from liftbridge.log import LogError, RepairDataChunk, read_range
 from liftbridge.proto import internal_pb2
 
 READ_RANGE = "replicas.read_range"
 RESPONSE_BYTES = 2 << 20
 
 
-class RangeRefusedError(Exception):
+class RangeRequestRefusedError(Exception):
     """A replica refused a range request, or its response is unusable. The message gives the reason."""
 
 
-class RangeSource:
+class RepairRangeServer:
     """Serves ranges of the local logs to replicas that are repairing theirs.
 
     Arguments:
@@ -41,8 +41,8 @@ class RangeSource:
     def __init__(
         self,
         broker: str,
-        find: Callable[[PartitionKey], Replica | None],
-        damaged: Callable[[Replica, int], None],
+        find: Callable[[PartitionKey], RepairableReplica | None],
+        damaged: Callable[[RepairableReplica, int], None],
     ) -> None:
         self._broker = broker
         self._find = find
@@ -56,7 +56,7 @@ class RangeSource:
             following = min(question.next, replica.data.high_watermark + 1)
             read = partial(read_range, replica.data.log, question.first, following, RESPONSE_BYTES)
             pieces = await trio.to_thread.run_sync(read)
-        except RangeRefusedError as error:
+        except RangeRequestRefusedError as error:
             return _refusal(str(error))
         except (OSError, LogError) as error:
             return _refusal(f"{self._broker} cannot read the requested offsets: {error}")
@@ -69,24 +69,24 @@ class RangeSource:
 def asked_replica(
     question: internal_pb2.ReadRange | internal_pb2.CompareRange,
     broker: str,
-    find: Callable[[PartitionKey], Replica | None],
-) -> Replica:
-    """Return the local replica that can serve a range request. Raises RangeRefusedError."""
+    find: Callable[[PartitionKey], RepairableReplica | None],
+) -> RepairableReplica:
+    """Return the local replica that can serve a range request. Raises RangeRequestRefusedError."""
     replica = find(decode_key(question.partition))
     if replica is None:
-        raise RangeRefusedError(f"{broker} has no replica of the partition")
+        raise RangeRequestRefusedError(f"{broker} has no replica of the partition")
     model, committed = replica.model, replica.data.high_watermark
     if model.leader_epoch != question.leader_epoch:
-        raise RangeRefusedError(
+        raise RangeRequestRefusedError(
             f"{broker} is in leader epoch {model.leader_epoch}, not {question.leader_epoch}"
         )
     if not replica.readable or broker not in model.isr:
-        raise RangeRefusedError(f"{broker} is not in sync")
+        raise RangeRequestRefusedError(f"{broker} is not in sync")
     if question.first > committed or question.next < question.first:
-        raise RangeRefusedError(f"{broker} knows only that offsets up to {committed} are committed")
+        raise RangeRequestRefusedError(f"{broker} knows only that offsets up to {committed} are committed")
     start = replica.data.log.start_offset
     if replica.leader_start <= question.first < start and model.leader != broker:
-        raise RangeRefusedError(f"{broker} has no offsets below {start}")
+        raise RangeRequestRefusedError(f"{broker} has no offsets below {start}")
     return replica
 
 
@@ -94,7 +94,7 @@ def _refusal(reason: str) -> bytes:
     return internal_pb2.RangeAnswer(refusal=reason).SerializeToString()
 
 
-def _encode(pieces: list[RangePiece], skip: int) -> bytes:
+def _encode(pieces: list[RepairDataChunk], skip: int) -> bytes:
     answer = internal_pb2.RangeAnswer()
     first = pieces[0]
     if len(first.batches) > 2 * RESPONSE_BYTES:
@@ -110,11 +110,11 @@ def _encode(pieces: list[RangePiece], skip: int) -> bytes:
 
 
 async def ask_range(
-    ask: AskBroker, broker: str, replica: Replica, first: int, following: int
-) -> list[RangePiece]:
+    ask: AskBroker, broker: str, replica: RepairableReplica, first: int, following: int
+) -> list[RepairDataChunk]:
     """Request the offsets from `first` up to `following` from a broker. The result may be only a prefix.
 
-    Raises RangeRefusedError, UnreachableError, ResponseLostError.
+    Raises RangeRequestRefusedError, UnreachableError, ResponseLostError.
     """
     question = internal_pb2.ReadRange(
         partition=encode_key(key_of(replica)),
@@ -129,28 +129,32 @@ async def ask_range(
         try:
             answer.ParseFromString(await ask(broker, READ_RANGE, question.SerializeToString()))
         except DecodeError as error:
-            raise RangeRefusedError(f"the answer of {broker} is unreadable: {error}") from error
+            raise RangeRequestRefusedError(f"the answer of {broker} is unreadable: {error}") from error
         if answer.refusal:
-            raise RangeRefusedError(answer.refusal)
-        pieces = [RangePiece(each.first, each.next, each.batches, each.damaged) for each in answer.pieces]
+            raise RangeRequestRefusedError(answer.refusal)
+        pieces = [
+            RepairDataChunk(each.first, each.next, each.batches, each.damaged) for each in answer.pieces
+        ]
         _check(broker, pieces, first, following)
         if not answer.size:
             return pieces
         begun += pieces[0].batches
         if len(begun) >= answer.size:
-            return [RangePiece(first, pieces[0].next_offset, begun)]
+            return [RepairDataChunk(first, pieces[0].next_offset, begun)]
         if not pieces[0].batches:
-            raise RangeRefusedError(f"the answer of {broker} ends after {len(begun)} of {answer.size} bytes")
+            raise RangeRequestRefusedError(
+                f"the answer of {broker} ends after {len(begun)} of {answer.size} bytes"
+            )
 
 
-def _check(broker: str, pieces: list[RangePiece], first: int, following: int) -> None:
-    """Raise RangeRefusedError unless the pieces are the beginning of the range."""
+def _check(broker: str, pieces: list[RepairDataChunk], first: int, following: int) -> None:
+    """Raise RangeRequestRefusedError unless the pieces are the beginning of the range."""
     place = first
     for piece in pieces:
         if piece.first != place or not place <= piece.next_offset <= following:
-            raise RangeRefusedError(
+            raise RangeRequestRefusedError(
                 f"the response of {broker} does not cover the offsets {first} to {following - 1}"
             )
         place = piece.next_offset
     if not pieces or (place == first < following):
-        raise RangeRefusedError(f"the answer of {broker} is empty")
+        raise RangeRequestRefusedError(f"the answer of {broker} is empty")

@@ -25,10 +25,10 @@ from functools import partial
 import trio
 
 from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
-from liftbridge.broker.replication.range_transfer import RangeRefusedError, ask_range
-from liftbridge.broker.replication.replica import AskBroker, Replica
-from liftbridge.log import CopiedRange, Damage, LogClosedError, LogError, ReceivedBatches
-from liftbridge.util.backoff import Backoff
+from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, ask_range
+from liftbridge.broker.replication.replica import AskBroker, RepairableReplica
+from liftbridge.log import DamagedLogRange, LogClosedError, LogError, ReceivedBatches, ReplicaBatchRange
+from liftbridge.util.backoff import ExponentialBackoff
 
 # How long a reader waits for a repair. This is long enough for the other servers to finish starting.
 READER_TIMEOUT = 30.0
@@ -58,12 +58,12 @@ class _SegmentDamage:
     """
 
     finder: str
-    damage: list[Damage] | None = None
+    damage: list[DamagedLogRange] | None = None
     lost: bool = False
 
 
 @dataclass(eq=False)
-class _PartitionRepair:
+class _PartitionRepairState:
     """The known damage of one partition and the state of its repair task.
 
     Attributes:
@@ -74,7 +74,7 @@ class _PartitionRepair:
         scope: the cancel scope of the running repair task.
     """
 
-    partition: Replica
+    partition: RepairableReplica
     findings: dict[int, _SegmentDamage] = field(default_factory=dict)
     logged: set[tuple[str, int, int]] = field(default_factory=set)
     changed: trio.Event = field(default_factory=trio.Event)
@@ -88,7 +88,9 @@ class _PartitionRepair:
                 return finding
         return None
 
-    def replace(self, offset: int, examined: Sequence[Damage], left: Iterable[Damage], *, lost: bool) -> None:
+    def replace(
+        self, offset: int, examined: Sequence[DamagedLogRange], left: Iterable[DamagedLogRange], *, lost: bool
+    ) -> None:
         """Replace the finding at `offset` with the damage that is `left` after a repair attempt."""
         finder = self.findings.pop(offset).finder
         for place, other in list(self.findings.items()):
@@ -101,7 +103,7 @@ class _PartitionRepair:
 
 
 @dataclass
-class _FetchedRanges:
+class _FetchedRepairData:
     """The data that one repair attempt has fetched from other replicas.
 
     Attributes:
@@ -110,13 +112,13 @@ class _FetchedRanges:
         unanswered: the replicas that may have the missing offsets but did not supply them, with the reasons.
     """
 
-    copied: list[CopiedRange] = field(default_factory=list)
+    copied: list[ReplicaBatchRange] = field(default_factory=list)
     sources: dict[str, None] = field(default_factory=dict)
     unanswered: dict[str, str] = field(default_factory=dict)
     size: int = 0
 
 
-class Repairer:
+class DamagedLogRepairer:
     """Repairs the partitions of this server while `run` runs.
 
     Arguments:
@@ -134,8 +136,8 @@ class Repairer:
         self.repaired_offsets = 0
         self._broker = broker
         self._ask = ask
-        self._cases: dict[Replica, _PartitionRepair] = {}
-        self._busy: dict[Replica, trio.Event] = {}  # set when the running thread has ended
+        self._cases: dict[RepairableReplica, _PartitionRepairState] = {}
+        self._busy: dict[RepairableReplica, trio.Event] = {}  # set when the running thread has ended
         self._nursery: trio.Nursery | None = None
         self._limit = trio.Semaphore(MAX_CONCURRENT_REPAIRS)
 
@@ -148,7 +150,7 @@ class Repairer:
 
     # -- reports -----------------------------------------------------------------------------------------
 
-    def opened(self, partition: Replica, damage: Sequence[Damage]) -> None:
+    def opened(self, partition: RepairableReplica, damage: Sequence[DamagedLogRange]) -> None:
         """Report the damage that opening a log has found."""
         if damage:
             case = self._case(partition)
@@ -159,7 +161,7 @@ class Repairer:
             self._describe(case)
             self._begin(case)
 
-    def report(self, partition: Replica, offset: int, finder: str) -> None:
+    def report(self, partition: RepairableReplica, offset: int, finder: str) -> None:
         """Report that the log is damaged at an offset. `finder` is one of `FINDERS`."""
         case = self._case(partition)
         if case.at(offset) is None:
@@ -167,7 +169,7 @@ class Repairer:
             case.reported.set()
         self._begin(case)
 
-    async def repaired(self, partition: Replica, offset: int, finder: str) -> bool:
+    async def repaired(self, partition: RepairableReplica, offset: int, finder: str) -> bool:
         """Report damage and wait for its repair. Returns whether it was repaired in time."""
         self.report(partition, offset, finder)
         if len(partition.model.replicas) < 2:
@@ -181,17 +183,17 @@ class Repairer:
             return case.at(offset) is None
         return False
 
-    def _case(self, partition: Replica) -> _PartitionRepair:
+    def _case(self, partition: RepairableReplica) -> _PartitionRepairState:
         if partition not in self._cases:
-            self._cases[partition] = _PartitionRepair(partition)
+            self._cases[partition] = _PartitionRepairState(partition)
         return self._cases[partition]
 
-    def _begin(self, case: _PartitionRepair) -> None:
+    def _begin(self, case: _PartitionRepairState) -> None:
         if self._nursery is not None and case.scope is None:
             case.scope = trio.CancelScope()
             self._nursery.start_soon(self._work, case)
 
-    def discard(self, partition: Replica) -> None:
+    def discard(self, partition: RepairableReplica) -> None:
         """Stop repairing a partition, because its log is about to be closed."""
         case = self._cases.pop(partition, None)
         if case is not None:
@@ -199,7 +201,7 @@ class Repairer:
             if case.scope is not None:
                 case.scope.cancel()
 
-    async def wait_idle(self, partition: Replica) -> None:
+    async def wait_idle(self, partition: RepairableReplica) -> None:
         """Wait until no thread uses the log of a partition."""
         busy = self._busy.get(partition)
         if busy is not None:
@@ -218,10 +220,10 @@ class Repairer:
             finally:
                 self._nursery = None
 
-    async def _work(self, case: _PartitionRepair) -> None:
+    async def _work(self, case: _PartitionRepairState) -> None:
         """Repair a partition's log, retrying with backoff until no known damage remains."""
         assert case.scope is not None, "`_begin` has created it"
-        partition, backoff = case.partition, Backoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
+        partition, backoff = case.partition, ExponentialBackoff(FIRST_RETRY_DELAY, MAX_RETRY_DELAY)
         try:
             with case.scope:
                 while case.findings:
@@ -241,7 +243,7 @@ class Repairer:
             if self._cases.get(partition) is case:
                 del self._cases[partition]
 
-    async def _repair_all(self, case: _PartitionRepair) -> bool:
+    async def _repair_all(self, case: _PartitionRepairState) -> bool:
         """Try to repair every finding once. Returns whether any progress was made."""
         settled = False
         for offset in list(case.findings):
@@ -257,13 +259,13 @@ class Repairer:
             case.changed = trio.Event()
         return settled
 
-    def _note_failure(self, partition: Replica, error: Exception) -> None:
+    def _note_failure(self, partition: RepairableReplica, error: Exception) -> None:
         if partition.data.log.failed is not None:
             partition.data.fail(f"the log failed: {error}")
         else:
             logger.error("%s: the repair of its log will be retried: %s", partition, error)
 
-    async def _repair(self, case: _PartitionRepair, offset: int) -> bool:
+    async def _repair(self, case: _PartitionRepairState, offset: int) -> bool:
         """Repair the segment that contains `offset`. Returns whether any progress was made."""
         partition, log = case.partition, case.partition.data.log
         if log.failed is not None:
@@ -283,7 +285,9 @@ class Repairer:
         self._describe(case)
         return not left or bool(found_since) or _size(left) < _size(damage)
 
-    async def _in_thread(self, partition: Replica, work: Callable[[], list[Damage]]) -> list[Damage]:
+    async def _in_thread(
+        self, partition: RepairableReplica, work: Callable[[], list[DamagedLogRange]]
+    ) -> list[DamagedLogRange]:
         self._busy[partition] = trio.Event()
         try:
             return await trio.to_thread.run_sync(work)
@@ -292,9 +296,11 @@ class Repairer:
 
     # -- fetching ----------------------------------------------------------------------------------------
 
-    async def _fetch(self, partition: Replica, damage: Sequence[Damage]) -> _FetchedRanges:
+    async def _fetch(
+        self, partition: RepairableReplica, damage: Sequence[DamagedLogRange]
+    ) -> _FetchedRepairData:
         """Fetch damaged ranges from the replicas in sync."""
-        model, fetched = partition.model, _FetchedRanges()
+        model, fetched = partition.model, _FetchedRepairData()
         others = [each for each in model.replicas if each != self._broker]
         in_sync = [each for each in others if each in model.isr]
         sources = sorted(in_sync, key=lambda each: each != model.leader)
@@ -312,7 +318,7 @@ class Repairer:
         return fetched
 
     async def _read(
-        self, partition: Replica, source: str, part: tuple[int, int], fetched: _FetchedRanges
+        self, partition: RepairableReplica, source: str, part: tuple[int, int], fetched: _FetchedRepairData
     ) -> list[tuple[int, int]]:
         """Fetch a range from one replica. Returns the parts that it does not have."""
         place, following = part
@@ -326,11 +332,11 @@ class Repairer:
                         missing.append((piece.first, piece.next_offset))
                         continue
                     batches = ReceivedBatches(piece.batches, piece.first) if piece.batches else None
-                    fetched.copied.append(CopiedRange(piece.first, piece.next_offset, batches))
+                    fetched.copied.append(ReplicaBatchRange(piece.first, piece.next_offset, batches))
                     fetched.sources[source] = None
                     fetched.size += len(piece.batches)
             except (
-                RangeRefusedError,
+                RangeRequestRefusedError,
                 UnreachableError,
                 ResponseLostError,
                 ValueError,
@@ -345,7 +351,7 @@ class Repairer:
 
     # -- reporting ---------------------------------------------------------------------------------------
 
-    def _log(self, case: _PartitionRepair, damage: Damage, finder: str) -> None:
+    def _log(self, case: _PartitionRepairState, damage: DamagedLogRange, finder: str) -> None:
         """Log and count damage, once."""
         key = damage.path.name, damage.first_offset, damage.next_offset
         if key not in case.logged:
@@ -354,7 +360,11 @@ class Repairer:
             logger.error("%s: %s", case.partition, damage)
 
     def _log_repaired(
-        self, partition: Replica, damage: Sequence[Damage], left: Sequence[Damage], fetched: _FetchedRanges
+        self,
+        partition: RepairableReplica,
+        damage: Sequence[DamagedLogRange],
+        left: Sequence[DamagedLogRange],
+        fetched: _FetchedRepairData,
     ) -> None:
         repaired = [each for each in damage if not _overlap(each, left)]
         self.repaired_ranges += len(repaired)
@@ -366,7 +376,7 @@ class Repairer:
             source = " and ".join(fetched.sources) or "the local data"
             logger.warning("%s: %s repaired from %s in %s", partition, what, source, each.path)
 
-    def _describe(self, case: _PartitionRepair) -> None:
+    def _describe(self, case: _PartitionRepairState) -> None:
         """Publish the remaining damage as a problem of the partition."""
         texts = {
             True: "no replica has the offsets {} undamaged",
@@ -381,15 +391,15 @@ class Repairer:
         case.partition.damage_changed("; ".join(parts))
 
 
-def _covers(damage: Iterable[Damage], offset: int) -> bool:
+def _covers(damage: Iterable[DamagedLogRange], offset: int) -> bool:
     return any(each.first_offset <= offset < each.next_offset for each in damage)
 
 
-def _size(damage: Iterable[Damage]) -> int:
+def _size(damage: Iterable[DamagedLogRange]) -> int:
     return sum(each.next_offset - each.first_offset for each in damage)
 
 
-def _overlap(damage: Damage, others: Iterable[Damage]) -> bool:
+def _overlap(damage: DamagedLogRange, others: Iterable[DamagedLogRange]) -> bool:
     return any(
         each.first_offset == damage.first_offset
         or (each.first_offset < damage.next_offset and damage.first_offset < each.next_offset)
@@ -397,7 +407,7 @@ def _overlap(damage: Damage, others: Iterable[Damage]) -> bool:
     )
 
 
-def _named(damage: Sequence[Damage]) -> str:
+def _named(damage: Sequence[DamagedLogRange]) -> str:
     """Format the first `MAX_NAMED` damaged ranges for a message."""
     names = [f"{each.first_offset} to {each.next_offset - 1}" for each in damage[:MAX_NAMED]]
     more = f" and {len(damage) - MAX_NAMED} more ranges" if len(damage) > MAX_NAMED else ""

@@ -8,10 +8,9 @@ from typing import Protocol
 
 import trio
 
-from liftbridge.broker.partition_health import ProblemCause
+from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.peers import LinkError
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.log import Log
 from liftbridge.proto import internal_pb2
@@ -42,8 +41,8 @@ class ReplicaRoleCallbacks(Protocol):
 class ReplicaLog(Protocol):
     """The log of a replica, as replication uses it (`broker/partitions/replica_log.py`)."""
 
-    stream: Stream
-    model: PartitionModel
+    stream: StreamRecord
+    model: PartitionRecord
     high_watermark: int
 
     @property
@@ -59,15 +58,15 @@ class ReplicaLog(Protocol):
     def repaired(self) -> Callable[[int, str], Awaitable[bool]]:
         """A function that reports (damaged offset, finder) and returns whether the repair succeeded."""
 
-    def fail(self, reason: str, cause: ProblemCause = ProblemCause.WRITE_FAILED) -> None:
+    def fail(self, reason: str, cause: PartitionProblemCause = PartitionProblemCause.WRITE_FAILED) -> None:
         """Take the partition offline, because its log is unusable."""
 
 
-class Replica(Protocol):
+class RepairableReplica(Protocol):
     """A replica, as repairs use it (`broker/partitions/partition.py`)."""
 
-    stream: Stream
-    model: PartitionModel
+    stream: StreamRecord
+    model: PartitionRecord
     ready: trio.Event
 
     @property
@@ -85,7 +84,7 @@ class Replica(Protocol):
         """Set the description of the replica's known damage; empty if there is none."""
 
 
-def key_of(partition: ReplicaLog | Replica) -> PartitionKey:
+def key_of(partition: ReplicaLog | RepairableReplica) -> PartitionKey:
     return partition.stream.stream_id, partition.model.id
 
 

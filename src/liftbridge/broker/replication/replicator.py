@@ -28,21 +28,30 @@ from functools import partial
 import trio
 
 from liftbridge.broker.datadir.replica_files import held_elsewhere
-from liftbridge.broker.metadata.controller import Controller
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.peers import LinkToFollower, LinkToLeader, PeerLinkManager
-from liftbridge.broker.replication.fetcher import Fetcher
+from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.replication.fill_rate import CatchUpThrottle
-from liftbridge.broker.replication.followers import FollowerLink, LedPartitions, PartitionFollowers
+from liftbridge.broker.replication.followers import (
+    FollowerLink,
+    LedPartitionRegistry,
+    PartitionFollowerTracker,
+)
 from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
-from liftbridge.core.metadata.broker_operations import BrokerOperation, WithdrawReplicas
-from liftbridge.core.metadata.model import Partition as PartitionModel
-from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.broker_operations import BrokerOperation, WithdrawReplicasOperation
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
-from liftbridge.core.replication.follower import Follower, sessions_of
-from liftbridge.core.replication.lease import Lease
-from liftbridge.core.replication.messages import Data, FenceReason, FetchFenced, FetchPosition, ToFollower
+from liftbridge.core.replication.follower import FollowerStateMachine, sessions_of
+from liftbridge.core.replication.lease import PartitionLeaderLease
+from liftbridge.core.replication.messages import (
+    FenceReason,
+    FetchFencedResponse,
+    FetchPosition,
+    ReplicationDataMessage,
+    ToFollower,
+)
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # The maximum number of bytes that a partition sends per round-robin turn. A larger batch is sent alone.
@@ -56,15 +65,15 @@ MIN_IDLE_REPORT_INTERVAL = 0.5
 logger = logging.getLogger("liftbridge.replication")
 
 
-class _UpstreamBroker:
+class _LeaderBrokerFetchers:
     """The partitions that this broker follows on one other broker."""
 
     def __init__(self) -> None:
-        self.fetchers: dict[PartitionKey, Fetcher] = {}
+        self.fetchers: dict[PartitionKey, ReplicaFetcher] = {}
         self.link: LinkToLeader | None = None
         self.scope = trio.CancelScope()
 
-    def receive_batch(self, key: PartitionKey, data: Data, payload: bytes) -> None:
+    def receive_batch(self, key: PartitionKey, data: ReplicationDataMessage, payload: bytes) -> None:
         """Handle a message that consists of a single batch."""
         fetcher = self.fetchers.get(key)
         if fetcher is not None:
@@ -75,14 +84,14 @@ class _UpstreamBroker:
                     raise
 
 
-class Replicator:
+class PartitionReplicator:
     """Replicates all partitions that this broker leads or follows. Call `run`."""
 
     def __init__(
         self,
-        controller: Controller,
+        controller: MetadataController,
         peers: PeerLinkManager,
-        lease: Lease,
+        lease: PartitionLeaderLease,
         *,
         max_lag: float,
         max_idle: float = math.inf,
@@ -104,28 +113,28 @@ class Replicator:
             max_lag * IDLE_REPORT_FRACTION, max(max_idle, MIN_IDLE_REPORT_INTERVAL)
         )
         self.lease = lease
-        self._led = LedPartitions(controller, lease, max_lag, peers.read_cycle)
-        self._upstreams: dict[str, _UpstreamBroker] = {}
+        self._led = LedPartitionRegistry(controller, lease, max_lag, peers.read_cycle)
+        self._upstreams: dict[str, _LeaderBrokerFetchers] = {}
         self._sessions_epoch = 0
         self._sessions: Iterator[int] = iter(())
         self._nursery: trio.Nursery | None = None
 
     # -- leading and following
 
-    def lead(self, partition: ReplicaLog) -> PartitionFollowers:
+    def lead(self, partition: ReplicaLog) -> PartitionFollowerTracker:
         """Start to lead a partition. Its log must contain the start of the leader epoch."""
         followers = self._led.begin(partition)
         if any(followers.key in follower.early_fetches for follower in self._led.links.values()):
             self.spawn(partial(self._handle_early_fetches, followers.key))
         return followers
 
-    def follow(self, partition: ReplicaLog) -> Fetcher:
+    def follow(self, partition: ReplicaLog) -> ReplicaFetcher:
         """Start to follow the current leader of a partition."""
         model = partition.model
         epoch = self.broker_epoch
         if epoch != self._sessions_epoch:
             self._sessions_epoch, self._sessions = epoch, sessions_of(epoch)
-        machine = Follower(
+        machine = FollowerStateMachine(
             self.broker,
             epoch,
             model,
@@ -133,16 +142,16 @@ class Replicator:
             high_watermark=partition.high_watermark,
             sessions=self._sessions,
         )
-        fetcher = Fetcher(self, partition, machine, model.leader, epoch)
+        fetcher = ReplicaFetcher(self, partition, machine, model.leader, epoch)
         upstream = self._upstreams.get(model.leader)
         if upstream is None:
-            upstream = self._upstreams[model.leader] = _UpstreamBroker()
+            upstream = self._upstreams[model.leader] = _LeaderBrokerFetchers()
             self.spawn(partial(self._follow, model.leader, upstream))
         upstream.fetchers[fetcher.key] = fetcher
         fetcher.connected(upstream.link)
         return fetcher
 
-    def forget(self, fetcher: Fetcher) -> None:
+    def forget(self, fetcher: ReplicaFetcher) -> None:
         """Remove a fetcher that has ended."""
         upstream = self._upstreams.get(fetcher.leader)
         if upstream is None or upstream.fetchers.get(fetcher.key) is not fetcher:
@@ -160,7 +169,7 @@ class Replicator:
         record = self._controller.state.brokers.get(self.broker)
         return 0 if record is None else record.epoch
 
-    def fetchers(self) -> Iterator[Fetcher]:
+    def fetchers(self) -> Iterator[ReplicaFetcher]:
         """Return the fetchers of all followed partitions."""
         for upstream in self._upstreams.values():
             yield from upstream.fetchers.values()
@@ -191,12 +200,12 @@ class Replicator:
             finally:
                 self._nursery = None  # partitions close later, and need no more tasks
 
-    async def _follow(self, leader: str, upstream: _UpstreamBroker) -> None:
+    async def _follow(self, leader: str, upstream: _LeaderBrokerFetchers) -> None:
         """Keep the link to another leader as long as this broker follows one of its partitions."""
         with upstream.scope:
             await self._peers.follow(leader, partial(self._run_follow_link, upstream))
 
-    async def _run_follow_link(self, upstream: _UpstreamBroker, link: LinkToLeader) -> None:
+    async def _run_follow_link(self, upstream: _LeaderBrokerFetchers, link: LinkToLeader) -> None:
         upstream.link = link
         try:
             async for fetcher in in_slices(upstream.fetchers.values()):
@@ -216,7 +225,7 @@ class Replicator:
 
     def _receive(
         self,
-        upstream: _UpstreamBroker,
+        upstream: _LeaderBrokerFetchers,
         link: LinkToLeader,
         received: list[tuple[PartitionKey, ToFollower, bytes]],
     ) -> None:
@@ -285,7 +294,7 @@ class Replicator:
             # The follower knows the new leader epoch before this broker does.
             follower.early_fetches[key] = fetch
         else:
-            follower.link.send(key, FetchFenced(epoch, fetch.session, FenceReason.NOT_LEADING))
+            follower.link.send(key, FetchFencedResponse(epoch, fetch.session, FenceReason.NOT_LEADING))
 
     async def _handle_early_fetches(self, key: PartitionKey) -> None:
         """Handle the fetch positions that arrived before this broker led."""
@@ -357,7 +366,7 @@ class Replicator:
 
     # -- for partitions
 
-    def is_replaceable(self, model: PartitionModel) -> bool:
+    def is_replaceable(self, model: PartitionRecord) -> bool:
         """Whether a local log may be discarded: it is not in sync, and another server has a complete one."""
         others = model.leader not in ("", self.broker) and self.broker not in model.isr
         return others and held_elsewhere(model, self._controller.state.brokers, self.broker)
@@ -368,7 +377,7 @@ class Replicator:
             self.spawn(partial(self._withdraw, partition, lost))
 
     async def _withdraw(self, partition: ReplicaLog, lost: bool) -> None:
-        operation = WithdrawReplicas(self.broker, self.broker_epoch, (key_of(partition),), lost)
+        operation = WithdrawReplicasOperation(self.broker, self.broker_epoch, (key_of(partition),), lost)
         try:
             await self._controller.propose(operation)
         except MetadataError as error:

@@ -12,19 +12,19 @@ from functools import partial
 
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.replication.held_messages import JOIN, TAKE, HandoverBuffer
-from liftbridge.broker.replication.range_comparison import COMPARE_RANGE, RangeComparison, Spend
-from liftbridge.broker.replication.range_transfer import READ_RANGE, RangeSource
-from liftbridge.broker.replication.repairer import FINDERS, Repairer
-from liftbridge.broker.replication.replica import Replica
-from liftbridge.broker.replication.replicator import Replicator
+from liftbridge.broker.replication.held_messages import JOIN, TAKE, LeaderHandoverBuffer
+from liftbridge.broker.replication.range_comparison import COMPARE_RANGE, ReplicaRangeComparator, Spend
+from liftbridge.broker.replication.range_transfer import READ_RANGE, RepairRangeServer
+from liftbridge.broker.replication.repairer import FINDERS, DamagedLogRepairer
+from liftbridge.broker.replication.replica import RepairableReplica
+from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.broker.replication.stalled_leaders import StalledLeaderDetector
-from liftbridge.broker.services import Service, ServiceRegistry
+from liftbridge.broker.services import BaseServerService, ServiceRegistry
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.util.prometheus import MetricFamilies
 
 
-class ReplicationService(Service):
+class ReplicationService(BaseServerService):
     """The service that owns the replicator, held messages, log repair and stalled-leader detection."""
 
     def __init__(self, services: ServiceRegistry) -> None:
@@ -35,7 +35,7 @@ class ReplicationService(Service):
         )
         cluster = metadata.cluster
         self._metadata = metadata
-        self.replicator = Replicator(
+        self.replicator = PartitionReplicator(
             metadata.controller,
             cluster.peers,
             cluster.lease,
@@ -43,7 +43,7 @@ class ReplicationService(Service):
             max_idle=config.replica_max_idle_wait / 1e9,
             fill_rate=config.replica_fill_max_rate,
         )
-        self.held_messages = HandoverBuffer(
+        self.held_messages = LeaderHandoverBuffer(
             metadata.controller,
             connections.streams,
             connections.acks,
@@ -51,7 +51,7 @@ class ReplicationService(Service):
             cluster.is_linked,
             cluster.timeouts,
         )
-        self.repairer = Repairer(metadata.controller.broker, cluster.ask_broker)
+        self.repairer = DamagedLogRepairer(metadata.controller.broker, cluster.ask_broker)
         self.stalled_leaders = StalledLeaderDetector(
             self.replicator.fetchers,
             fetch_timeout=config.replica_fetch_timeout / 1e9,
@@ -68,7 +68,9 @@ class ReplicationService(Service):
         self.tasks.start_soon(self.held_messages.run)
         self.tasks.start_soon(self.stalled_leaders.run)
 
-    def use(self, find: Callable[[PartitionKey], Replica | None], spend: Spend) -> RangeComparison:
+    def use(
+        self, find: Callable[[PartitionKey], RepairableReplica | None], spend: Spend
+    ) -> ReplicaRangeComparator:
         """Start serving other servers' requests to read and compare ranges. Returns the comparison.
 
         Args:
@@ -77,9 +79,9 @@ class ReplicationService(Service):
         """
         cluster, broker = self._metadata.cluster, self._metadata.controller.broker
         damaged = partial(self.repairer.report, finder="replica")
-        comparison = RangeComparison(broker, find, cluster.ask_broker, spend, damaged)
+        comparison = ReplicaRangeComparator(broker, find, cluster.ask_broker, spend, damaged)
         cluster.answers |= {
-            READ_RANGE: RangeSource(broker, find, damaged).answer,
+            READ_RANGE: RepairRangeServer(broker, find, damaged).answer,
             COMPARE_RANGE: comparison.answer,
         }
         return comparison

@@ -13,7 +13,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 import trio
 
-from liftbridge.broker.replication.fetcher import Fetcher
+from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionKey
 
@@ -34,7 +34,7 @@ class StalledLeaderDetector:
 
     def __init__(
         self,
-        fetchers: Callable[[], Iterable[Fetcher]],
+        fetchers: Callable[[], Iterable[ReplicaFetcher]],
         *,
         fetch_timeout: float,
         leader_timeout: float,

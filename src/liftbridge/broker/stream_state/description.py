@@ -17,7 +17,7 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from liftbridge.core.metadata.model import (
-    Stream,
+    StreamRecord,
     StreamSettings,
     request_of_settings,
     settings_of_request,
@@ -37,7 +37,7 @@ InEffect = Callable[[StreamSettings], StreamSettings]
 """A function that maps a stream's explicit settings to its effective settings in the target cluster."""
 
 
-def describe(stream: Stream, in_effect: StreamSettings) -> backup_pb2.Stream:
+def describe(stream: StreamRecord, in_effect: StreamSettings) -> backup_pb2.Stream:
     """Return the description of a stream. A mirror is described as if it had been promoted."""
     definition = request_of_settings(stream.settings)
     definition.name, definition.subject, definition.group = stream.name, stream.subject, stream.group

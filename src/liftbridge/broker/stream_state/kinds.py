@@ -32,7 +32,7 @@ from liftbridge.util.words import (
 )
 
 if TYPE_CHECKING:
-    from liftbridge.core.metadata.model import Stream
+    from liftbridge.core.metadata.model import StreamRecord
     from liftbridge.core.metadata.state import ClusterState
 
 # A page of state items ends once it has reached this size.
@@ -44,7 +44,7 @@ class UnreadableStateError(Exception):
     """The state of the queues cannot be read. An export continues without it and reports the problem."""
 
 
-class StateStores(Protocol):
+class StreamStateAccessor(Protocol):
     """Access to the state of streams in a cluster. Methods raise RpcFailedError and MetadataError."""
 
     @property
@@ -54,7 +54,7 @@ class StateStores(Protocol):
     async def cursor_page(self, stream: str, partition: int, after: bytes) -> internal_pb2.CursorPage:
         """Return a page of a stream's cursors from one partition of `__cursors`, starting after a key."""
 
-    async def put_cursors(self, stream: Stream, cursor_id: str, offsets: Mapping[int, int]) -> None:
+    async def put_cursors(self, stream: StreamRecord, cursor_id: str, offsets: Mapping[int, int]) -> None:
         """Store the positions of one cursor id, by partition."""
 
     async def queue_names(self, stream: str) -> Sequence[queue_state_pb2.Name]:
@@ -64,12 +64,12 @@ class StateStores(Protocol):
         """Send a request to the store of the queues."""
 
     async def erase(
-        self, stream: Stream, partition: int, offsets: Sequence[int], *, only_stored: bool = False
+        self, stream: StreamRecord, partition: int, offsets: Sequence[int], *, only_stored: bool = False
     ) -> None:
         """Erase committed offsets, skipping known erasures and, with `only_stored`, empty offsets."""
 
 
-class StatePage(NamedTuple):
+class StreamStateExportPage(NamedTuple):
     """One page of state items.
 
     Attributes:
@@ -82,7 +82,7 @@ class StatePage(NamedTuple):
     problem: str = ""
 
 
-class StateKind(ABC):
+class StreamStateHandler(ABC):
     """One kind of stream state, with the operations that export and import it.
 
     Attributes:
@@ -96,7 +96,9 @@ class StateKind(ABC):
     before_messages = False
 
     @abstractmethod
-    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> StatePage:
+    async def read(
+        self, stores: StreamStateAccessor, stream: StreamRecord, after: bytes
+    ) -> StreamStateExportPage:
         """Return the page that begins at `after`, which is empty for the first one."""
 
     @abstractmethod
@@ -108,28 +110,30 @@ class StateKind(ABC):
         """Change an item in place so that importing it deletes that state. Returns False if unsupported."""
 
     @abstractmethod
-    async def write(self, stores: StateStores, stream: Stream, items: Sequence[State]) -> None:
+    async def write(self, stores: StreamStateAccessor, stream: StreamRecord, items: Sequence[State]) -> None:
         """Store items that all have the same name. This is idempotent."""
 
 
-class CursorStateKind(StateKind):
+class CursorStateHandler(StreamStateHandler):
     """The cursors of a stream, including the positions of consumer groups."""
 
     name = "cursor"
     before_messages = True  # otherwise a group that joins during the restore would start from scratch
 
-    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> StatePage:
+    async def read(
+        self, stores: StreamStateAccessor, stream: StreamRecord, after: bytes
+    ) -> StreamStateExportPage:
         # `after` begins with the number of the partition of `__cursors`, as in older versions.
         cursors = stores.metadata.streams.get(CURSORS_STREAM)
         count, number = 0 if cursors is None else len(cursors.partitions), int.from_bytes(after[:4], "big")
         if number >= count:
-            return StatePage(())
+            return StreamStateExportPage(())
         page = await stores.cursor_page(stream.name, number, after[4:])
         items = [
             State(name=each.cursor_id, partition=each.partition, cursor=each.offset) for each in page.cursors
         ]
         number += not page.last
-        return StatePage(
+        return StreamStateExportPage(
             items, number.to_bytes(4, "big") + page.last if number < count else b"", page.problem
         )
 
@@ -142,16 +146,18 @@ class CursorStateKind(StateKind):
         item.cursor = _NO_POSITION
         return True
 
-    async def write(self, stores: StateStores, stream: Stream, items: Sequence[State]) -> None:
+    async def write(self, stores: StreamStateAccessor, stream: StreamRecord, items: Sequence[State]) -> None:
         await stores.put_cursors(stream, items[0].name, {each.partition: each.cursor for each in items})
 
 
-class QueueStateKind(StateKind):
+class QueueStateHandler(StreamStateHandler):
     """The work queues of a stream: finished, open, delayed and dead jobs, delivery counts and settings."""
 
     name = "queue"
 
-    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> StatePage:
+    async def read(
+        self, stores: StreamStateAccessor, stream: StreamRecord, after: bytes
+    ) -> StreamStateExportPage:
         def key(name: queue_state_pb2.Name) -> bytes:
             return name.partition.to_bytes(4, "big") + name.group.encode()
 
@@ -160,7 +166,7 @@ class QueueStateKind(StateKind):
                 (each for each in await stores.queue_names(stream.name) if key(each) > after), key=key
             )
         except UnreadableStateError as error:
-            return StatePage((), problem=str(error))
+            return StreamStateExportPage((), problem=str(error))
         items, size = list[State](), 0
         for name in names:
             answer = await stores.ask_queues(transfer.read_request(name, stream.stream_id.bytes))
@@ -169,8 +175,8 @@ class QueueStateKind(StateKind):
                 items.append(State(name=name.group, partition=name.partition, queue=queue))
                 size += queue.ByteSize()
             if size >= PAGE_BYTES:
-                return StatePage(items, key(name))
-        return StatePage(items)
+                return StreamStateExportPage(items, key(name))
+        return StreamStateExportPage(items)
 
     def limit(self, item: State, end: int) -> None:
         transfer.limit(item.queue, end)
@@ -179,7 +185,7 @@ class QueueStateKind(StateKind):
         item.queue.CopyFrom(backup_pb2.Queue())
         return True
 
-    async def write(self, stores: StateStores, stream: Stream, items: Sequence[State]) -> None:
+    async def write(self, stores: StreamStateAccessor, stream: StreamRecord, items: Sequence[State]) -> None:
         for item in items:
             fence = queue_state_pb2.Fence(
                 name=queue_state_pb2.Name(stream=stream.name, partition=item.partition, group=item.name),
@@ -189,12 +195,12 @@ class QueueStateKind(StateKind):
             await stores.ask_queues(transfer.copy_request(fence, item.queue, _dead_stream_id(stores, stream)))
 
 
-def _dead_stream_id(stores: StateStores, stream: Stream) -> bytes:
+def _dead_stream_id(stores: StreamStateAccessor, stream: StreamRecord) -> bytes:
     dead = stores.metadata.streams.get(stream.name + DEAD_LETTER_SUFFIX)
     return b"" if dead is None else dead.stream_id.bytes
 
 
-class ErasureStateKind(StateKind):
+class ErasureStateHandler(StreamStateHandler):
     """The most recently erased offsets.
 
     A copy of the stream uses them to erase messages that it copied before the erasure. They also prevent an
@@ -204,16 +210,18 @@ class ErasureStateKind(StateKind):
     name = "erasures"
     of_consumers = False
 
-    async def read(self, stores: StateStores, stream: Stream, after: bytes) -> StatePage:
+    async def read(
+        self, stores: StreamStateAccessor, stream: StreamRecord, after: bytes
+    ) -> StreamStateExportPage:
         items, size = list[State](), 0
         for partition in stream.partitions[int(after or 0) :]:
             if size >= PAGE_BYTES:
-                return StatePage(items, b"%d" % partition.id)
+                return StreamStateExportPage(items, b"%d" % partition.id)
             if (erased := partition.erasures).offsets:
                 erasures = backup_pb2.Erasures(offsets=erased.offsets, forgotten=erased.forgotten)
                 items.append(State(partition=partition.id, erasures=erasures))
                 size += erasures.ByteSize()
-        return StatePage(items)
+        return StreamStateExportPage(items)
 
     def limit(self, item: State, end: int) -> None:
         item.erasures.offsets[:] = [each for each in item.erasures.offsets if each < end]
@@ -221,17 +229,17 @@ class ErasureStateKind(StateKind):
     def clear(self, item: State) -> bool:
         return False
 
-    async def write(self, stores: StateStores, stream: Stream, items: Sequence[State]) -> None:
+    async def write(self, stores: StreamStateAccessor, stream: StreamRecord, items: Sequence[State]) -> None:
         for item in items:
             await stores.erase(stream, item.partition, item.erasures.offsets)
 
 
-KINDS: Mapping[str, StateKind] = {
-    kind.name: kind for kind in (CursorStateKind(), QueueStateKind(), ErasureStateKind())
+KINDS: Mapping[str, StreamStateHandler] = {
+    kind.name: kind for kind in (CursorStateHandler(), QueueStateHandler(), ErasureStateHandler())
 }
 """All kinds by name. Page tokens contain a kind's position in this mapping, so add new kinds at the end."""
 
 
-def kind_of(item: State) -> StateKind | None:
+def kind_of(item: State) -> StreamStateHandler | None:
     """Return the kind of an item, or None if it comes from a newer version."""
     return KINDS.get(item.WhichOneof("kind") or "")

@@ -18,7 +18,14 @@ from typing import TYPE_CHECKING
 import trio
 
 from liftbridge import client as lc
-from liftbridge.broker.stream_state.kinds import KINDS, PAGE_BYTES, StateKind, StatePage, StateStores, kind_of
+from liftbridge.broker.stream_state.kinds import (
+    KINDS,
+    PAGE_BYTES,
+    StreamStateAccessor,
+    StreamStateExportPage,
+    StreamStateHandler,
+    kind_of,
+)
 from liftbridge.client._cluster.backups import StreamCursor, StreamExport
 from liftbridge.client._cluster.streams import requested
 from liftbridge.core.metadata.model import request_of_settings
@@ -27,7 +34,7 @@ from liftbridge.proto.backup_pb2 import State
 from liftbridge.protocol.stream_settings import SETTINGS, StreamSettings
 
 if TYPE_CHECKING:
-    from liftbridge.core.metadata.model import Stream
+    from liftbridge.core.metadata.model import StreamRecord
 
 # Concurrent writes share disk syncs.
 WRITES_AT_ONCE = 32
@@ -58,13 +65,13 @@ class ExportedStream:
 # -- in a server -----------------------------------------------------------------------------------------
 
 
-async def read_page(stores: StateStores, stream: Stream, after: bytes) -> StatePage:
+async def read_page(stores: StreamStateAccessor, stream: StreamRecord, after: bytes) -> StreamStateExportPage:
     """Return a page of items of all kinds. The first byte of the token `after` is an index into `KINDS`."""
     kinds, items, size, problem = list(KINDS.values()), list[State](), 0, ""
     position, after = (after[0], after[1:]) if after else (0, b"")
     while position < len(kinds):
         if size >= PAGE_BYTES:
-            return StatePage(items, bytes([position]) + after, problem)
+            return StreamStateExportPage(items, bytes([position]) + after, problem)
         page = await kinds[position].read(stores, stream, after)
         items += page.items
         size += sum(each.ByteSize() for each in page.items)
@@ -74,12 +81,12 @@ async def read_page(stores: StateStores, stream: Stream, after: bytes) -> StateP
         while not after and (position := position + 1) < len(kinds):
             if not (problem and kinds[position].of_consumers):
                 break
-    return StatePage(items, b"", problem)
+    return StreamStateExportPage(items, b"", problem)
 
 
-async def import_state(stores: StateStores, stream: Stream, items: Iterable[State]) -> None:
+async def import_state(stores: StreamStateAccessor, stream: StreamRecord, items: Iterable[State]) -> None:
     """Store items in a stream. Raises the first error of `stores` after all writes have ended."""
-    groups: defaultdict[tuple[StateKind, str], list[State]] = defaultdict(list)
+    groups: defaultdict[tuple[StreamStateHandler, str], list[State]] = defaultdict(list)
     for item in items:
         if (kind := kind_of(item)) is not None:
             groups[kind, item.name].append(item)

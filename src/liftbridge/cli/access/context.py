@@ -10,14 +10,14 @@ from pathlib import Path
 
 from liftbridge.admin import context_file
 from liftbridge.admin.connection import DEFAULT_SERVER, DEFAULT_TIMEOUT, ENV_PREFIX
-from liftbridge.admin.context_file import ConnectionContext, SavedContexts
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.context_file import ConnectionContext, SavedConnectionContexts
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import CommandParser
 from liftbridge.cli.common.session import add_connection_settings, add_json, completes, from_flags, run_local
 
-ContextAction = Callable[[argparse.Namespace, Path | None, SavedContexts, CommandOutput], None]
+ContextAction = Callable[[argparse.Namespace, Path | None, SavedConnectionContexts, CommandOutput], None]
 
 
 def parser() -> argparse.ArgumentParser:
@@ -75,7 +75,7 @@ def _add_action(action: argparse.ArgumentParser, work: ContextAction) -> None:
 
 
 def _save(
-    options: argparse.Namespace, file: Path | None, known: SavedContexts, output: CommandOutput
+    options: argparse.Namespace, file: Path | None, known: SavedConnectionContexts, output: CommandOutput
 ) -> None:
     name = context_file.check_name(options.name)
     context = from_flags(options)
@@ -88,7 +88,7 @@ def _save(
         token_file=_absolute(context.token_file),
     )
     if context.key and not context.certificate:
-        raise CommandError("--tls-key requires --tls-cert; give both", Exit.USAGE)
+        raise CommandError("--tls-key requires --tls-cert; give both", ExitStatus.USAGE)
     known.contexts[name] = context
     if options.use or len(known.contexts) == 1:
         known.current = name
@@ -106,7 +106,7 @@ def _absolute(path: str | None) -> str | None:
 
 
 def _list(
-    options: argparse.Namespace, file: Path | None, known: SavedContexts, output: CommandOutput
+    options: argparse.Namespace, file: Path | None, known: SavedConnectionContexts, output: CommandOutput
 ) -> None:
     rows = []
     for name, context in sorted(known.contexts.items()):
@@ -122,18 +122,18 @@ def _tls(context: ConnectionContext) -> bool:
     return context.tls if context.tls is not None else any((context.ca, context.certificate, context.key))
 
 
-def _document(name: str, context: ConnectionContext, known: SavedContexts) -> dict[str, object]:
+def _document(name: str, context: ConnectionContext, known: SavedConnectionContexts) -> dict[str, object]:
     settings = {key: value for key, value in asdict(context).items() if value is not None}
     return {"context": name, "current": name == known.current, **settings}
 
 
 def _show(
-    options: argparse.Namespace, file: Path | None, known: SavedContexts, output: CommandOutput
+    options: argparse.Namespace, file: Path | None, known: SavedConnectionContexts, output: CommandOutput
 ) -> None:
     name = options.name or os.environ.get(ENV_PREFIX + "CONTEXT") or known.current
     if name is None:
         text = f"no context is in use; commands connect to {DEFAULT_SERVER}"
-        raise CommandError(text, Exit.NOT_FOUND)
+        raise CommandError(text, ExitStatus.NOT_FOUND)
     context = known.get(name)
     output.document(_document(name, context, known))
     for label, value in (
@@ -151,7 +151,9 @@ def _show(
         output.line(f"{label:<12} {plain(value)}")
 
 
-def _use(options: argparse.Namespace, file: Path | None, known: SavedContexts, output: CommandOutput) -> None:
+def _use(
+    options: argparse.Namespace, file: Path | None, known: SavedConnectionContexts, output: CommandOutput
+) -> None:
     if not options.none:
         known.get(options.name)
     known.current = None if options.none else options.name
@@ -161,7 +163,7 @@ def _use(options: argparse.Namespace, file: Path | None, known: SavedContexts, o
 
 
 def _delete(
-    options: argparse.Namespace, file: Path | None, known: SavedContexts, output: CommandOutput
+    options: argparse.Namespace, file: Path | None, known: SavedConnectionContexts, output: CommandOutput
 ) -> None:
     known.get(options.name)
     del known.contexts[options.name]

@@ -8,7 +8,7 @@ import secrets
 from collections.abc import Sequence
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.nats_permissions import nats_config, users
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import CommandParser
@@ -89,4 +89,4 @@ def _namespace(file: str | None) -> str:
     try:
         return namespace_of(file, os.environ)
     except ConfigError as error:
-        raise CommandError(str(error), Exit.USAGE) from error
+        raise CommandError(str(error), ExitStatus.USAGE) from error

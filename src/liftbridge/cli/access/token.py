@@ -14,7 +14,7 @@ from collections.abc import Callable
 from datetime import timedelta
 from pathlib import Path
 
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.values import duration
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument
@@ -94,7 +94,7 @@ def _create(options: argparse.Namespace, path: Path, output: CommandOutput) -> N
         else:
             entry, secret = tokens.with_token(options.name, expires)
     except ValueError as error:
-        raise CommandError(str(error), Exit.USAGE) from None
+        raise CommandError(str(error), ExitStatus.USAGE) from None
     tokens.change(path, lambda entries: (*entries, entry))
     if output.as_json:
         output.document(_document(entry) | {"file": str(path)} | ({"token": secret} if secret else {}))
@@ -150,7 +150,7 @@ def _revoke(options: argparse.Namespace, path: Path, output: CommandOutput) -> N
         if not removed:
             which = f" with the id {options.id}" if options.id else ""
             text = f"{path} has no token of client {options.name!r}{which}; `liftbridge token list` shows all"
-            raise CommandError(text, Exit.NOT_FOUND)
+            raise CommandError(text, ExitStatus.NOT_FOUND)
         return tuple(entry for entry in entries if entry not in removed)
 
     tokens.change(path, edit)

@@ -17,7 +17,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.upgrade import describe_upgrade, upgrade_document
 from liftbridge.admin.values import check_text
@@ -277,10 +277,12 @@ async def _note_groups_ahead(client: lc.Client, elected: Sequence[ElectedLeader]
 
 def _elect_command(options: argparse.Namespace) -> int:
     if options.partition and options.stream is None:
-        return fail(options, Exit.USAGE, "--partition needs the name of a stream")
+        return fail(options, ExitStatus.USAGE, "--partition needs the name of a stream")
     if options.unclean:
         if options.stream is None:
-            return fail(options, Exit.USAGE, "--unclean needs the name of a stream, as it may lose messages")
+            return fail(
+                options, ExitStatus.USAGE, "--unclean needs the name of a stream, as it may lose messages"
+            )
         if not options.yes and (status := _confirm_unclean_election(options)) is not None:
             return status
     return run(options, _elect, short=True)
@@ -293,7 +295,7 @@ def _confirm_unclean_election(options: argparse.Namespace) -> int | None:
             "--unclean may lose acked messages, and there is no terminal to confirm that; add --yes to "
             "proceed"
         )
-        return fail(options, Exit.USAGE, text)
+        return fail(options, ExitStatus.USAGE, text)
     leaderless: list[PartitionStatus] = []
 
     async def poll(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
@@ -310,7 +312,7 @@ def _confirm_unclean_election(options: argparse.Namespace) -> int | None:
         return status
     if not leaderless:
         note("every one of these partitions has a leader; nothing was changed")
-        return Exit.OK
+        return ExitStatus.OK
     for partition in leaderless:
         complete = ", ".join(dict.fromkeys(partition.isr + partition.eligible)) or "nobody"
         sys.stderr.write(

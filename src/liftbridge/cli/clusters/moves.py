@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import Exit
+from liftbridge.admin.errors import ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.move_file import read_moves
 from liftbridge.cli.clusters.status import hint_at_brokers
@@ -55,7 +55,7 @@ async def _note_servers_down(client: lc.Client, effect: str) -> bool:
 def reassign_command(options: argparse.Namespace) -> int:
     by_hand = (options.stream, options.to)
     if (None in by_hand) if options.file is None else (by_hand != (None, None) or options.partition):
-        return fail(options, Exit.USAGE, "give either STREAM and --to, or --file")
+        return fail(options, ExitStatus.USAGE, "give either STREAM and --to, or --file")
     moves: list[Move] = []
     if options.file is not None:
         # Read the file before connecting, because a slow pipe would block the connection's keepalives.

@@ -14,7 +14,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import anyio, lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import listed, plain
 from liftbridge.admin.health import (
     MESSAGE_PROBLEMS,
@@ -48,7 +48,7 @@ def hint_at_brokers() -> Iterator[None]:
         if error.reason != lc.Reason.SERVER_NOT_FOUND:
             raise
         text = f"{error.message}; `liftbridge cluster brokers` lists the servers"
-        raise CommandError(text, Exit.NOT_FOUND) from error
+        raise CommandError(text, ExitStatus.NOT_FOUND) from error
 
 
 # -- brokers -------------------------------------------------------------------------------------------
@@ -111,7 +111,7 @@ def status_command(options: argparse.Namespace) -> int:
         healthy = not wrong
         _show(output, found, wrong)
 
-    return run(options, poll, short=True) or (Exit.OK if healthy else Exit.UNHEALTHY)
+    return run(options, poll, short=True) or (ExitStatus.OK if healthy else ExitStatus.UNHEALTHY)
 
 
 async def wait_until_done(label: str, poll: Callable[[], Awaitable[int]]) -> None:

@@ -19,7 +19,7 @@ from liftbridge.admin.connection import (
 )
 from liftbridge.admin.context_file import ConnectionContext
 from liftbridge.admin.deferred import anyio, lc, trio
-from liftbridge.admin.errors import CommandError, Exit, contains_exception, explain
+from liftbridge.admin.errors import CommandError, ExitStatus, contains_exception, explain
 from liftbridge.admin.formatting import as_json, plain
 from liftbridge.admin.values import seconds
 from liftbridge.cli.common.output import CommandOutput
@@ -108,7 +108,7 @@ def from_flags(options: argparse.Namespace) -> ConnectionContext:
     try:
         check_addresses(servers)
     except ValueError as error:
-        raise CommandError(f"--server: {error}", Exit.USAGE) from None
+        raise CommandError(f"--server: {error}", ExitStatus.USAGE) from None
     return ConnectionContext(
         tuple(servers),
         options.tls,
@@ -173,14 +173,14 @@ def run_local(options: argparse.Namespace, work: Callable[[], None], *, endless:
         work()
     except BaseException as error:
         if contains_exception(error, KeyboardInterrupt):
-            return Exit.OK if endless else Exit.INTERRUPTED
+            return ExitStatus.OK if endless else ExitStatus.INTERRUPTED
         if contains_exception(error, BrokenPipeError):
-            return Exit.OK  # the reader of the output has exited
+            return ExitStatus.OK  # the reader of the output has exited
         reason = explain(error)
         if reason is None:
             raise
         return fail(options, *reason)
-    return Exit.OK
+    return ExitStatus.OK
 
 
 def confirm(options: argparse.Namespace, question: str, done: str) -> int | None:
@@ -195,11 +195,11 @@ def confirm(options: argparse.Namespace, question: str, done: str) -> int | None
     try:
         answer = sys.stdin.readline()
     except KeyboardInterrupt:
-        return Exit.INTERRUPTED
+        return ExitStatus.INTERRUPTED
     if answer.strip().lower() in ("y", "yes"):
         return None
     sys.stderr.write(f"Nothing was {done}.\n")
-    return Exit.FAILED
+    return ExitStatus.FAILED
 
 
 def run_confirmed(options: argparse.Namespace, action: ClientAction, question: str | None, done: str) -> int:
@@ -208,9 +208,9 @@ def run_confirmed(options: argparse.Namespace, action: ClientAction, question: s
     return run(options, action, short=True) if refusal is None else refusal
 
 
-def fail(options: argparse.Namespace, status: Exit, text: str) -> int:
+def fail(options: argparse.Namespace, status: ExitStatus, text: str) -> int:
     """Print an error on standard error and return `status`."""
-    if status is Exit.NOT_FOUND:
+    if status is ExitStatus.NOT_FOUND:
         names = (getattr(options, each, "") for each in ("name", "stream", "streams"))
         if (hint := composition_hint(" ".join(map(str, names)))) not in text:
             text += f"; {hint}"

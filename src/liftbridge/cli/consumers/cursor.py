@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.values import MAX_OFFSET, check_text
 from liftbridge.cli.common.output import CommandOutput
@@ -48,7 +48,7 @@ async def _get(options: argparse.Namespace, client: lc.Client, output: CommandOu
             f"there is no cursor {options.cursor!r} for partition {options.partition} of stream "
             f"{options.stream!r}; `liftbridge cursor set` creates one"
         )
-        raise CommandError(text, Exit.NOT_FOUND)
+        raise CommandError(text, ExitStatus.NOT_FOUND)
     output.result(str(offset), _document(options, offset))
 
 

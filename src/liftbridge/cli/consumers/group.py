@@ -10,9 +10,9 @@ import argparse
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
-from liftbridge.admin.groups import GroupListing, delete_group, find_groups
+from liftbridge.admin.groups import ConsumerGroupListing, delete_group, find_groups
 from liftbridge.admin.values import check_text, reset_target
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument
@@ -55,7 +55,7 @@ def parser() -> argparse.ArgumentParser:
     return top
 
 
-async def _find(client: lc.Client, ids: list[str]) -> GroupListing:
+async def _find(client: lc.Client, ids: list[str]) -> ConsumerGroupListing:
     found = await find_groups(client, ids)
     for warning in found.warnings:
         note(warning)
@@ -87,7 +87,7 @@ def _streams(group: ConsumerGroup) -> list[str]:
     return sorted(wanted or {position.stream for position in group.positions})
 
 
-def _document(group: ConsumerGroup, found: GroupListing) -> dict[str, object]:
+def _document(group: ConsumerGroup, found: ConsumerGroupListing) -> dict[str, object]:
     members = [{"consumer": member.id, "streams": sorted(member.streams)} for member in group.members]
     return {
         "group": group.id,
@@ -106,10 +106,10 @@ async def _describe(options: argparse.Namespace, client: lc.Client, output: Comm
     missing = [name for name in ids if name not in found.groups]
     if missing:
         text = f"there is no group {missing[0]!r}, with members or positions; see `liftbridge group list`"
-        raise CommandError(text, Exit.NOT_FOUND)
+        raise CommandError(text, ExitStatus.NOT_FOUND)
 
 
-def _show(output: CommandOutput, group: ConsumerGroup, found: GroupListing) -> None:
+def _show(output: CommandOutput, group: ConsumerGroup, found: ConsumerGroupListing) -> None:
     readers = {
         (stream, partition): member.id
         for member in group.members
@@ -151,7 +151,7 @@ async def _delete(options: argparse.Namespace, client: lc.Client, output: Comman
     name = options.group
     if not await delete_group(client, name):
         text = f"there is no group {name!r}, with members or positions; see `liftbridge group list`"
-        raise CommandError(text, Exit.NOT_FOUND)
+        raise CommandError(text, ExitStatus.NOT_FOUND)
     output.result(f"group {plain(name)} is deleted", {"group": name, "deleted": True})
 
 

@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.values import MAX_OFFSET, check_text, reset_target
 from liftbridge.cli.common.output import CommandOutput
@@ -256,7 +256,7 @@ async def _retry(options: argparse.Namespace, client: lc.Client, output: Command
         await _change_job(options, client, output, client.cluster.retry_job, _RETRIED)
         return
     if options.partition is not None:
-        raise CommandError("--partition names the partition of one job: add --offset", Exit.USAGE)
+        raise CommandError("--partition names the partition of one job: add --offset", ExitStatus.USAGE)
     jobs = await client.cluster.retry_dead_jobs(options.stream, options.group)
     output.result(f"{counted(jobs.retried, 'dead job')} sent back", _names(options) | asdict(jobs))
     if jobs.missing:
@@ -281,7 +281,9 @@ async def _change_job(
     results: Mapping[str, str],
 ) -> None:
     if options.partition is None and len((await client.stream(options.stream)).partitions) > 1:
-        raise CommandError(f"stream {options.stream!r} has several partitions: add --partition", Exit.USAGE)
+        raise CommandError(
+            f"stream {options.stream!r} has several partitions: add --partition", ExitStatus.USAGE
+        )
     partition = options.partition or 0
     before = (await change(options.stream, options.group, options.offset, partition=partition)).value
     job = f"job {options.offset} of partition {partition}"
@@ -289,7 +291,7 @@ async def _change_job(
         raise CommandError(
             f"{job} is neither open nor dead: it is done, dropped, erased or removed, or does not exist; "
             "`liftbridge queue dead` lists the dead jobs, and `liftbridge queue seek` repeats finished ones",
-            Exit.NOT_FOUND,
+            ExitStatus.NOT_FOUND,
         )
     document = {"partition": partition, "offset": options.offset, "before": before}
     output.result(f"{job} {results[before]}", _names(options) | document)
@@ -355,4 +357,4 @@ def _names(options: argparse.Namespace) -> dict[str, object]:
 def _no_queue(options: argparse.Namespace) -> CommandError:
     whose = f" of group {options.group!r}" if options.group else ""
     text = f"there is no queue{whose} on stream {options.stream!r}; see `liftbridge queue list`"
-    return CommandError(text, Exit.NOT_FOUND)
+    return CommandError(text, ExitStatus.NOT_FOUND)

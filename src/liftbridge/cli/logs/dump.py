@@ -17,8 +17,14 @@ from pathlib import Path
 
 from liftbridge.admin.logs.files import has_server
 from liftbridge.cli.logs import DAMAGED, INTACT
-from liftbridge.log.inspect import Batch, Finding, Index, LogInspector, Segment
-from liftbridge.log.layout import FormatError, Record
+from liftbridge.log.inspect import (
+    InspectedBatch,
+    InspectedIndex,
+    InspectedSegment,
+    InspectionFinding,
+    LogInspector,
+)
+from liftbridge.log.layout import LogFormatError, ParsedLogRecord
 from liftbridge.util.formatting import counted
 from liftbridge.util.printable import printable
 
@@ -26,7 +32,7 @@ _MAX_VALUE_CHARACTERS = 64
 
 
 @dataclass(frozen=True)
-class DumpOptions:
+class LogDumpOptions:
     """The flags of `log dump`: the first offset, the number of items, and the parts to print."""
 
     offset: int
@@ -37,7 +43,7 @@ class DumpOptions:
     as_json: bool
 
 
-def dump(partition: Path, live: bool, settings: DumpOptions) -> bool:
+def dump(partition: Path, live: bool, settings: LogDumpOptions) -> bool:
     """Print a log, and return whether it is damaged. Raises OSError if the directory cannot be listed."""
     inspector = LogInspector(partition, live=live, first_offset=settings.offset)
     if not settings.as_json:
@@ -45,12 +51,12 @@ def dump(partition: Path, live: bool, settings: DumpOptions) -> bool:
     left = settings.count
     damaged = False
     for item in inspector.items():
-        if isinstance(item, Finding):
+        if isinstance(item, InspectionFinding):
             damaged |= item.damage
             _print(settings, finding_as_json(item), finding_as_text(item, partition))
-        elif isinstance(item, Segment):
+        elif isinstance(item, InspectedSegment):
             _print(settings, _segment_as_json(item), _segment_as_text(item))
-        elif isinstance(item, Index):
+        elif isinstance(item, InspectedIndex):
             _dump_index(item, settings)
         elif item.header.next_offset > settings.offset or item.problem is not None:
             left = _dump_batch(item, settings, left)
@@ -59,14 +65,14 @@ def dump(partition: Path, live: bool, settings: DumpOptions) -> bool:
     return damaged
 
 
-def _print(settings: DumpOptions, document: dict[str, object], text: str) -> None:
+def _print(settings: LogDumpOptions, document: dict[str, object], text: str) -> None:
     print(json.dumps(document) if settings.as_json else text)
 
 
 # ---- findings ----
 
 
-def finding_as_json(finding: Finding) -> dict[str, object]:
+def finding_as_json(finding: InspectionFinding) -> dict[str, object]:
     return {
         "type": "finding",
         "kind": finding.kind,
@@ -81,7 +87,7 @@ def finding_as_json(finding: Finding) -> dict[str, object]:
     }
 
 
-def finding_as_text(finding: Finding, directory: Path) -> str:
+def finding_as_text(finding: InspectionFinding, directory: Path) -> str:
     """Format a finding as one line, without its advice."""
     path = finding.path.relative_to(directory) if finding.path != directory else finding.path
     where = [str(path)]
@@ -104,7 +110,7 @@ def _offsets(first: int, following: int | None) -> str:
 # ---- segments, batches, records ----
 
 
-def _segment_as_json(segment: Segment) -> dict[str, object]:
+def _segment_as_json(segment: InspectedSegment) -> dict[str, object]:
     header = segment.header
     document: dict[str, object] = {
         "type": "segment",
@@ -125,7 +131,7 @@ def _segment_as_json(segment: Segment) -> dict[str, object]:
     return document
 
 
-def _segment_as_text(segment: Segment) -> str:
+def _segment_as_text(segment: InspectedSegment) -> str:
     header = segment.header
     if header is None:
         return f"segment {segment.path.name}: {segment.problem}"
@@ -136,14 +142,14 @@ def _segment_as_text(segment: Segment) -> str:
     )
 
 
-def _dump_batch(batch: Batch, settings: DumpOptions, left: int | None) -> int | None:
+def _dump_batch(batch: InspectedBatch, settings: LogDumpOptions, left: int | None) -> int | None:
     """Print a batch and its messages, and return how many more items may be printed."""
     _print(settings, _batch_as_json(batch), _batch_as_text(batch))
     if settings.batches_only:
         return None if left is None else left - 1
     if batch.problem is not None or batch.header.control:
         return left
-    with suppress(FormatError):  # the inspector reports this as a finding
+    with suppress(LogFormatError):  # the inspector reports this as a finding
         for record in (each for each in batch.records() or () if each.offset >= settings.offset):
             if left == 0:
                 break
@@ -152,15 +158,15 @@ def _dump_batch(batch: Batch, settings: DumpOptions, left: int | None) -> int | 
     return left
 
 
-def _is_decoded(batch: Batch) -> bool:
+def _is_decoded(batch: InspectedBatch) -> bool:
     """Return whether the batch's records can be decoded, which fails if it is encrypted or corrupt."""
     try:
         return batch.records() is not None
-    except FormatError:
+    except LogFormatError:
         return False
 
 
-def _batch_as_json(batch: Batch) -> dict[str, object]:
+def _batch_as_json(batch: InspectedBatch) -> dict[str, object]:
     header = batch.header
     return {
         "type": "batch",
@@ -190,7 +196,7 @@ def _batch_as_json(batch: Batch) -> dict[str, object]:
     }
 
 
-def _batch_as_text(batch: Batch) -> str:
+def _batch_as_text(batch: InspectedBatch) -> str:
     header = batch.header
     if batch.problem is not None:
         return f"  batch at byte {batch.position}: BAD, {batch.problem}"
@@ -208,7 +214,7 @@ def _batch_as_text(batch: Batch) -> str:
     )
 
 
-def _record_as_json(record: Record, settings: DumpOptions) -> dict[str, object]:
+def _record_as_json(record: ParsedLogRecord, settings: LogDumpOptions) -> dict[str, object]:
     document: dict[str, object] = {
         "type": "record",
         "offset": record.offset,
@@ -229,7 +235,7 @@ def _record_as_json(record: Record, settings: DumpOptions) -> dict[str, object]:
     return document
 
 
-def _record_as_text(record: Record, settings: DumpOptions) -> str:
+def _record_as_text(record: ParsedLogRecord, settings: LogDumpOptions) -> str:
     parts = [f"{record.offset:>10}", time_as_text(record.timestamp), _subject_as_text(record.subject)]
     if record.reply:
         parts.append(f"reply={_subject_as_text(record.reply)}")
@@ -254,7 +260,7 @@ def _subject_as_text(data: bytes) -> str:
 # ---- indexes ----
 
 
-def _dump_index(index: Index, settings: DumpOptions) -> None:
+def _dump_index(index: InspectedIndex, settings: LogDumpOptions) -> None:
     content = index.content
     document: dict[str, object] = {"type": "index", "file": str(index.path), "state": index.state}
     text = f"index {index.path.name}: {index.state}"
@@ -332,7 +338,7 @@ def _bytes_as_json(data: bytes | None) -> dict[str, str] | None:
 
 
 def dump_all(options: argparse.Namespace, partitions: list[Path]) -> int:
-    settings = DumpOptions(
+    settings = LogDumpOptions(
         options.offset, options.count, options.values, options.batches_only, options.index, options.json
     )
     damaged = False

@@ -14,7 +14,7 @@ from pathlib import Path
 from typing import Any
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.logs import LOG_DIRECTORIES
 from liftbridge.admin.values import MAX_OFFSET, check_text
@@ -156,7 +156,7 @@ def _restore(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
     async def restore(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
         if len({path.absolute().parent for path in partitions}) > 1:
             text = f"{options.directory} has several streams; name the directory of one of them"
-            raise CommandError(text, Exit.USAGE)
+            raise CommandError(text, ExitStatus.USAGE)
         total = await restore_logs(client, partitions, options.stream, options.offset, note)
         output.result(
             f"{total} messages of {options.directory} are in stream {plain(options.stream)}",

@@ -12,9 +12,9 @@ from pathlib import Path
 
 from liftbridge.admin.logs.files import repair_partition
 from liftbridge.cli.logs.dump import finding_as_text
-from liftbridge.log import Damage
+from liftbridge.log import DamagedLogRange
 from liftbridge.log.accept_loss import RepairedSegment
-from liftbridge.log.inspect import Finding, LogInspector
+from liftbridge.log.inspect import InspectionFinding, LogInspector
 
 
 def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
@@ -22,7 +22,7 @@ def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
     left = False
     for partition in partitions:
         inspector = LogInspector(partition)
-        damage = [item for item in inspector.items() if isinstance(item, Finding) and item.damage]
+        damage = [item for item in inspector.items() if isinstance(item, InspectionFinding) and item.damage]
         if not damage:
             continue
         if not options.accept_loss:
@@ -35,7 +35,7 @@ def repair_all(options: argparse.Namespace, partitions: Sequence[Path]) -> int:
     return int(left)
 
 
-def _print_damage(partition: Path, damage: Sequence[Finding], as_json: bool) -> None:
+def _print_damage(partition: Path, damage: Sequence[InspectionFinding], as_json: bool) -> None:
     if as_json:
         texts = [finding_as_text(each, partition) for each in damage]
         print(json.dumps({"type": "damaged", "directory": str(partition), "damage": texts}))
@@ -68,7 +68,7 @@ def _print_repaired(partition: Path, repaired: Sequence[RepairedSegment], as_jso
             print(f"    {_lost(damage)}: {damage.reason}")
 
 
-def _lost(damage: Damage) -> str:
+def _lost(damage: DamagedLogRange) -> str:
     if damage.next_offset == damage.first_offset:
         return "no message was lost"
     return f"the offsets {damage.first_offset} to {damage.next_offset - 1} are given up"

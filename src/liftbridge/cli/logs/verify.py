@@ -16,14 +16,14 @@ from pathlib import Path
 
 from liftbridge import client as lc
 from liftbridge.admin.formatting import plain
-from liftbridge.admin.logs.comparison import LogComparison, OffsetRanges, compare_partition
+from liftbridge.admin.logs.comparison import LogComparisonResult, OffsetRanges, compare_partition
 from liftbridge.admin.logs.files import has_server
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.session import run
 from liftbridge.cli.logs import DAMAGED, INTACT, UNUSABLE
 from liftbridge.cli.logs.dump import finding_as_json, finding_as_text, size_as_text
 from liftbridge.log.files import SEGMENT_SUFFIX
-from liftbridge.log.inspect import Finding, LogInspector
+from liftbridge.log.inspect import InspectionFinding, LogInspector
 from liftbridge.log.layout import HEADER_BLOCK
 from liftbridge.util.formatting import counted
 from liftbridge.util.progress import ProgressBar
@@ -55,15 +55,15 @@ def verify_all(options: argparse.Namespace, partitions: list[Path]) -> int:
     return DAMAGED if damaged else INTACT
 
 
-def _inspect(partition: Path, live: bool, label: str) -> tuple[LogInspector, list[Finding], int]:
+def _inspect(partition: Path, live: bool, label: str) -> tuple[LogInspector, list[InspectionFinding], int]:
     """Read a log, and return the inspector, the findings, and the number of findings that are damage."""
     for _ in range(LIVE_ATTEMPTS if live else 1):
-        findings: list[Finding] = []
+        findings: list[InspectionFinding] = []
         damage = 0
         with ProgressBar(_size_of(partition), label) as progress:
             inspector = LogInspector(partition, live=live, read=_progress_callback(progress))
             for item in inspector.items():
-                if isinstance(item, Finding):
+                if isinstance(item, InspectionFinding):
                     damage += item.damage
                     if len(findings) < MAX_FINDINGS:
                         findings.append(item)
@@ -92,7 +92,9 @@ def _progress_callback(progress: ProgressBar) -> Callable[[int], None]:
     return count
 
 
-def _partition_as_json(inspector: LogInspector, findings: list[Finding], damage: int) -> dict[str, object]:
+def _partition_as_json(
+    inspector: LogInspector, findings: list[InspectionFinding], damage: int
+) -> dict[str, object]:
     totals = inspector.totals
     return {
         "type": "partition",
@@ -115,7 +117,9 @@ def _partition_as_json(inspector: LogInspector, findings: list[Finding], damage:
     }
 
 
-def _print_partition(inspector: LogInspector, findings: list[Finding], damage: int, quiet: bool) -> None:
+def _print_partition(
+    inspector: LogInspector, findings: list[InspectionFinding], damage: int, quiet: bool
+) -> None:
     if quiet and not damage:
         return
     print(f"{inspector.directory}: {'DAMAGED' if damage else 'well'}")
@@ -188,7 +192,7 @@ async def _compare_all(
         _print_comparison(output, directory, f"{plain(name)}/{path.name}", found)
 
 
-def _print_comparison(output: CommandOutput, directory: Path, name: str, found: LogComparison) -> None:
+def _print_comparison(output: CommandOutput, directory: Path, name: str, found: LogComparisonResult) -> None:
     texts = {
         "different": "other messages at the offsets",
         "damaged": "damaged here, and whole in the cluster: the offsets",

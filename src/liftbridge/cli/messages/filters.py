@@ -6,7 +6,7 @@ import argparse
 import re
 from typing import TYPE_CHECKING
 
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.values import check_text, raw_bytes
 from liftbridge.cli.common.parsing import argument
 
@@ -42,12 +42,12 @@ def check_filter(
     subjects: list[str] | None, keys: list[bytes] | None, headers: dict[str, bytes | None] | None
 ) -> None:
     """Raise CommandError if the client would refuse a filter."""
-    from liftbridge.protocol.filters import Filter
+    from liftbridge.protocol.filters import SubscriptionFilter
 
     try:
-        Filter.of(subjects, keys, headers)
+        SubscriptionFilter.of(subjects, keys, headers)
     except ValueError as error:
-        raise CommandError(str(error), Exit.USAGE) from error
+        raise CommandError(str(error), ExitStatus.USAGE) from error
 
 
 class SubscribeFilter:
@@ -64,7 +64,7 @@ class SubscribeFilter:
         try:
             self._pattern = None if options.key_match is None else re.compile(raw_bytes(options.key_match))
         except re.error as error:
-            raise CommandError(f"--key-match {options.key_match!r}: {error}", Exit.USAGE) from error
+            raise CommandError(f"--key-match {options.key_match!r}: {error}", ExitStatus.USAGE) from error
 
     def wanted(self, message: Message) -> bool:
         """Return whether a message also matches the filters that the server does not apply."""

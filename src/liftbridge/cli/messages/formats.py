@@ -11,7 +11,7 @@ import re
 from collections.abc import Callable
 from typing import TYPE_CHECKING
 
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import as_json, bytes_as_text, message_document, plain
 from liftbridge.admin.values import raw_bytes
 from liftbridge.cli.common.parsing import argument
@@ -86,7 +86,7 @@ def formatter_of(options: argparse.Namespace, *, several: bool) -> Callable[[Mes
     """Return the message formatter. If `several` is true, the default format shows the partition."""
     if options.format is not None:
         if options.json:
-            raise CommandError("--format cannot be used with --json: choose one form", Exit.USAGE)
+            raise CommandError("--format cannot be used with --json: choose one form", ExitStatus.USAGE)
         chosen: Callable[[Message], bytes] = options.format
         return chosen
     if options.json:

@@ -9,7 +9,7 @@ from __future__ import annotations
 import argparse
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import bytes_as_text
 from liftbridge.admin.values import check_text, raw_bytes
 from liftbridge.cli.common.output import CommandOutput
@@ -24,7 +24,7 @@ def parser() -> argparse.ArgumentParser:
         prog="liftbridge get",
         description="Print the value of the newest message that matches a key, a subject or headers.",
         epilog="Without a filter, print the newest message of the stream. If no message matches, the exit "
-        f"status is {Exit.NOT_FOUND.value}.",
+        f"status is {ExitStatus.NOT_FOUND.value}.",
     )
     completes(top.add_argument("stream", type=argument(check_text), help="name of the stream"), "stream")
     top.add_argument("key", nargs="?", help="the key of the message")
@@ -59,7 +59,7 @@ async def _get(options: argparse.Namespace, client: lc.Client, output: CommandOu
             resume=options.resume,
         )
     if message is None:
-        raise CommandError(_missing(options), Exit.NOT_FOUND)
+        raise CommandError(_missing(options), ExitStatus.NOT_FOUND)
     if options.json or options.raw or options.null or options.verbose or options.format is not None:
         output.write(formatter_of(options, several=False)(message))
     elif output.terminal:

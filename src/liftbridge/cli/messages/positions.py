@@ -13,8 +13,8 @@ import time
 from collections.abc import Callable, Mapping
 from typing import TYPE_CHECKING
 
-from liftbridge.admin.errors import CommandError, Exit
-from liftbridge.admin.reading.subscriptions import NewestMessages, is_time
+from liftbridge.admin.errors import CommandError, ExitStatus
+from liftbridge.admin.reading.subscriptions import LastNStartPosition, is_time
 from liftbridge.admin.values import start_position, stop_position
 from liftbridge.cli.common.parsing import argument, integer
 
@@ -40,7 +40,7 @@ def add_positions(parser: argparse.ArgumentParser) -> None:
     begin.add_argument(
         "--last",
         dest="start",
-        type=lambda text: NewestMessages(integer(1)(text)),
+        type=lambda text: LastNStartPosition(integer(1)(text)),
         metavar="N",
         help="start with the newest N messages",
     )
@@ -68,9 +68,9 @@ def add_positions(parser: argparse.ArgumentParser) -> None:
 
 def check_positions(
     options: argparse.Namespace, *, reverse: bool = False
-) -> tuple[StartPosition | NewestMessages, StopPosition]:
+) -> tuple[StartPosition | LastNStartPosition, StopPosition]:
     """Return the start and stop positions. Raises CommandError if the flags contradict each other."""
-    start: StartPosition | NewestMessages = options.start
+    start: StartPosition | LastNStartPosition = options.start
     if start is None:
         start = "latest" if reverse else "earliest"
     stop: StopPosition = options.stop
@@ -87,17 +87,17 @@ def check_positions(
     if is_time(stop) and _number(stop) > time.time_ns():
         wrong = "--to is in the future: omit it and interrupt the command later, or give an offset"
     if wrong:
-        raise CommandError(wrong, Exit.USAGE)
+        raise CommandError(wrong, ExitStatus.USAGE)
     return start, stop
 
 
-def _start(text: str) -> StartPosition | NewestMessages:
+def _start(text: str) -> StartPosition | LastNStartPosition:
     """Parse a start position, or -N for the newest N messages."""
     if not _NEWEST.fullmatch(text):
         return start_position(text)
     if not int(text):
         raise ValueError(f"{text!r} is not a position: --new-only begins with the next message")
-    return NewestMessages(-int(text))
+    return LastNStartPosition(-int(text))
 
 
 def _comparable(start: object, stop: object) -> bool:
@@ -126,6 +126,6 @@ def check_offsets(start: object, stop: object, ends: Mapping[int, int], warn: Ca
         # Waiting for an offset shortly after the end is legitimate.
         if position >= _MIN_UNIX_TIME and position > 2 * end:
             text = f"{flag} {position}: {shown}; if this is a Unix time, write {flag} @{position}"
-            raise CommandError(text, Exit.USAGE)
+            raise CommandError(text, ExitStatus.USAGE)
         if flag == "--from":
             warn(f"offset {position} is still to come: {shown}")

@@ -22,13 +22,13 @@ from functools import partial
 from typing import TYPE_CHECKING, TypeAlias
 
 from liftbridge.admin.deferred import anyio, lc, trio
-from liftbridge.admin.errors import CommandError, Exit, contains_exception, explain
+from liftbridge.admin.errors import CommandError, ExitStatus, contains_exception, explain
 from liftbridge.admin.formatting import as_json, plain
 from liftbridge.admin.publishing.input_formats import (
     INPUT_FORMATS,
     MessageDefaults,
-    MessageReader,
-    NumberedMessage,
+    NumberedInputMessage,
+    PublishInputReader,
     RateLimiter,
     open_input,
     separator_variants,
@@ -50,7 +50,7 @@ from liftbridge.util.progress import ProgressBar
 if TYPE_CHECKING:
     from liftbridge.client import Ack, AckPolicy, Partitioner, PublishFuture
 
-SentBatch: TypeAlias = "tuple[list[NumberedMessage], list[PublishFuture]]"
+SentBatch: TypeAlias = "tuple[list[NumberedInputMessage], list[PublishFuture]]"
 """A batch of messages, with the future of each message's ack."""
 
 _ACKS = ("leader", "all", "none")
@@ -180,7 +180,7 @@ def _check(options: argparse.Namespace) -> None:
         given = options.expected_offset is not None if name == "expected_offset" else getattr(options, name)
         if given and not options.stream:
             flag = "--" + name.replace("_", "-")
-            raise CommandError(f"{flag} goes with --stream: a subject has no partitions", Exit.USAGE)
+            raise CommandError(f"{flag} goes with --stream: a subject has no partitions", ExitStatus.USAGE)
     wrong = ""
     if options.value is not None and (options.file is not None or options.input is not None):
         wrong = "a VALUE on the command line cannot be combined with --file or --input"
@@ -203,7 +203,7 @@ def _check(options: argparse.Namespace) -> None:
     elif options.nats is not None and "@" in options.nats:
         wrong = "everybody on this machine can see a secret in --nats: put it into a file for --nats-creds"
     if wrong:
-        raise CommandError(wrong, Exit.USAGE)
+        raise CommandError(wrong, ExitStatus.USAGE)
 
 
 def _policy(options: argparse.Namespace) -> AckPolicy:
@@ -238,7 +238,9 @@ async def _publish_pipelined(
     options: argparse.Namespace, client: lc.Client, output: CommandOutput, partitioner: Partitioner | None
 ) -> None:
     """Publish the input with many messages in flight, and report how many were stored."""
-    tally = PublishTally(output, options.name, single=options.value is not None, verbose=options.verbose)
+    tally = PublishResultCounter(
+        output, options.name, single=options.value is not None, verbose=options.verbose
+    )
     sent, settled = anyio.create_memory_object_stream["SentBatch"](_MAX_PENDING_BATCHES)
     noted = partitioner is not None
     publishing = client.publisher(
@@ -284,7 +286,7 @@ async def _note_default_partition(client: lc.Client, name: str, output: CommandO
 
 
 @dataclass
-class PublishTally:
+class PublishResultCounter:
     """The counts of stored, refused and unacknowledged messages of one `publish` command."""
 
     output: CommandOutput
@@ -304,13 +306,15 @@ class PublishTally:
     input_error: CommandError | None = None
     _reading: anyio.CancelScope | None = None
 
-    async def next_batch(self, batches: AsyncIterator[list[NumberedMessage]]) -> list[NumberedMessage]:
+    async def next_batch(
+        self, batches: AsyncIterator[list[NumberedInputMessage]]
+    ) -> list[NumberedInputMessage]:
         """Return the next batch to publish, or an empty list at the end of the input or after a failure.
 
         A failed publish cancels only the reading of input, so `settle` still counts every batch that was
         already sent.
         """
-        batch: list[NumberedMessage] = []
+        batch: list[NumberedInputMessage] = []
         if self.first_failure is None:
             with anyio.CancelScope() as self._reading:
                 try:
@@ -373,7 +377,7 @@ class PublishTally:
         """Print the summary. Raises CommandError if a message failed or the input was invalid."""
         if self.first_failure is not None:
             number, error = self.first_failure
-            status, text = explain(error) or (Exit.FAILED, str(error))
+            status, text = explain(error) or (ExitStatus.FAILED, str(error))
             if not self.single:
                 text = f"message {number}: {text} ({self._counts()})"
             raise CommandError(text, status)
@@ -431,7 +435,9 @@ def _document(ack: Ack) -> dict[str, object]:
 
 async def _to_subject(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     """Publish to a subject with one call per message, since there is no batch call and order must be kept."""
-    tally = PublishTally(output, options.name, single=options.value is not None, verbose=options.verbose)
+    tally = PublishResultCounter(
+        output, options.name, single=options.value is not None, verbose=options.verbose
+    )
     try:
         with tally.interruptible():
             async for batch in _messages(options):
@@ -477,7 +483,9 @@ async def _explain_missing_ack(client: lc.Client, subject: str) -> str:
 async def _to_nats(options: argparse.Namespace) -> None:
     from liftbridge.admin.publishing import nats as publish_nats  # nats-py is slow to import
 
-    tally = PublishTally(CommandOutput(as_json=options.json), options.name, single=options.value is not None)
+    tally = PublishResultCounter(
+        CommandOutput(as_json=options.json), options.name, single=options.value is not None
+    )
     values = ([entry.message.value for entry in batch] async for batch in _messages(options))
     sent = await publish_nats.publish(options.nats, options.nats_creds, options.name, values)
     if not tally.single and tally.output.terminal:
@@ -488,13 +496,13 @@ async def _to_nats(options: argparse.Namespace) -> None:
 # -- messages ------------------------------------------------------------------------------------------
 
 
-async def _messages(options: argparse.Namespace) -> AsyncGenerator[list[NumberedMessage], None]:
+async def _messages(options: argparse.Namespace) -> AsyncGenerator[list[NumberedInputMessage], None]:
     """Yield batches of input messages at the requested rate, with a progress bar for a regular file."""
     headers: Mapping[str, bytes] = dict(options.header) | (options.delay or {})
     separators = () if options.key_separator is None else separator_variants(options.key_separator)
     defaults = MessageDefaults(raw_bytes(options.key or ""), headers, options.partition, separators)
     if options.value is not None:
-        yield [NumberedMessage(1, defaults.outgoing(raw_bytes(options.value), "VALUE"))]
+        yield [NumberedInputMessage(1, defaults.outgoing(raw_bytes(options.value), "VALUE"))]
         return
     name = "standard input" if options.file in (None, "-") else options.file
     with open_input(options.file) as descriptor:
@@ -502,7 +510,7 @@ async def _messages(options: argparse.Namespace) -> AsyncGenerator[list[Numbered
             note("reading one message per line from the terminal; press Ctrl-D to finish")
         status = os.fstat(descriptor)
         size = status.st_size if stat.S_ISREG(status.st_mode) else 0
-        source = MessageReader(
+        source = PublishInputReader(
             descriptor,
             name,
             options.input or "lines",

@@ -23,9 +23,9 @@ from contextlib import AsyncExitStack, aclosing, asynccontextmanager
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc, trio
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
-from liftbridge.admin.reading.subscriptions import NewestMessages, is_time, newest_offsets, progress_steps
+from liftbridge.admin.reading.subscriptions import LastNStartPosition, is_time, newest_offsets, progress_steps
 from liftbridge.admin.reading.time_order import Batches, in_time_order, start_of_newest
 from liftbridge.admin.values import check_text
 from liftbridge.cli.common.output import CommandOutput, note
@@ -140,16 +140,16 @@ def _start_of_group(options: argparse.Namespace) -> StartPosition:
         if options.stop is not None if name == "stop" else getattr(options, name):
             flag = {"stop": "--to"}.get(name, f"--{name.replace('_', '-')}")
             text = f"{flag} cannot be used with --group: the group decides what this member reads"
-            raise CommandError(text, Exit.USAGE)
-    if isinstance(options.start, NewestMessages):
-        raise CommandError("--group cannot be combined with --last or --from -N", Exit.USAGE)
+            raise CommandError(text, ExitStatus.USAGE)
+    if isinstance(options.start, LastNStartPosition):
+        raise CommandError("--group cannot be combined with --last or --from -N", ExitStatus.USAGE)
     return "earliest" if options.start is None else options.start
 
 
 async def _subscribe(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     start, stop = check_positions(options, reverse=options.reverse)
     count = options.count
-    if options.reverse and isinstance(start, NewestMessages):
+    if options.reverse and isinstance(start, LastNStartPosition):
         count = min(start.count, count or start.count)
         start = "latest"
     filters = SubscribeFilter(options)
@@ -157,7 +157,7 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Com
     partitions = _partitions(options, info, output)
     reading = _PartitionReader(client, options, info, stop, filters)
     ends: Mapping[int, int] = {}
-    if len(partitions) > 1 or isinstance(start, (int, NewestMessages)) or isinstance(stop, int):
+    if len(partitions) > 1 or isinstance(start, (int, LastNStartPosition)) or isinstance(stop, int):
         ends = await newest_offsets(client, info, partitions)
         check_offsets(start, stop, ends, (lambda text: None) if options.reverse else output.note)
     starts = await reading.starts(start, partitions, ends)
@@ -186,7 +186,7 @@ async def _stream(client: lc.Client, name: str) -> StreamInfo:
         for info in (await client.metadata()).streams.values():
             if any(covers(subject.split("."), name.split(".")) for subject in info.subjects):
                 text = f"{name!r} is a subject, which stream {info.name!r} records: subscribe to that stream"
-                raise CommandError(text, Exit.NOT_FOUND) from None
+                raise CommandError(text, ExitStatus.NOT_FOUND) from None
         raise
 
 
@@ -198,7 +198,7 @@ def _partitions(options: argparse.Namespace, info: StreamInfo, output: CommandOu
     missing = [number for number in chosen if number not in info.partitions]
     if missing:
         text = f"stream {info.name!r} has no partition {missing[0]}; see `liftbridge stream info`"
-        raise CommandError(text, Exit.NOT_FOUND)
+        raise CommandError(text, ExitStatus.NOT_FOUND)
     if options.partition is None and len(info.partitions) > 1:
         output.note(
             f"this is partition 0 of {len(info.partitions)} of stream {info.name}; --all-partitions reads "
@@ -238,12 +238,12 @@ class _PartitionReader:
 
     async def starts(
         self,
-        start: StartPosition | NewestMessages,
+        start: StartPosition | LastNStartPosition,
         partitions: Sequence[int],
         ends: Mapping[int, int],
     ) -> dict[int, StartPosition]:
         """Return the start position of each partition."""
-        if not isinstance(start, NewestMessages):
+        if not isinstance(start, LastNStartPosition):
             return dict.fromkeys(partitions, start)
         async with AsyncExitStack() as stack:
             sources = {}

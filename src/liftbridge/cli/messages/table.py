@@ -12,9 +12,9 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.export.misfits import TypeMismatchPolicy
-from liftbridge.admin.export.table_file import TableFile, write_table
+from liftbridge.admin.export.table_file import TableExportOptions, write_table
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.values import check_text, raw_bytes, start_position, stop_position
 from liftbridge.cli.common.output import CommandOutput
@@ -151,7 +151,7 @@ def _run(options: argparse.Namespace) -> int:
 
     with _warnings_as_notes(output):
         status = run_local(options, prepare)
-        if status == Exit.OK and not made:
+        if status == ExitStatus.OK and not made:
             status = run(options, ask)
         return status or run_local(options, lambda: _write(options, made[0], output))
 
@@ -161,15 +161,15 @@ def _check(options: argparse.Namespace, output: CommandOutput) -> None:
     options.format = options.format or FORMATS.get(Path(options.to).suffix.lower())
     if options.format is None:
         text = f"{options.to} does not end in .parquet, .arrow or .csv: rename it, or give --format"
-        raise CommandError(text, Exit.USAGE)
+        raise CommandError(text, ExitStatus.USAGE)
     if options.format == "csv" and "bytes" in (options.key_as, options.value_as):
-        raise CommandError("CSV cannot have bytes in a column: choose text or base64", Exit.USAGE)
+        raise CommandError("CSV cannot have bytes in a column: choose text or base64", ExitStatus.USAGE)
     if options.to == "-" and output.terminal and options.format != "csv":
         raise CommandError(
-            f"{options.format} cannot be written to a terminal: name a file with --to", Exit.USAGE
+            f"{options.format} cannot be written to a terminal: name a file with --to", ExitStatus.USAGE
         )
     if options.source is not None and os.path.realpath(options.source) == os.path.realpath(options.to):
-        raise CommandError("--to would replace --source: name another file", Exit.USAGE)
+        raise CommandError("--to would replace --source: name another file", ExitStatus.USAGE)
     try:
         import pyarrow  # noqa: F401
     except ImportError as error:
@@ -184,7 +184,7 @@ def _arguments(options: argparse.Namespace) -> dict[str, Any]:
     headers = headers_of(options)
     if headers is None:
         raise CommandError(
-            "--header gives two values for one name, so no message can match; give one", Exit.USAGE
+            "--header gives two values for one name, so no message can match; give one", ExitStatus.USAGE
         )
     return {
         "partitions": options.partition,
@@ -206,7 +206,7 @@ def _wrong_arguments() -> Iterator[None]:
     try:
         yield
     except (ValueError, TypeError) as error:
-        raise CommandError(str(error), Exit.USAGE) from error
+        raise CommandError(str(error), ExitStatus.USAGE) from error
 
 
 @contextmanager
@@ -230,7 +230,9 @@ def _warnings_as_notes(output: CommandOutput) -> Iterator[None]:
 def _write(options: argparse.Namespace, table: Table, output: CommandOutput) -> None:
     progress = ProgressBar(100, plain(options.stream), tell=lambda done, _: output.note(f"{done} % are done"))
     encoded = [name for name in ("key", "value") if getattr(options, f"{name}_as") == "base64"]
-    file = TableFile(options.to, options.format, options.allow_nulls, options.exact, encoded, output.terminal)
+    file = TableExportOptions(
+        options.to, options.format, options.allow_nulls, options.exact, encoded, output.terminal
+    )
     table.on_misfit = policy = TypeMismatchPolicy(options.to, options.allow_nulls, options.column or ())
     table.on_progress = lambda share: progress.update(int(100 * share))
     try:

@@ -7,10 +7,10 @@ from contextlib import aclosing
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import as_json, plain
 from liftbridge.admin.reading.activity import ACTIVITY_DISABLED, OPS, ActivityEvent, decode_event, events
-from liftbridge.admin.reading.subscriptions import NewestMessages, batches
+from liftbridge.admin.reading.subscriptions import LastNStartPosition, batches
 from liftbridge.admin.reading.time_order import start_of_newest
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser
@@ -45,7 +45,7 @@ def parser() -> argparse.ArgumentParser:
 
 async def _print(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     start, stop = check_positions(options)
-    if isinstance(start, NewestMessages):
+    if isinstance(start, LastNStartPosition):
         start = await _start_of_newest(client, start.count, options)
     live: list[lc.Subscription] = []
     async with reporting_outages(live):
@@ -69,7 +69,7 @@ async def _start_of_newest(client: lc.Client, count: int, options: argparse.Name
         async with aclosing(batches(newest, None, [])) as messages:
             begins = await start_of_newest({0: messages}, count, wanted)
     except lc.NotFoundError as error:
-        raise CommandError(ACTIVITY_DISABLED, Exit.NOT_FOUND) from error
+        raise CommandError(ACTIVITY_DISABLED, ExitStatus.NOT_FOUND) from error
     return begins.get(0, "earliest")
 
 

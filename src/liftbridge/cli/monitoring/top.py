@@ -38,7 +38,7 @@ _HEADINGS = ("STREAM", "PARTITIONS", "OFFSETS", "MSG/S", "STATE", "LAST RECEIVED
 PartitionsByStream: TypeAlias = Mapping[tuple[str, int], Sequence[PartitionSummary]]
 
 
-class StreamRow(NamedTuple):
+class StreamTableRow(NamedTuple):
     """One stream's row in the table. The field names are the JSON keys."""
 
     stream: str
@@ -90,7 +90,7 @@ async def _poll(options: argparse.Namespace, client: lc.Client, output: CommandO
     seen = trio.current_time()
     updates = 0
     problem = ""
-    rows: list[StreamRow] = []
+    rows: list[StreamTableRow] = []
     while options.count is None or updates < options.count:
         await trio.sleep(options.interval)
         try:
@@ -124,14 +124,14 @@ async def _partitions(client: lc.Client) -> PartitionsByStream:
 
 def _row(
     name: str, partitions: Sequence[PartitionSummary], before: Sequence[PartitionSummary], elapsed: float
-) -> StreamRow:
+) -> StreamTableRow:
     earlier = {partition.info.id: partition.newest for partition in before}
     grown = 0
     for partition in partitions:
         newest, then = partition.newest, earlier.get(partition.info.id, -1)
         if newest is not None and then is not None:
             grown += max(0, newest - then)
-    return StreamRow(
+    return StreamTableRow(
         name,
         len(partitions),
         offset_count(partitions),
@@ -142,7 +142,7 @@ def _row(
     )
 
 
-def _order(word: str) -> Callable[[StreamRow], Any]:
+def _order(word: str) -> Callable[[StreamTableRow], Any]:
     if word == "rate":
         return lambda row: (-row.rate, row.stream)
     if word == "offsets":
@@ -150,13 +150,13 @@ def _order(word: str) -> Callable[[StreamRow], Any]:
     return lambda row: row.stream
 
 
-def _cells(row: StreamRow) -> tuple[object, ...]:
+def _cells(row: StreamTableRow) -> tuple[object, ...]:
     rate = f"{row.rate:.1f}" if 0 < row.rate < 10 else f"{row.rate:.0f}"
     received, problem = time_as_text(row.last_received), row.problem or "-"
     return row.stream, row.partitions, count_cell(row.messages), rate, row.state, received, problem
 
 
-async def _print(output: CommandOutput, rows: list[StreamRow]) -> None:
+async def _print(output: CommandOutput, rows: list[StreamTableRow]) -> None:
     if output.as_json:
         for row in rows:
             output.document(row._asdict() | {"rate": round(row.rate, 3)})
@@ -164,7 +164,9 @@ async def _print(output: CommandOutput, rows: list[StreamRow]) -> None:
         await output.stream(output.table_text(_HEADINGS, [_cells(row) for row in rows]).encode())
 
 
-def _screen(output: CommandOutput, options: argparse.Namespace, rows: list[StreamRow], problem: str) -> str:
+def _screen(
+    output: CommandOutput, options: argparse.Namespace, rows: list[StreamTableRow], problem: str
+) -> str:
     """Render one screen, with as many rows as fit and each row cut to the terminal's width."""
     size = shutil.get_terminal_size()
     total = sum(row.rate for row in rows)

@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING
 
 from liftbridge.admin.dev.settings import (
     CONSOLE_PORT,
-    DevSettings,
+    DevServerSettings,
     directory,
     overrides,
     start_console_process,
@@ -82,7 +82,7 @@ def _run(options: argparse.Namespace) -> int:
     except (CommandError, ConfigError) as error:
         print(f"liftbridge: {error}", file=sys.stderr)
         return 1
-    settings = DevSettings(
+    settings = DevServerSettings(
         options.data_dir,
         options.port,
         options.nats_port,
@@ -127,7 +127,7 @@ Ctrl-C stops the server; what it has recorded stays.
 """
 
 
-def _run_cluster(options: argparse.Namespace, settings: DevSettings) -> int:
+def _run_cluster(options: argparse.Namespace, settings: DevServerSettings) -> int:
     import trio
 
     from liftbridge.admin.dev.supervisor import supervise

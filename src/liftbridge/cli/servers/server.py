@@ -18,14 +18,14 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from liftbridge.admin.errors import Exit
-from liftbridge.broker.app import Server, ServerAddresses, run_until_signal
-from liftbridge.broker.cluster.bootstrap import NotAcceptedError
-from liftbridge.broker.config import Config, ConfigError
+from liftbridge.admin.errors import ExitStatus
+from liftbridge.broker.app import LiftbridgeServer, ServerAddresses, run_until_signal
+from liftbridge.broker.cluster.bootstrap import MembershipRefusedError
+from liftbridge.broker.config import ConfigError, ServerConfig
 from liftbridge.broker.config.written_values import suspicions
 from liftbridge.broker.datadir.identity import DataDirectoryError
 from liftbridge.broker.internal_streams.creation import InternalStreamError
-from liftbridge.broker.lifecycle import Lifecycle
+from liftbridge.broker.lifecycle import ServerPhaseTracker
 from liftbridge.broker.metadata.controller import ControllerStartError
 from liftbridge.broker.metadata.initial_journal import BootstrapError
 from liftbridge.broker.obs import logs, notify
@@ -52,7 +52,7 @@ _PERMANENT_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errn
 
 
 def run_server(
-    configure: Callable[[], Config],
+    configure: Callable[[], ServerConfig],
     *,
     embedded_host: str | None = None,
     embedded_port: int | None = None,
@@ -78,12 +78,12 @@ def run_server(
                 notifier.reasons = services.unready
             return MonitoringEndpoint(services, os.environ.get("LIFTBRIDGE_READY_URL_FILE")).run
 
-        server = Server(
+        server = LiftbridgeServer(
             config,
             embedded_host=embedded_host,
             embedded_port=embedded_port,
             observe=observe,
-            lifecycle=Lifecycle(None if notifier is None else notifier.enter),
+            lifecycle=ServerPhaseTracker(None if notifier is None else notifier.enter),
         )
 
         def up(addresses: ServerAddresses) -> None:
@@ -115,7 +115,7 @@ def status_of(run: Callable[[], None]) -> int:
         if reason is None:
             _log_crashes(error)
             if logs.is_json():
-                return Exit.FAILED  # Python's own traceback would break the JSON log
+                return ExitStatus.FAILED  # Python's own traceback would break the JSON log
             raise
         under_systemd = logs.is_journal(sys.stderr)
         if logs.is_json():
@@ -123,10 +123,10 @@ def status_of(run: Callable[[], None]) -> int:
         else:
             priority = logs.journal_prefix(logging.CRITICAL) if under_systemd else ""
             print(f"{priority}liftbridge: {printable(str(reason))}", file=sys.stderr)
-        if isinstance(reason, NotAcceptedError):
-            return Exit.NOT_ACCEPTED
-        return Exit.USAGE if under_systemd and _is_permanent(reason) else Exit.FAILED
-    return Exit.OK
+        if isinstance(reason, MembershipRefusedError):
+            return ExitStatus.NOT_ACCEPTED
+        return ExitStatus.USAGE if under_systemd and _is_permanent(reason) else ExitStatus.FAILED
+    return ExitStatus.OK
 
 
 def _is_permanent(error: BaseException) -> bool:

@@ -12,7 +12,7 @@ import sys
 import time
 from typing import TYPE_CHECKING
 
-from liftbridge.admin.errors import Exit
+from liftbridge.admin.errors import ExitStatus
 from liftbridge.cli.common.parsing import CommandParser, integer
 from liftbridge.cli.common.session import add_json
 
@@ -89,14 +89,14 @@ def _run(parser: CommandParser, options: argparse.Namespace) -> int:
                 print(*result.trace, sep="\n", flush=True)
     except KeyboardInterrupt:
         print("liftbridge: interrupted", file=sys.stderr)
-        return Exit.INTERRUPTED
+        return ExitStatus.INTERRUPTED
     if not options.json:
         print(total.text())
     # The rates go to standard error, so that standard output stays deterministic.
     minutes = (time.process_time() - began) / 60
     rates = f"{total.events / minutes / 1e6:.2f} million events, {total.operations / minutes:,.0f} operations"
     print(f"{rates} in a minute of CPU time", file=sys.stderr)
-    return Exit.FAILED if total.problems else Exit.OK
+    return ExitStatus.FAILED if total.problems else ExitStatus.OK
 
 
 def _as_json(result: SimulationResult) -> dict[str, object]:

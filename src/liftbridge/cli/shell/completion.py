@@ -13,7 +13,7 @@ from collections.abc import Iterator, Mapping, Sequence
 from liftbridge.cli.commands import SHELLS
 from liftbridge.cli.common.parsing import SHORT_ACTIONS, CommandParser
 from liftbridge.cli.shell import completion_scripts as scripts
-from liftbridge.cli.shell.completion_scripts import CommandSpec, FlagSpec
+from liftbridge.cli.shell.completion_scripts import CommandCompletionSpec, FlagCompletionSpec
 
 PROGRAM = "liftbridge"
 
@@ -38,7 +38,7 @@ def parser() -> argparse.ArgumentParser:
 def script(
     shell: str,
     parsers: Mapping[str, tuple[argparse.ArgumentParser, str]],
-    flags: list[FlagSpec],
+    flags: list[FlagCompletionSpec],
     short: Mapping[str, Sequence[str]],
 ) -> str:
     """Generate the completion script for one of `SHELLS`.
@@ -46,10 +46,10 @@ def script(
     `parsers` has the parser and summary of each command, `flags` are the server's flags, and `short` maps
     each alias to its command and action.
     """
-    root = CommandSpec(PROGRAM, "", flags=flags)
+    root = CommandCompletionSpec(PROGRAM, "", flags=flags)
     root.actions = [command_of(f"{PROGRAM} {name}", text, parsed) for name, (parsed, text) in parsers.items()]
     text = "start a server; the same as without a command"
-    root.actions.append(CommandSpec(f"{PROGRAM} server", text, flags=flags))
+    root.actions.append(CommandCompletionSpec(f"{PROGRAM} server", text, flags=flags))
     for name, words in short.items():
         parser, text = parsers[words[0]]
         for word in words[1:]:
@@ -61,15 +61,15 @@ def script(
     return makers[shell](list(_walk(root)))
 
 
-def _walk(command: CommandSpec) -> Iterator[CommandSpec]:
+def _walk(command: CommandCompletionSpec) -> Iterator[CommandCompletionSpec]:
     yield command
     for action in command.actions:
         yield from _walk(action)
 
 
-def command_of(path: str, text: str, parsed: argparse.ArgumentParser) -> CommandSpec:
+def command_of(path: str, text: str, parsed: argparse.ArgumentParser) -> CommandCompletionSpec:
     """Describe the actions, flags and arguments that a parser accepts."""
-    command = CommandSpec(path, text)
+    command = CommandCompletionSpec(path, text)
     for action in parsed._actions:
         if isinstance(action, argparse._SubParsersAction):
             texts = _texts(action)
@@ -92,11 +92,13 @@ def _texts(actions: argparse._SubParsersAction[argparse.ArgumentParser]) -> dict
     return texts | {short: texts[name] for name, short in SHORT_ACTIONS.items() if name in texts}
 
 
-def _flag(action: argparse.Action) -> FlagSpec:
+def _flag(action: argparse.Action) -> FlagCompletionSpec:
     none = action.nargs == 0
     text = (action.help or "").split(";")[0]
     takes = "" if none else _takes(action)
-    return FlagSpec(tuple(action.option_strings), text, takes, tuple(map(str, action.choices or ())))
+    return FlagCompletionSpec(
+        tuple(action.option_strings), text, takes, tuple(map(str, action.choices or ()))
+    )
 
 
 def _takes(action: argparse.Action) -> str:

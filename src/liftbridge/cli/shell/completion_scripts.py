@@ -20,7 +20,7 @@ _NAME_COMMANDS = {
 
 
 @dataclass(frozen=True)
-class FlagSpec:
+class FlagCompletionSpec:
     """A flag as shell completion sees it."""
 
     spellings: tuple[str, ...]
@@ -31,29 +31,29 @@ class FlagSpec:
 
 
 @dataclass
-class CommandSpec:
+class CommandCompletionSpec:
     """A command or action as shell completion sees it, with the words that may follow it."""
 
     path: str
     """The full command, such as `liftbridge stream create`."""
     help: str
-    flags: list[FlagSpec] = field(default_factory=list)
+    flags: list[FlagCompletionSpec] = field(default_factory=list)
     takes: list[str] = field(default_factory=list)
-    """The kind of each positional argument, as in `FlagSpec.takes`."""
+    """The kind of each positional argument, as in `FlagCompletionSpec.takes`."""
     choices: tuple[str, ...] = ()
     """The allowed values of the positional argument that has choices."""
-    actions: list[CommandSpec] = field(default_factory=list)
+    actions: list[CommandCompletionSpec] = field(default_factory=list)
 
 
 def _quoted(words: Iterable[str]) -> str:
     return " ".join(shlex.quote(word) for word in words)
 
 
-def _paths(commands: Sequence[CommandSpec]) -> list[str]:
+def _paths(commands: Sequence[CommandCompletionSpec]) -> list[str]:
     return [command.path for command in commands[1:]]
 
 
-def _actions(command: CommandSpec) -> list[str]:
+def _actions(command: CommandCompletionSpec) -> list[str]:
     return [action.path.rpartition(" ")[2] for action in command.actions]
 
 
@@ -103,7 +103,7 @@ complete -o default -F _liftbridge liftbridge
 """
 
 
-def bash(commands: Sequence[CommandSpec]) -> str:
+def bash(commands: Sequence[CommandCompletionSpec]) -> str:
     values, flags, words = [], [], []
     for command in commands:
         for flag in command.flags:
@@ -176,7 +176,7 @@ fi
 """
 
 
-def zsh(commands: Sequence[CommandSpec]) -> str:
+def zsh(commands: Sequence[CommandCompletionSpec]) -> str:
     values, flags, words = [], [], []
     for command in commands:
         for flag in command.flags:
@@ -240,7 +240,7 @@ complete -c liftbridge -f
 """
 
 
-def fish(commands: Sequence[CommandSpec]) -> str:
+def fish(commands: Sequence[CommandCompletionSpec]) -> str:
     lines = []
     for command in commands:
         begin = f"complete -c liftbridge -n {_fish_quoted(f'__liftbridge_at {_fish_quoted(command.path)}')}"
@@ -260,7 +260,7 @@ def fish(commands: Sequence[CommandSpec]) -> str:
     return _fill_template(_FISH, parts)
 
 
-def _fish_flag(flag: FlagSpec) -> str:
+def _fish_flag(flag: FlagCompletionSpec) -> str:
     forms = [f"-s {form[1:]}" if len(form) == 2 else f"-l {form[2:]}" for form in flag.spellings]
     words = " ".join(forms)
     if flag.takes == "file":

@@ -7,7 +7,7 @@ from contextlib import suppress
 from datetime import datetime, timedelta
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.values import stop_position, subject_list
 from liftbridge.cli.common.output import CommandOutput
@@ -49,7 +49,7 @@ async def edit(options: argparse.Namespace, client: lc.Client, output: CommandOu
     reset = [name.replace("-", "_") for name in options.reset]
     added, removed = options.add_subject or [], options.remove_subject or []
     if not (changes or reset or added or removed):
-        raise CommandError("name a setting to change, such as --retention-max-age 7d", Exit.USAGE)
+        raise CommandError("name a setting to change, such as --retention-max-age 7d", ExitStatus.USAGE)
     if removed:
         await _check_recorded(client, options.name, removed)
     settings = await client.cluster.edit_stream(
@@ -99,7 +99,7 @@ async def _check_recorded(client: lc.Client, name: str, subjects: list[str]) -> 
     for subject in subjects:
         if subject not in recorded:
             text = f"stream {name!r} has no subject {subject!r}; it has {', '.join(map(repr, recorded))}"
-            raise CommandError(text, Exit.NOT_FOUND)
+            raise CommandError(text, ExitStatus.NOT_FOUND)
 
 
 def add_purge(parser: argparse.ArgumentParser) -> None:

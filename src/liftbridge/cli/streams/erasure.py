@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import asdict
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.streams.contents import find_dead_letters
 from liftbridge.cli.common.output import CommandOutput
@@ -27,7 +27,7 @@ def add_delete_message(parser: argparse.ArgumentParser) -> None:
     parser.epilog = (
         "The erased offsets stay empty, also in mirrors and later backups. The command lists other copies "
         "that it does not erase. If a replica has not erased the messages yet, the exit status is "
-        f"{Exit.UNHEALTHY.value}; repeat the command to check."
+        f"{ExitStatus.UNHEALTHY.value}; repeat the command to check."
     )
     parser.add_argument(
         "offset", nargs="+", type=integer(0, INT64_MAX - 1), help="offsets of the messages; at most 1000"
@@ -74,7 +74,7 @@ async def _erase(options: argparse.Namespace, client: lc.Client, output: Command
             f"nobody can read {_offsets_text(done.offsets)} any more, but these servers have not "
             f"yet erased the data on disk: {left}. They will do so automatically; repeat the command to "
             "check",
-            Exit.UNHEALTHY,
+            ExitStatus.UNHEALTHY,
         )
 
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import listed, plain
 from liftbridge.admin.publishing.republish import describe_ack, prepare, publish, retry
 from liftbridge.admin.values import MAX_OFFSET, check_text
@@ -39,7 +39,7 @@ async def _command(options: argparse.Namespace, client: lc.Client, output: Comma
     partition = options.partition
     if partition is None and (count := len((await client.stream(options.name)).partitions)) > 1:
         text = f"stream {options.name!r} has {count} partitions: name one with --partition"
-        raise CommandError(text, Exit.USAGE)
+        raise CommandError(text, ExitStatus.USAGE)
     again = await prepare(
         client, options.name, partition or 0, options.offset, options.to, no_ttl=options.no_ttl
     )

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 from liftbridge.admin.formatting import size_text
 from liftbridge.admin.values import duration, size
 from liftbridge.cli.common.parsing import argument, integer
-from liftbridge.protocol.stream_settings import SETTINGS, Setting
+from liftbridge.protocol.stream_settings import SETTINGS, StreamSettingSpec
 from liftbridge.util.formatting import duration_text as duration_text
 
 if TYPE_CHECKING:
@@ -41,7 +41,7 @@ def add_settings(parser: argparse.ArgumentParser, *, text: str, create: bool) ->
             group.add_argument(flag, help=setting.help, **_argument(setting))
 
 
-def _argument(setting: Setting) -> dict[str, Any]:
+def _argument(setting: StreamSettingSpec) -> dict[str, Any]:
     """Return the `add_argument` keywords for a setting's flag."""
     if setting.kind == "switch":
         return {"action": argparse.BooleanOptionalAction}
@@ -69,7 +69,7 @@ def settings_document(settings: StreamSettings) -> dict[str, object]:
     return found | {"own": sorted(settings.own)}
 
 
-def _value_text(setting: Setting, value: Any) -> str:
+def _value_text(setting: StreamSettingSpec, value: Any) -> str:
     if setting.kind == "switch":
         return "yes" if value else "no"
     if not value and (setting.kind == "duration" or setting.unlimited):

@@ -13,7 +13,7 @@ from contextlib import suppress
 from typing import Any
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import more_subjects, plain
 from liftbridge.admin.streams.contents import (
     PartitionSummary,
@@ -235,7 +235,7 @@ async def _resume(options: argparse.Namespace, client: lc.Client, output: Comman
     for number in wanted:
         if number not in info.partitions:
             text = f"stream {options.name!r} has no partition {number}; see `liftbridge stream info`"
-            raise CommandError(text, Exit.NOT_FOUND)
+            raise CommandError(text, ExitStatus.NOT_FOUND)
     paused = [number for number in wanted if info.partitions[number].paused]
     for number in paused:
         async with client.subscribe(options.name, number, start="new", resume=True):

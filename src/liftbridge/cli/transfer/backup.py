@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, BinaryIO
 
 from liftbridge.admin.backup_files import write_backup, write_backup_file
 from liftbridge.admin.deferred import lc, trio
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.values import check_text
 from liftbridge.backup import is_url
@@ -24,7 +24,7 @@ from liftbridge.util.formatting import counted
 from liftbridge.util.words import RESERVED_NAMES
 
 if TYPE_CHECKING:
-    from liftbridge.backup.file_format import Writable
+    from liftbridge.backup.file_format import BinaryDestination
 
 
 def parser() -> argparse.ArgumentParser:
@@ -61,13 +61,13 @@ async def _backup(options: argparse.Namespace, client: lc.Client, output: Comman
         await _to_storage(options, client, output, names)
         return
     if options.keep is not None:
-        raise CommandError("--keep is for object storage, such as -o s3://BUCKET/PATH", Exit.USAGE)
+        raise CommandError("--keep is for object storage, such as -o s3://BUCKET/PATH", ExitStatus.USAGE)
     path = Path(options.output)
     if options.output == "-":
         await _to_output(options, client, output, names)
         return
     if path.is_dir():
-        raise CommandError(f"{path} is a directory; name a file in it with -o", Exit.USAGE)
+        raise CommandError(f"{path} is a directory; name a file in it with -o", ExitStatus.USAGE)
     try:
         if path.exists() and not path.is_file():
             await _to_device(options, client, path, names)
@@ -144,7 +144,7 @@ async def _to_output(
     """Write a backup to standard output, which may be a pipe to another machine."""
     if output.terminal:
         text = "a backup cannot be written to a terminal; name a file with -o, or use a pipe"
-        raise CommandError(text, Exit.USAGE)
+        raise CommandError(text, ExitStatus.USAGE)
     try:
         await _write_unverified(options, client, output, names)
     except BrokenPipeError as error:
@@ -154,7 +154,7 @@ async def _to_output(
 
 
 async def _write_unverified(
-    options: argparse.Namespace, client: lc.Client, file: Writable, names: Sequence[str]
+    options: argparse.Namespace, client: lc.Client, file: BinaryDestination, names: Sequence[str]
 ) -> None:
     """Write a backup to an output that cannot be read back. Raises BackupError if it is incomplete."""
     backup = await write_backup(client, file, names, TerminalReporter())
@@ -164,14 +164,14 @@ async def _write_unverified(
 
 async def _selected_streams(options: argparse.Namespace, client: lc.Client) -> Sequence[str]:
     if bool(options.streams) == options.all:
-        raise CommandError("name the streams to back up, or give --all", Exit.USAGE)
+        raise CommandError("name the streams to back up, or give --all", ExitStatus.USAGE)
     for name in options.streams:
         if name in RESERVED_NAMES:
             text = f"stream {name!r} belongs to the servers; the backup of a stream includes its positions"
-            raise CommandError(text, Exit.USAGE)
+            raise CommandError(text, ExitStatus.USAGE)
     known = (await client.metadata()).streams
     missing = [name for name in options.streams if name not in known]
     if missing:
         text = f"there is no stream {missing[0]!r}; `liftbridge stream list` shows the existing streams"
-        raise CommandError(text, Exit.NOT_FOUND)
+        raise CommandError(text, ExitStatus.NOT_FOUND)
     return list(dict.fromkeys(options.streams)) or sorted(known.keys() - RESERVED_NAMES)

@@ -8,7 +8,7 @@ from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from liftbridge.admin.errors import Exit
+from liftbridge.admin.errors import ExitStatus
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser
 from liftbridge.cli.common.session import add_json, completes, fail
@@ -54,26 +54,28 @@ def run(options: argparse.Namespace) -> int:
     from liftbridge.broker.datadir.identity import DataDirectoryError
     from liftbridge.broker.metadata.journal import JournalError
     from liftbridge.importing.errors import ImportingError
-    from liftbridge.importing.importer import Importer, ImportReporter
+    from liftbridge.importing.importer import DataDirectoryImporter, ImportReporter
     from liftbridge.log.errors import LogError
 
     try:
         config = load(options.config, {"data.dir": str(options.data_dir)}, os.environ)
         with ProgressBar(1, "importing", tell=_print_progress) as bar:
-            importer = Importer(config, ImportReporter(note, bar.update), skip_missing=options.skip_missing)
+            importer = DataDirectoryImporter(
+                config, ImportReporter(note, bar.update), skip_missing=options.skip_missing
+            )
             imported = importer.run(options.directories)
     except ConfigError as error:
-        return fail(options, Exit.USAGE, str(error))
+        return fail(options, ExitStatus.USAGE, str(error))
     except (ImportingError, DataDirectoryError, LogError, JournalError) as error:
-        return fail(options, Exit.FAILED, str(error))
+        return fail(options, ExitStatus.FAILED, str(error))
     except OSError as error:
         text = f"{error}; fix the cause and run the command again to continue"
-        return fail(options, Exit.FAILED, text)
+        return fail(options, ExitStatus.FAILED, text)
     except KeyboardInterrupt:
         text = f"interrupted; run the command again to continue, or delete {options.data_dir}"
-        return fail(options, Exit.INTERRUPTED, text)
+        return fail(options, ExitStatus.INTERRUPTED, text)
     _print_result(imported, options)
-    return Exit.FAILED if imported.damaged else Exit.OK
+    return ExitStatus.FAILED if imported.damaged else ExitStatus.OK
 
 
 def _print_result(imported: ImportTotals, options: argparse.Namespace) -> None:

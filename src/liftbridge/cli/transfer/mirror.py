@@ -13,7 +13,7 @@ from dataclasses import asdict
 from typing import TYPE_CHECKING
 
 from liftbridge.admin.deferred import lc
-from liftbridge.admin.errors import CommandError, Exit
+from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import plain
 from liftbridge.admin.streams import contents as stream_contents
 from liftbridge.admin.streams.contents import PartitionSummary, count_cell, problem_of
@@ -98,7 +98,7 @@ def _add_promote(promote: argparse.ArgumentParser) -> None:
 def _one_subject(subjects: list[str]) -> str:
     if len(subjects) > 1:
         text = "a mirror takes only one --subject; add others with `liftbridge stream edit --add-subject`"
-        raise CommandError(text, Exit.USAGE)
+        raise CommandError(text, ExitStatus.USAGE)
     return subjects[0]
 
 

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING
 
 from liftbridge.admin.backup_files import open_backup_file
 from liftbridge.admin.deferred import backup_pb2, lc, trio
-from liftbridge.admin.errors import CommandError, Exit, explain
+from liftbridge.admin.errors import CommandError, ExitStatus, explain
 from liftbridge.admin.formatting import more_subjects, plain
 from liftbridge.admin.values import check_text, subject_list, time_value
 from liftbridge.backup import is_url
@@ -108,7 +108,9 @@ def _run(options: argparse.Namespace) -> int:
 def _list(options: argparse.Namespace, output: CommandOutput) -> None:
     """Show the backups in object storage."""
     if not is_url(options.file):
-        raise CommandError("--list is for object storage; --dry-run lists the contents of a file", Exit.USAGE)
+        raise CommandError(
+            "--list is for object storage; --dry-run lists the contents of a file", ExitStatus.USAGE
+        )
     from liftbridge.backup.objects.reading import ObjectBackupReader
 
     reader, rows = ObjectBackupReader(options.file, output.note), []
@@ -188,10 +190,10 @@ async def _check_cluster(options: argparse.Namespace, output: CommandOutput, pla
             await plan.check_target(client)
             await plan.check_names(client)
     except Exception as error:  # may be an exception group
-        status, text = explain(error) or (Exit.FAILED, "")
-        if status is Exit.EXISTS:
+        status, text = explain(error) or (ExitStatus.FAILED, "")
+        if status is ExitStatus.EXISTS:
             output.note(f"a restore into this cluster would be refused now: {text}")
-        elif status in (Exit.UNAVAILABLE, Exit.TIMED_OUT, Exit.DENIED):
+        elif status in (ExitStatus.UNAVAILABLE, ExitStatus.TIMED_OUT, ExitStatus.DENIED):
             output.note(f"only the backup is checked, and not whether a cluster would take it: {text}")
         else:
             raise

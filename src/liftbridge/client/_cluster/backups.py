@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from liftbridge.client._cluster.calls import SERVICE, ClusterMethodsBase, dataclass_of
+from liftbridge.client._cluster.calls import SERVICE, ClusterMixinBase, dataclass_of
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._streams.stream_subjects import log_warnings
 from liftbridge.proto import cluster_pb2
@@ -59,7 +59,7 @@ class RestorePlan:
     """Why the cluster cannot restore work queues now, or empty if it can."""
 
 
-class BackupMethods(ClusterMethodsBase):
+class ClusterBackupMixin(ClusterMixinBase):
     """The backup and restore methods of `Cluster`."""
 
     async def export_stream(

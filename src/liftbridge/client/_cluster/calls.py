@@ -6,7 +6,7 @@ from collections.abc import MutableSequence
 from dataclasses import dataclass, fields
 from typing import Any, TypeVar
 
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client.options import Options
 from liftbridge.proto import cluster_pb2
 
@@ -50,10 +50,10 @@ def problems_of(found: Any) -> tuple[Problem, ...]:
     return tuple(dataclass_of(Problem, problem) for problem in found.problems)
 
 
-class ClusterMethodsBase:
+class ClusterMixinBase:
     """The base of the mixins that make up `Cluster`."""
 
-    def __init__(self, router: Router, options: Options) -> None:
+    def __init__(self, router: RpcRouter, options: Options) -> None:
         self._router = router
         self._options = options
 

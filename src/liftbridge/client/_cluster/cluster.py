@@ -13,14 +13,14 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from liftbridge.client._cluster.backups import BackupMethods
+from liftbridge.client._cluster.backups import ClusterBackupMixin
 from liftbridge.client._cluster.calls import Problem, dataclass_of, problems_of
-from liftbridge.client._cluster.erasures import ErasureMethods
-from liftbridge.client._cluster.history import HistoryMethods
-from liftbridge.client._cluster.mirrors import MirrorMethods
-from liftbridge.client._cluster.queues import QueueAdminMethods
-from liftbridge.client._cluster.streams import StreamMethods
-from liftbridge.client._cluster.upgrades import UpgradeMethods, UpgradeStatus, upgrade_status_of
+from liftbridge.client._cluster.erasures import ClusterErasureMixin
+from liftbridge.client._cluster.history import ClusterMessageHistoryMixin
+from liftbridge.client._cluster.mirrors import ClusterMirrorMixin
+from liftbridge.client._cluster.queues import ClusterQueueAdminMixin
+from liftbridge.client._cluster.streams import ClusterStreamAdminMixin
+from liftbridge.client._cluster.upgrades import ClusterUpgradeMixin, UpgradeStatus, upgrade_status_of
 from liftbridge.client._streams.stream_subjects import log_warnings
 from liftbridge.client.errors import NotFoundError
 from liftbridge.proto import cluster_pb2
@@ -203,13 +203,13 @@ class ElectedLeader:
 
 
 class Cluster(
-    StreamMethods,
-    HistoryMethods,
-    QueueAdminMethods,
-    BackupMethods,
-    MirrorMethods,
-    ErasureMethods,
-    UpgradeMethods,
+    ClusterStreamAdminMixin,
+    ClusterMessageHistoryMixin,
+    ClusterQueueAdminMixin,
+    ClusterBackupMixin,
+    ClusterMirrorMixin,
+    ClusterErasureMixin,
+    ClusterUpgradeMixin,
 ):
     """The operator API, available as `client.cluster`.
 

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 import anyio
 
-from liftbridge.client._cluster.calls import ClusterMethodsBase, dataclass_of
+from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.proto import cluster_pb2
 from liftbridge.util.quantities import INT64_MAX
 
@@ -44,7 +44,7 @@ class Erasure:
         return not self.pending
 
 
-class ErasureMethods(ClusterMethodsBase):
+class ClusterErasureMixin(ClusterMixinBase):
     """The erasure method of `Cluster`."""
 
     async def delete_message(

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Any, Literal
 
-from liftbridge.client._cluster.calls import ClusterMethodsBase
+from liftbridge.client._cluster.calls import ClusterMixinBase
 from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.proto import cluster_pb2
 
@@ -85,7 +85,7 @@ class ResetPosition:
     after: int
 
 
-class GroupMethods(ClusterMethodsBase):
+class ClusterConsumerGroupMixin(ClusterMixinBase):
     """The consumer group methods of `Cluster`."""
 
     async def groups(self, names: Sequence[str] = (), *, timeout: float | None = None) -> ConsumerGroups:

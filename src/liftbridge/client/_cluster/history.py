@@ -11,7 +11,7 @@ import re
 from dataclasses import dataclass
 
 from liftbridge.client._cluster.calls import dataclass_of
-from liftbridge.client._cluster.readers import ReaderMethods, StreamReaders
+from liftbridge.client._cluster.readers import ClusterStreamReadersMixin, StreamReaders
 from liftbridge.client.errors import RpcError
 from liftbridge.proto import cluster_pb2
 
@@ -100,7 +100,7 @@ class MessageHistory:
     """The reasons why `groups` or `cursors` may be incomplete."""
 
 
-class HistoryMethods(ReaderMethods):
+class ClusterMessageHistoryMixin(ClusterStreamReadersMixin):
     """The message history method of `Cluster`."""
 
     async def explain(

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
-from liftbridge.client._cluster.calls import ClusterMethodsBase, dataclass_of
+from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._util.durations import milliseconds_of
 from liftbridge.proto import cluster_pb2
@@ -47,7 +47,7 @@ class PromotedPartition:
 
 
 @dataclass(frozen=True, slots=True)
-class Promotion:
+class MirrorPromotionResult:
     """The result of promoting a mirror."""
 
     partitions: tuple[PromotedPartition, ...]
@@ -59,7 +59,7 @@ class Promotion:
     """Descriptions of the parts of the source stream that were not copied."""
 
 
-class MirrorMethods(ClusterMethodsBase):
+class ClusterMirrorMixin(ClusterMixinBase):
     """The mirror methods of `Cluster`."""
 
     async def create_mirror(
@@ -123,7 +123,7 @@ class MirrorMethods(ClusterMethodsBase):
 
     async def promote(
         self, name: str, *, catch_up: timedelta | None = None, timeout: float | None = None
-    ) -> Promotion:
+    ) -> MirrorPromotionResult:
         """Turn a mirror, and the mirror of its dead letters, into ordinary streams.
 
         This is idempotent, and works even if the source is unreachable.
@@ -148,4 +148,6 @@ class MirrorMethods(ClusterMethodsBase):
             dataclass_of(PromotedPartition, each, missing=None if each.missing < 0 else each.missing)
             for each in response.partitions
         )
-        return Promotion(partitions, response.consumer_state_time or None, tuple(response.warnings))
+        return MirrorPromotionResult(
+            partitions, response.consumer_state_time or None, tuple(response.warnings)
+        )

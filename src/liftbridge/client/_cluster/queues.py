@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Any, Literal
 
-from liftbridge.client._cluster.calls import ClusterMethodsBase, dataclass_of
+from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._cluster.groups import ResetTarget, set_target
 from liftbridge.client._queues.calls import SERVICE, no_queues
 from liftbridge.client.errors import UnsupportedError
@@ -152,7 +152,7 @@ class QueuePosition:
     """The number of messages from `offset` on."""
 
 
-class QueueAdminMethods(ClusterMethodsBase):
+class ClusterQueueAdminMixin(ClusterMixinBase):
     """The work queue methods of `Cluster`."""
 
     async def queues(

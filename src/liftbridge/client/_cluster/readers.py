@@ -15,10 +15,10 @@ from dataclasses import dataclass, field, replace
 from liftbridge.client._cluster.calls import dataclass_of
 from liftbridge.client._cluster.groups import (
     GROUP_CURSORS,
+    ClusterConsumerGroupMixin,
     ConsumerGroup,
     ConsumerMember,
     ConsumerPosition,
-    GroupMethods,
     group_of,
     positions_of,
 )
@@ -82,7 +82,7 @@ class StreamReaders:
     """The work queues, sorted by group and partition."""
 
 
-class ReaderMethods(GroupMethods):
+class ClusterStreamReadersMixin(ClusterConsumerGroupMixin):
     """The method of `Cluster` that lists a stream's readers."""
 
     async def readers(

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field, fields
 from datetime import datetime, timedelta
 from typing import Any
 
-from liftbridge.client._cluster.calls import ClusterMethodsBase, Problem, dataclass_of
+from liftbridge.client._cluster.calls import ClusterMixinBase, Problem, dataclass_of
 from liftbridge.client._streams.stream_subjects import (
     check_edited,
     edit_of_subjects,
@@ -134,7 +134,7 @@ class PurgedPartition:
     """The number of purged offsets. Compaction may already have removed some of their messages."""
 
 
-class StreamMethods(ClusterMethodsBase):
+class ClusterStreamAdminMixin(ClusterMixinBase):
     """The stream methods of `Cluster`."""
 
     async def contents(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 from datetime import datetime, timezone
 
-from liftbridge.client._cluster.calls import ClusterMethodsBase, dataclass_of
+from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.proto import cluster_pb2
 
 
@@ -34,7 +34,7 @@ def upgrade_status_of(message: cluster_pb2.UpgradeStatus) -> UpgradeStatus:
     return dataclass_of(UpgradeStatus, message, finish_time=finish_time)
 
 
-class UpgradeMethods(ClusterMethodsBase):
+class ClusterUpgradeMixin(ClusterMixinBase):
     """The upgrade methods of `Cluster`."""
 
     async def finish_upgrade(self, *, timeout: float | None = None) -> UpgradeStatus:

@@ -25,7 +25,7 @@ from typing import NoReturn
 
 import anyio
 
-from liftbridge.client._connections.credentials import Credentials
+from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._connections.header_blocks import (
     NO_TABLE,
     HeaderBlockDecoder,
@@ -35,9 +35,9 @@ from liftbridge.client._connections.header_blocks import (
 )
 from liftbridge.client._connections.proxies import reset_error
 from liftbridge.client._connections.socket_errors import ONLY_TLS, is_alert, is_tls, other_protocol, words
-from liftbridge.client._connections.transport import SocketTransport, Transport, connect_socket
+from liftbridge.client._connections.transport import ByteTransport, SocketTransport, connect_socket
 from liftbridge.client._util.background import current_clock, protected
-from liftbridge.client._util.wakeups import Wakeup
+from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
     ResponseTooLargeError,
     RpcError,
@@ -52,7 +52,7 @@ from liftbridge.client.options import Options
 from liftbridge.protocol import http2
 from liftbridge.protocol.credentials import HEADER, is_loopback
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
-from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode
+from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
@@ -67,19 +67,19 @@ _MAX_CALL_ID = http2.MAX_STREAM_ID - 2
 # Long-lived calls, which stay open until the client ends them.
 _LONG_LIVED_METHODS = ("Subscribe", "PublishAsync", "/liftbridge.queue.Queue/Work")
 _SEND_CHUNK_BYTES = 256 * 1024  # bytes that one call writes at a time, so that calls share the connection
-_RECEIVE_BATCH_BYTES = 64 * 1024  # bytes of messages that `Call.receive` returns at a time
+_RECEIVE_BATCH_BYTES = 64 * 1024  # bytes of messages that `GrpcClientCall.receive` returns at a time
 _MAX_INLINE_BYTES = 32 * 1024  # more buffered bytes go to the reading task instead of `on_messages`
 _WINDOW_UPDATE_THRESHOLD = 1 << 20  # send a connection WINDOW_UPDATE after receiving this many bytes
 _LENGTH = struct.Struct(">L")
 
 _STATUS_OF_RESET: dict[int, StatusCode] = {
-    ErrorCode.REFUSED_STREAM: StatusCode.UNAVAILABLE,
-    ErrorCode.CANCEL: StatusCode.CANCELLED,
-    ErrorCode.ENHANCE_YOUR_CALM: StatusCode.RESOURCE_EXHAUSTED,
+    Http2ErrorCode.REFUSED_STREAM: StatusCode.UNAVAILABLE,
+    Http2ErrorCode.CANCEL: StatusCode.CANCELLED,
+    Http2ErrorCode.ENHANCE_YOUR_CALM: StatusCode.RESOURCE_EXHAUSTED,
 }
 
 
-class Call:
+class GrpcClientCall:
     """One gRPC call. Used as a context manager, it is cancelled if the block exits before the call ends."""
 
     __slots__ = (
@@ -102,7 +102,7 @@ class Call:
         "trailing",
     )
 
-    def __init__(self, connection: Connection, call_id: int, method: str, send_window: int) -> None:
+    def __init__(self, connection: GrpcClientConnection, call_id: int, method: str, send_window: int) -> None:
         self._connection = connection
         self.id = call_id
         self.method = method
@@ -127,7 +127,7 @@ class Call:
         self._finished = False
         self._error: RpcError | None = None
 
-    def __enter__(self) -> Call:
+    def __enter__(self) -> GrpcClientCall:
         return self
 
     def __exit__(self, *_: object) -> None:
@@ -340,16 +340,16 @@ class Call:
             self._window_owed = 0
 
 
-class Connection:
+class GrpcClientConnection:
     """An HTTP/2 connection, created by `open_connection` and served by a task that calls `run`."""
 
     def __init__(
         self,
-        transport: Transport,
+        transport: ByteTransport,
         address: str,
         scheme: str,
         options: Options,
-        credentials: Credentials | None = None,
+        credentials: AuthTokenProvider | None = None,
         metadata: Mapping[str, str] = NO_METADATA,
     ) -> None:
         self.address = address
@@ -362,7 +362,7 @@ class Connection:
         self.maybe_proxied = False
         """Whether the peer may be a proxy, because it did not send our custom `SETTINGS_TAKES_PINGS`. The Go
         server and release 0.1.0 do not send that setting either."""
-        self.sending = Wakeup()
+        self.sending = ReusableEvent()
         """Wakes blocked senders when bytes were sent, a window has grown or a call has ended."""
         self._tls_failed = False
         self._transport = transport
@@ -371,9 +371,9 @@ class Connection:
         self._head = b"".join(http2.literal(name, value) for name, value in head.items())
         self._metadata = b"".join(http2.literal(name, value) for name, value in metadata.items())
         self._credentials = credentials
-        self._frames = http2.FrameReader(_MAX_FRAME_SIZE)
+        self._frames = http2.Http2FrameParser(_MAX_FRAME_SIZE)
         self._decoder = HeaderBlockDecoder(_MAX_HEADER_BLOCK)
-        self._calls: dict[int, Call] = {}
+        self._calls: dict[int, GrpcClientCall] = {}
         self._long_lived: set[int] = set()  # ids of the open long-lived calls
         self._next_id = 1
         self._allows_pings = False
@@ -387,7 +387,7 @@ class Connection:
         self._written = 0
         self._handshake_done = anyio.Event()
         self._has_settings = False
-        self._slot_freed = Wakeup()
+        self._slot_freed = ReusableEvent()
         self.last_received = self._now()
         """When data last arrived from the server, on the event loop's clock."""
         self._last_idle = self.last_received  # when the keepalive last found all calls idle
@@ -472,7 +472,7 @@ class Connection:
         except OSError as error:
             reason = words(error)
             self._tls_failed = is_tls(error)
-        except ConnectionFailure as failure:
+        except Http2ConnectionFailure as failure:
             reason = f"the server breaks HTTP/2: {failure}"
         self.close(reason)
 
@@ -540,7 +540,7 @@ class Connection:
 
     async def call(
         self, method: str, timeout: float | None = None, metadata: Mapping[str, str] = NO_METADATA
-    ) -> Call:
+    ) -> GrpcClientCall:
         """Open a call, waiting while the connection is at the server's limit of concurrent calls.
 
         Args:
@@ -575,7 +575,7 @@ class Connection:
         block += b"".join(http2.literal(name, value) for name, value in metadata.items())
         call_id, self._next_id = self._next_id, self._next_id + 2
         self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, call_id, block))
-        call = Call(self, call_id, method, self._peer_window)
+        call = GrpcClientCall(self, call_id, method, self._peer_window)
         call.token, call.token_is_new = token, token_is_new
         self._calls[call.id] = call
         if method in _LONG_LIVED_METHODS:
@@ -624,7 +624,7 @@ class Connection:
             )
         return messages[0]
 
-    def forget(self, call: Call) -> None:
+    def forget(self, call: GrpcClientCall) -> None:
         """Release the slot of a call that has ended."""
         self._calls.pop(call.id, None)
         self._long_lived.discard(call.id)
@@ -633,9 +633,9 @@ class Connection:
         if self.draining and not self._calls:
             self.close("the server has ended it")
 
-    def reset(self, call: Call) -> None:
+    def reset(self, call: GrpcClientCall) -> None:
         """Send RST_STREAM to cancel a call on the server."""
-        self.write(http2.rst_stream(call.id, ErrorCode.CANCEL))
+        self.write(http2.rst_stream(call.id, Http2ErrorCode.CANCEL))
 
     # Writing.
 
@@ -666,7 +666,7 @@ class Connection:
 
     def _handle(self, kind: int, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if self._block is not None and (kind != http2.CONTINUATION or call_id != self._block_call):
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "another frame inside a header block")
+            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "another frame inside a header block")
         handler = self._handlers.get(kind)
         if handler is not None:
             handler(flags, call_id, payload)
@@ -690,10 +690,10 @@ class Connection:
 
     def _on_continuation(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if self._block is None:
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
+            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         self._block += payload
         if len(self._block) > _MAX_HEADER_BLOCK:
-            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "a header block that is too long")
+            raise Http2ConnectionFailure(Http2ErrorCode.ENHANCE_YOUR_CALM, "a header block that is too long")
         if flags & http2.END_HEADERS:
             self._on_header_block()
 
@@ -715,7 +715,7 @@ class Connection:
         else:
             call.leading = headers
 
-    def _end(self, call: Call, trailers: dict[str, str]) -> None:
+    def _end(self, call: GrpcClientCall, trailers: dict[str, str]) -> None:
         """Finish a call with the status in the server's trailers."""
         head = dict(call.leading) or trailers
         error = status_error(head, trailers, streaming=call.method in _LONG_LIVED_METHODS)
@@ -729,12 +729,12 @@ class Connection:
         code = http2.parse_uint32(payload, "RST_STREAM")
         call = self._calls.get(call_id)
         if call is not None:
-            name = ErrorCode(code).name if code <= max(ErrorCode) else str(code)
-            if self.maybe_proxied and code != ErrorCode.REFUSED_STREAM:
+            name = Http2ErrorCode(code).name if code <= max(Http2ErrorCode) else str(code)
+            if self.maybe_proxied and code != Http2ErrorCode.REFUSED_STREAM:
                 call.end(reset_error(self.address, name))
                 return
             status = _STATUS_OF_RESET.get(code, StatusCode.INTERNAL)
-            refused = code == ErrorCode.REFUSED_STREAM and not call.leading
+            refused = code == Http2ErrorCode.REFUSED_STREAM and not call.leading
             text = f"the server at {self.address} has reset the call ({name})"
             call.end(from_status(status, text, may_have_run=not refused))
 
@@ -765,18 +765,24 @@ class Connection:
         self.sending.wake()
 
     def _on_push_promise(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
-        raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "a PUSH_PROMISE frame, although push is disabled")
+        raise Http2ConnectionFailure(
+            Http2ErrorCode.PROTOCOL_ERROR, "a PUSH_PROMISE frame, although push is disabled"
+        )
 
     def _on_ping(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if len(payload) != 8:
-            raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a PING of {len(payload)} bytes, not 8")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.FRAME_SIZE_ERROR, f"a PING of {len(payload)} bytes, not 8"
+            )
         if not flags & http2.ACK:
             self._allows_pings = self._allows_pings or payload == http2.LIVE_PING
             self.write(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
 
     def _on_goaway(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if len(payload) < 8:
-            raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a GOAWAY of only {len(payload)} bytes")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.FRAME_SIZE_ERROR, f"a GOAWAY of only {len(payload)} bytes"
+            )
         last = _LENGTH.unpack_from(payload)[0] & http2.MAX_STREAM_ID
         text = bytes(payload[8:]).decode("utf-8", "replace") or "no reason given"
         self.draining = True
@@ -800,10 +806,10 @@ async def open_connection(
     address: str,
     tls: ssl.SSLContext | None,
     options: Options,
-    credentials: Credentials | None = None,
+    credentials: AuthTokenProvider | None = None,
     metadata: Mapping[str, str] = NO_METADATA,
-) -> Connection:
-    """Connect to "host:port". The caller must then run `Connection.run`.
+) -> GrpcClientConnection:
+    """Connect to "host:port". The caller must then run `GrpcClientConnection.run`.
 
     Every call on the connection carries `credentials` and `metadata`.
 
@@ -834,7 +840,7 @@ async def open_connection(
             text = f"the token is not sent to {address} in plain text: connect with TLS"
             raise TlsError(StatusCode.UNAVAILABLE, text)
         on_failure.pop_all()
-    return Connection(transport, address, scheme_of(tls), options, credentials, metadata)
+    return GrpcClientConnection(transport, address, scheme_of(tls), options, credentials, metadata)
 
 
 def scheme_of(tls: ssl.SSLContext | None) -> str:

@@ -35,7 +35,7 @@ _MAX_FILE_BYTES = 4 * MAX_CHARACTERS + 1024  # allows for any encoding and a sho
 logger = logging.getLogger("liftbridge.client")
 
 
-class Credentials:
+class AuthTokenProvider:
     """The provider of each call's token.
 
     Raises OSError for an unreadable file, ValueError for a bad token.
@@ -59,9 +59,9 @@ class Credentials:
         """Whether the token comes from a file or function, and so can change."""
         return not isinstance(self._source, str)
 
-    def for_another_loop(self) -> Credentials:
+    def for_another_loop(self) -> AuthTokenProvider:
         """Return a copy for another thread's event loop. A token function is replaced by its last result."""
-        return Credentials(self._source if isinstance(self._source, (str, Path)) else self._token)
+        return AuthTokenProvider(self._source if isinstance(self._source, (str, Path)) else self._token)
 
     def _cached(self) -> tuple[str, bool] | None:
         """Return the same pair as `current`, or None if the token function must be called first."""

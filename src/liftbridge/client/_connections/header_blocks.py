@@ -17,7 +17,7 @@ from liftbridge import __version__
 from liftbridge.client._connections.proxies import http_error
 from liftbridge.client.errors import RpcError, StatusCode, from_status
 from liftbridge.protocol import http2, reasons
-from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode
+from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
 
 _MAX_CACHED_BLOCKS = 16
 
@@ -40,7 +40,7 @@ class HeaderBlockDecoder:
         self._decoded: dict[bytes, dict[str, str]] = {}
 
     def decode(self, block: bytes) -> dict[str, str]:
-        """Return the headers of a block. Raises ConnectionFailure."""
+        """Return the headers of a block. Raises Http2ConnectionFailure."""
         if (known := self._decoded.get(block)) is not None:
             return known.copy()
         before = self._table()
@@ -48,7 +48,7 @@ class HeaderBlockDecoder:
             headers = dict(self._decoder.decode(block))
         except (HPACKError, IndexError, TypeError, ValueError) as error:
             text = f"headers cannot be decoded: {error}"
-            raise ConnectionFailure(ErrorCode.COMPRESSION_ERROR, text) from None
+            raise Http2ConnectionFailure(Http2ErrorCode.COMPRESSION_ERROR, text) from None
         if self._table() != before or len(self._decoded) >= _MAX_CACHED_BLOCKS:
             self._decoded.clear()
         else:

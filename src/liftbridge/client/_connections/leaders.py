@@ -20,13 +20,13 @@ from dataclasses import dataclass, field, replace
 
 import anyio
 
-from liftbridge.client._connections.connection import Connection
+from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.pool import ConnectionPool
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.options import Options
 from liftbridge.client.values import Metadata, StreamInfo, metadata_of
 from liftbridge.proto import api_pb2
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 
 _REFRESH_INTERVAL = 2.0  # seconds for which the leaders of a stream are cached
 _FIRST_BACKOFF = 1.0  # seconds to avoid a leader after a failure; doubles while failures continue
@@ -43,7 +43,7 @@ UnaryCall = Callable[[str, bytes, float], Awaitable[bytes]]
 
 
 @dataclass(slots=True)
-class _StreamLeaders:
+class _StreamLeaderCache:
     due: float  # when to refresh the leaders
     info: StreamInfo | None = None
     addresses: dict[int, str] = field(default_factory=dict)  # leader address by partition
@@ -52,13 +52,15 @@ class _StreamLeaders:
 
 @dataclass(slots=True)
 class _LeaderConnectionState:
-    connection: Connection | None = None
+    connection: GrpcClientConnection | None = None
     connecting: bool = False
     avoided_until: float = -math.inf
-    backoff: Backoff = field(default_factory=lambda: Backoff(_FIRST_BACKOFF, _MAX_BACKOFF))
+    backoff: ExponentialBackoff = field(
+        default_factory=lambda: ExponentialBackoff(_FIRST_BACKOFF, _MAX_BACKOFF)
+    )
 
 
-class LeaderConnections:
+class LeaderConnectionCache:
     """A client's cache of partition leaders, and its connections to them.
 
     Attributes:
@@ -70,13 +72,13 @@ class LeaderConnections:
         self._pool = ConnectionPool(pool.tasks, pool.tls, fast_keepalive, pool.credentials)
         self._options = options
         self._call = call
-        self._streams: dict[str, _StreamLeaders] = {}
+        self._streams: dict[str, _StreamLeaderCache] = {}
         self._servers: dict[str, _LeaderConnectionState] = {}
-        self._stale: dict[str, _StreamLeaders] = {}  # streams whose leaders need a refresh
+        self._stale: dict[str, _StreamLeaderCache] = {}  # streams whose leaders need a refresh
         self._refreshing = False
         self.alone = True
 
-    def connection(self, stream: str, partition: int) -> Connection | None:
+    def connection(self, stream: str, partition: int) -> GrpcClientConnection | None:
         """Return the connection to a partition's leader, or None to use any server.
 
         Raises ClientClosedError.
@@ -125,16 +127,16 @@ class LeaderConnections:
     def close(self) -> None:
         self._pool.close()
 
-    def _stream(self, name: str, now: float) -> _StreamLeaders:
+    def _stream(self, name: str, now: float) -> _StreamLeaderCache:
         known = self._streams.get(name)
         if known is None:
             if len(self._streams) >= _MAX_CACHED_STREAMS:
                 del self._streams[next(iter(self._streams))]
-            known = _StreamLeaders(now + self._options.metadata_interval if self.alone else now)
+            known = _StreamLeaderCache(now + self._options.metadata_interval if self.alone else now)
             self._streams[name] = known
         return known
 
-    def _schedule_refresh(self, name: str, known: _StreamLeaders) -> None:
+    def _schedule_refresh(self, name: str, known: _StreamLeaderCache) -> None:
         self._pool.tasks.check_loop()
         if not self._refreshing:
             self._pool.tasks.start_soon(self._refresh)
@@ -159,7 +161,7 @@ class LeaderConnections:
                 known.due = due
         self._refreshing = False
 
-    def _update(self, stale: dict[str, _StreamLeaders], found: Metadata) -> None:
+    def _update(self, stale: dict[str, _StreamLeaderCache], found: Metadata) -> None:
         self.alone = len(found.brokers) == 1
         for name, known in stale.items():
             known.info = found.streams.get(name)

@@ -18,8 +18,8 @@ from collections.abc import Mapping
 
 import anyio
 
-from liftbridge.client._connections.connection import NO_METADATA, Connection, open_connection
-from liftbridge.client._connections.credentials import Credentials
+from liftbridge.client._connections.connection import NO_METADATA, GrpcClientConnection, open_connection
+from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.options import Options
@@ -35,7 +35,7 @@ class ConnectionPool:
         tasks: BackgroundTaskGroup,
         tls: ssl.SSLContext | None,
         options: Options,
-        credentials: Credentials | None = None,
+        credentials: AuthTokenProvider | None = None,
         metadata: Mapping[str, str] = NO_METADATA,
     ) -> None:
         self._metadata = metadata
@@ -43,19 +43,21 @@ class ConnectionPool:
         self.tls = tls
         self.credentials = credentials
         self._options = options
-        self._connections: dict[str, list[Connection]] = {}
-        self._reserved: weakref.WeakSet[Connection] = weakref.WeakSet()  # opened for long-lived calls
+        self._connections: dict[str, list[GrpcClientConnection]] = {}
+        self._reserved: weakref.WeakSet[GrpcClientConnection] = (
+            weakref.WeakSet()
+        )  # opened for long-lived calls
         self._locks: dict[str, anyio.Lock] = {}
         self._closed = False
 
-    def get_if_open(self, address: str, *, lasting: bool = False) -> Connection | None:
+    def get_if_open(self, address: str, *, lasting: bool = False) -> GrpcClientConnection | None:
         """Return an open connection that has room for a call, or None."""
         self.tasks.check_loop()
         if self._closed:
             raise ClientClosedError("the client is closed: use it inside its `async with` block")
         return self._with_room(address, lasting=lasting)
 
-    async def get(self, address: str, *, lasting: bool = False) -> Connection:
+    async def get(self, address: str, *, lasting: bool = False) -> GrpcClientConnection:
         """Return a connection that has room for a call, opening one if necessary.
 
         Raises:
@@ -69,7 +71,7 @@ class ConnectionPool:
         async with self._locks.setdefault(address, anyio.Lock()):
             return self._with_room(address, lasting=lasting) or await self._open(address, lasting=lasting)
 
-    def _with_room(self, address: str, *, lasting: bool) -> Connection | None:
+    def _with_room(self, address: str, *, lasting: bool) -> GrpcClientConnection | None:
         reserved = []
         for connection in self._connections.get(address, ()):
             if connection.lost is not None or connection.draining or not connection.has_room(lasting=lasting):
@@ -85,7 +87,7 @@ class ConnectionPool:
         least_busy = min(reserved, key=lambda each: each.lasting_calls)
         return least_busy if not least_busy.lasting_calls or len(reserved) >= _MAX_RESERVED else None
 
-    async def _open(self, address: str, *, lasting: bool) -> Connection:
+    async def _open(self, address: str, *, lasting: bool) -> GrpcClientConnection:
         connection = await open_connection(address, self.tls, self._options, self.credentials, self._metadata)
         # A background task owns the connection from here on, so cancelling this wait leaks nothing.
         try:

@@ -18,7 +18,7 @@ from dataclasses import dataclass, field
 
 import anyio
 
-from liftbridge.client._connections.connection import Connection
+from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.pool import ConnectionPool
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.options import Options
@@ -37,7 +37,7 @@ class _ConnectAttempt:
     connected: bool = False
 
 
-class RelayConnections:
+class RelayConnectionManager:
     """Direct connection attempts to advertised addresses, and the relay connections used when they fail."""
 
     def __init__(self, pool: ConnectionPool, options: Options) -> None:
@@ -47,7 +47,7 @@ class RelayConnections:
         self._silent: set[str] = set()  # addresses for which a call has already timed out
         self._relays: dict[str, ConnectionPool] = {}  # by the id of the unreachable server
 
-    async def direct(self, address: str, *, lasting: bool) -> Connection | None:
+    async def direct(self, address: str, *, lasting: bool) -> GrpcClientConnection | None:
         """Return a connection to an advertised address, or None. Raises ClientClosedError."""
         with anyio.move_on_after(_DIRECT_CONNECT_TIMEOUT):
             while (connection := self._pool.get_if_open(address, lasting=lasting)) is None:
@@ -80,7 +80,7 @@ class RelayConnections:
             del self._attempts[address]
             attempt.ended.set()
 
-    async def through(self, address: str, server: str, *, lasting: bool) -> Connection:
+    async def through(self, address: str, server: str, *, lasting: bool) -> GrpcClientConnection:
         """Return a connection to `address` whose calls are forwarded to `server`. Raises RpcError."""
         if server not in self._relays:
             pool = self._pool

@@ -7,7 +7,7 @@ import random
 import anyio
 
 from liftbridge.client.errors import StatusCode
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 
 TRANSIENT = (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
 """Statuses after which the same call may succeed."""
@@ -22,7 +22,7 @@ class RetryBudget:
 
     def __init__(self, timeout: float, first_delay: float, began: float | None = None) -> None:
         self._deadline = (anyio.current_time() if began is None else began) + timeout
-        self._backoff = Backoff(first_delay, _MAX_RETRY_DELAY)
+        self._backoff = ExponentialBackoff(first_delay, _MAX_RETRY_DELAY)
 
     @property
     def left(self) -> float:

@@ -20,11 +20,11 @@ from typing import TypeVar
 
 import anyio
 
-from liftbridge.client._connections.connection import NO_METADATA, Connection, split_address
-from liftbridge.client._connections.credentials import Credentials
-from liftbridge.client._connections.leaders import LeaderConnections
+from liftbridge.client._connections.connection import NO_METADATA, GrpcClientConnection, split_address
+from liftbridge.client._connections.credentials import AuthTokenProvider
+from liftbridge.client._connections.leaders import LeaderConnectionCache
 from liftbridge.client._connections.pool import ConnectionPool
-from liftbridge.client._connections.relays import RelayConnections
+from liftbridge.client._connections.relays import RelayConnectionManager
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._util.background import BackgroundTaskGroup, protected
 from liftbridge.client.errors import (
@@ -56,7 +56,7 @@ class NoLeaderError(UnavailableError):
     advice = ""
 
 
-class Router:
+class RpcRouter:
     """The component that caches cluster metadata, chooses a server for each call and retries failures."""
 
     def __init__(self, bootstrap: Sequence[str], pool: ConnectionPool, options: Options) -> None:
@@ -72,9 +72,9 @@ class Router:
         self._next = 0
         self._takes_numbers = False
         self._forwards = False  # whether the last server that responded can relay calls
-        self.relays = RelayConnections(pool, options)
+        self.relays = RelayConnectionManager(pool, options)
         self._numbers_checked_at = -math.inf  # when `_takes_numbers` was last fetched
-        self.leaders = LeaderConnections(pool, options, self.call)
+        self.leaders = LeaderConnectionCache(pool, options, self.call)
         """Direct connections to partition leaders, for publishing."""
 
     @property
@@ -82,7 +82,7 @@ class Router:
         """The task group of the client's background tasks."""
         return self._pool.tasks
 
-    def another(self) -> AbstractAsyncContextManager[Router]:
+    def another(self) -> AbstractAsyncContextManager[RpcRouter]:
         """Open a separate router to the same servers, for use in another event loop."""
         first = self._next % len(self._addresses)
         addresses = self._addresses[first:] + self._addresses[:first]
@@ -120,7 +120,7 @@ class Router:
         """Use the next address for calls that any server can handle, because the current one has failed."""
         self._next += 1
 
-    def leader_failed(self, connection: Connection) -> None:
+    def leader_failed(self, connection: GrpcClientConnection) -> None:
         """Avoid a partition leader for a while, because a publish on `connection` got no ack."""
         self.leaders.failed(connection.address)
         if connection.address == self._current_address():
@@ -138,11 +138,11 @@ class Router:
             else:
                 return
 
-    def connection_if_open(self) -> Connection | None:
+    def connection_if_open(self) -> GrpcClientConnection | None:
         """Return the connection of `any_connection` if it is already open, and otherwise None."""
         return self._pool.get_if_open(self._current_address())
 
-    async def any_connection(self) -> Connection:
+    async def any_connection(self) -> GrpcClientConnection:
         """Return a connection for calls that any server can handle.
 
         Raises UnavailableError. Call `prefer_another` before retrying.
@@ -152,13 +152,13 @@ class Router:
             return await self._first_connection(address)
         return await self._pool.get(address)
 
-    async def _first_connection(self, advertised: str) -> Connection:
+    async def _first_connection(self, advertised: str) -> GrpcClientConnection:
         """Connect to an advertised address, or to a bootstrap address if that responds sooner.
 
         A client behind a proxy may get no response at all from the advertised addresses. It must not wait for
         each of them to time out whenever the proxy closes a connection.
         """
-        outcomes: list[Connection | LiftbridgeError] = []
+        outcomes: list[GrpcClientConnection | LiftbridgeError] = []
         refusals: list[TlsError] = []
 
         async def attempt(address: str, delay: float) -> None:
@@ -302,7 +302,7 @@ class Router:
 
     # Calls for one server.
 
-    async def server(self, server: str, *, lasting: bool = False) -> Connection:
+    async def server(self, server: str, *, lasting: bool = False) -> GrpcClientConnection:
         """Return a connection to the server whose id is `server`.
 
         Raises UnavailableError if it is unknown or unreachable.
@@ -338,7 +338,7 @@ class Router:
 
     async def leader(
         self, stream: str, partition: int, *, replica: bool = False, lasting: bool = False
-    ) -> Connection:
+    ) -> GrpcClientConnection:
         """Return a connection to a partition's leader or, with `replica`, to any in-sync replica.
 
         Raises:
@@ -391,15 +391,18 @@ class Router:
 
 @asynccontextmanager
 async def open_router(
-    addresses: Sequence[str], tls: ssl.SSLContext | None, credentials: Credentials | None, options: Options
-) -> AsyncIterator[Router]:
+    addresses: Sequence[str],
+    tls: ssl.SSLContext | None,
+    credentials: AuthTokenProvider | None,
+    options: Options,
+) -> AsyncIterator[RpcRouter]:
     """Open a router whose connections close with the block. Another task may exit the block.
 
     Raises ValueError for an address that is not of the form host:port.
     """
     async with BackgroundTaskGroup() as tasks:
         pool = ConnectionPool(tasks, tls, options, credentials)
-        router = Router(addresses, pool, options)
+        router = RpcRouter(addresses, pool, options)
         try:
             yield router
         finally:

@@ -22,7 +22,7 @@ from typing import Protocol
 import anyio
 
 from liftbridge.client._util.background import call_when_readable, protected
-from liftbridge.client._util.wakeups import Wakeup
+from liftbridge.client._util.wakeups import ReusableEvent
 
 # `recv` allocates a buffer of the requested size on every call, and malloc needs an mmap for a large one. The
 # large size is therefore requested only after a read has filled the small buffer.
@@ -32,7 +32,7 @@ _TLS_RECORD = 16 * 1024
 _NEXT_ADDRESS_DELAY = 0.25  # as RFC 8305 recommends
 
 
-class Transport(Protocol):
+class ByteTransport(Protocol):
     """The byte stream beneath a `Connection`. Servers have their own implementation for peer links."""
 
     @property
@@ -53,7 +53,7 @@ class Transport(Protocol):
 
 
 class SocketTransport:
-    """The `Transport` of a connected, non-blocking socket."""
+    """The `ByteTransport` of a connected, non-blocking socket."""
 
     def __init__(self, connected: socket.socket) -> None:
         self.socket = connected
@@ -61,7 +61,7 @@ class SocketTransport:
         self.unsent = 0
         self._incoming, self._outgoing = ssl.MemoryBIO(), ssl.MemoryBIO()
         self._queued: list[bytes] = []
-        self._has_queued = Wakeup()
+        self._has_queued = ReusableEvent()
         self._read_size = _SMALL_READ
         self._ended = anyio.Event()
         self._failure: BaseException | None = None

@@ -30,16 +30,16 @@ import anyio
 import anyio.abc
 
 from liftbridge.client._connections.retries import TRANSIENT
-from liftbridge.client._connections.routing import Router
-from liftbridge.client._groups.creation_times import CreationTimeLookup
+from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._groups.creation_times import StreamCreationTimeLookup
 from liftbridge.client._groups.heartbeats import HeartbeatThread
-from liftbridge.client._groups.membership import Membership, MemberStatus
+from liftbridge.client._groups.membership import GroupMembershipClient, GroupMemberStatus
 from liftbridge.client._subscribe.subscription import GroupMember, OnGap, Subscription, SubscriptionSpec
 from liftbridge.client._tracing.tracing import reading_of
 from liftbridge.client._util.background import protected
 from liftbridge.client._util.durations import check_seconds
-from liftbridge.client._util.time_slice import TimeSlice
-from liftbridge.client._util.wakeups import Wakeup
+from liftbridge.client._util.time_slice import TimeSliceTimer
+from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
     ClientClosedError,
     ConsumerFencedError,
@@ -56,7 +56,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, Message, StartPosition, Timestamp, names_of, nanoseconds_of
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.filters import Filter
+from liftbridge.protocol.filters import SubscriptionFilter
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -136,7 +136,7 @@ class Consumer:
 
     def __init__(
         self,
-        router: Router,
+        router: RpcRouter,
         options: Options,
         *,
         group: str,
@@ -148,7 +148,7 @@ class Consumer:
         fetch_cursor: CursorFetcher,
         set_cursor: CursorSetter,
         on_gap: OnGap | None = None,
-        only: Filter | None = None,
+        only: SubscriptionFilter | None = None,
     ) -> None:
         if not streams:
             raise ValueError("a consumer needs the names of streams: pass streams=[...]")
@@ -174,10 +174,10 @@ class Consumer:
         self._on_gap = on_gap
         self._filter = only
         self._cursor_id = f"__group:{group}"
-        self._membership = Membership(
+        self._membership = GroupMembershipClient(
             router, options.timeout, group, consumer, list(names_of(streams)), start=_encoded(self._start)
         )
-        self._created = CreationTimeLookup(router)
+        self._created = StreamCreationTimeLookup(router)
         self._opening = anyio.CapacityLimiter(_MAX_CONCURRENT_PARTITIONS)
         self._owned: dict[tuple[str, int], _AssignedPartition] = {}
         self._positions: dict[tuple[str, int], _PartitionProgress] = {}
@@ -187,9 +187,9 @@ class Consumer:
         self._batch_partition: _AssignedPartition | None = None
         self._batch_end = -1
         self._current: tuple[_AssignedPartition, int] | None = None  # delivered, but not handled yet
-        self._time_slice = TimeSlice()
+        self._time_slice = TimeSliceTimer()
         self._spans = reading_of(options, group, consumer)
-        self._message_handled = Wakeup()
+        self._message_handled = ReusableEvent()
         self._poll_now = anyio.Event()
         self._polled = anyio.Event()
         self._failure: LiftbridgeError | None = None
@@ -411,7 +411,7 @@ class Consumer:
         """Refresh the group's state after a failed heartbeat, and return whether it had changed."""
         try:
             standing = await self._membership.standing(error)
-            if standing is MemberStatus.GONE:
+            if standing is GroupMemberStatus.GONE:
                 logger.warning(
                     "consumer %s: group %s has removed this member, whose last heartbeat was answered %.1f s "
                     "ago; joining it again",
@@ -420,12 +420,12 @@ class Consumer:
                     silence,
                 )
                 await self._rejoin()
-            elif standing is MemberStatus.SAME and silence > self._membership.coordinator_timeout:
+            elif standing is GroupMemberStatus.SAME and silence > self._membership.coordinator_timeout:
                 await self._membership.report_coordinator()
         except RpcError as second:
             logger.info("consumer %s: group %s does not answer: %s", self.id, self.group, second)
             return False
-        return standing is not MemberStatus.SAME
+        return standing is not GroupMemberStatus.SAME
 
     async def _rejoin(self) -> None:
         """Revoke all partitions and rejoin. Positions are kept for partitions that are assigned again."""

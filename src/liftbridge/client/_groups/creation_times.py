@@ -13,12 +13,12 @@ from collections.abc import Mapping
 
 import anyio
 
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client.errors import LiftbridgeError, NotFoundError, StatusCode
 from liftbridge.client.values import StreamInfo
 
 
-class _SharedRequest:
+class _SharedMetadataRequest:
     """One metadata request and its result, shared by several lookups."""
 
     def __init__(self) -> None:
@@ -27,13 +27,13 @@ class _SharedRequest:
         self.error: LiftbridgeError | None = None
 
 
-class CreationTimeLookup:
+class StreamCreationTimeLookup:
     """A lookup of stream creation times that batches concurrent requests."""
 
-    def __init__(self, router: Router) -> None:
+    def __init__(self, router: RpcRouter) -> None:
         self._router = router
         self._lock = anyio.Lock()
-        self._next = _SharedRequest()
+        self._next = _SharedMetadataRequest()
 
     async def of(self, stream: str) -> int:
         """Return the creation time, in ns, of the stream that now has this name. Raises RpcError."""
@@ -43,7 +43,7 @@ class CreationTimeLookup:
             # If the requesting task is cancelled, the next waiter repeats the request.
             if request.found is None and request.error is None:
                 if self._next is request:
-                    self._next = _SharedRequest()
+                    self._next = _SharedMetadataRequest()
                 try:
                     request.found = (await self._router.metadata(sorted(request.names))).streams
                 except LiftbridgeError as error:

@@ -23,8 +23,8 @@ from dataclasses import replace
 
 import anyio
 
-from liftbridge.client._connections.routing import Router
-from liftbridge.client._groups.membership import Membership, MemberStatus
+from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._groups.membership import GroupMembershipClient, GroupMemberStatus
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import LiftbridgeError, RpcError
 
@@ -41,8 +41,8 @@ class HeartbeatThread:
 
     def __init__(
         self,
-        membership: Membership,
-        open_router: Callable[[], AbstractAsyncContextManager[Router]],
+        membership: GroupMembershipClient,
+        open_router: Callable[[], AbstractAsyncContextManager[RpcRouter]],
         blocked_timeout: float,
     ) -> None:
         self._membership = membership
@@ -139,13 +139,13 @@ class HeartbeatThread:
                 logger.info("consumer %s: no heartbeat could be sent: %s", self._membership.consumer, error)
             await anyio.sleep(self._interval)
 
-    async def _send_through(self, router: Router) -> None:
+    async def _send_through(self, router: RpcRouter) -> None:
         own = replace(self._membership, router=router)
         while True:
             try:
                 await own.heartbeat()
             except RpcError as error:
-                if await own.standing(error) is MemberStatus.MOVED:
+                if await own.standing(error) is GroupMemberStatus.MOVED:
                     continue
                 await anyio.sleep(self._interval)
             else:

@@ -12,12 +12,12 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from liftbridge.client._connections.routing import CURSORS, Router
+from liftbridge.client._connections.routing import CURSORS, RpcRouter
 from liftbridge.client.errors import AlreadyMemberError, ConsumerFencedError, RpcError, StatusCode
 from liftbridge.proto import api_pb2
 
 
-class MemberStatus(enum.Enum):
+class GroupMemberStatus(enum.Enum):
     """A member's status according to the cluster metadata, after a failed heartbeat."""
 
     MOVED = enum.auto()
@@ -29,10 +29,10 @@ class MemberStatus(enum.Enum):
 
 
 @dataclass
-class Membership:
+class GroupMembershipClient:
     """A consumer's own view of its group membership."""
 
-    router: Router
+    router: RpcRouter
     timeout: float
     """The timeout of each call."""
     group: str
@@ -114,19 +114,19 @@ class Membership:
         response = api_pb2.FetchConsumerGroupAssignmentsResponse.FromString(raw)
         return {(entry.stream, number) for entry in response.assignments for number in entry.partitions}
 
-    async def standing(self, error: RpcError) -> MemberStatus:
+    async def standing(self, error: RpcError) -> GroupMemberStatus:
         """Determine why a heartbeat failed. Raises RpcError if no server responds."""
         # A request without stream names would list all streams, so name one.
         known = await self.router.metadata([CURSORS], groups=[self.group])
         group = known.groups.get(self.group)
         if group is None:
-            return MemberStatus.GONE
+            return GroupMemberStatus.GONE
         if (group.coordinator, group.epoch) != (self.coordinator, self.epoch):
             self.coordinator, self.epoch = group.coordinator, group.epoch
-            return MemberStatus.MOVED
+            return GroupMemberStatus.MOVED
         if error.code in (StatusCode.FAILED_PRECONDITION, StatusCode.NOT_FOUND):
-            return MemberStatus.GONE
-        return MemberStatus.SAME
+            return GroupMemberStatus.GONE
+        return GroupMemberStatus.SAME
 
     async def report_coordinator(self) -> None:
         """Report the coordinator as unresponsive. It is replaced once a majority of members report it."""

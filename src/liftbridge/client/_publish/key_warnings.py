@@ -11,7 +11,7 @@ from __future__ import annotations
 import logging
 import math
 
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.options import Options
 
@@ -21,7 +21,7 @@ logger = logging.getLogger("liftbridge.client")
 class UnpartitionedKeyWarner:
     """A check that warns if keyed messages default to partition 0 of a stream with several partitions."""
 
-    def __init__(self, router: Router, options: Options) -> None:
+    def __init__(self, router: RpcRouter, options: Options) -> None:
         self._router = router
         # Recheck only occasionally: partitions are rarely added, and each check costs a call.
         self._interval = 10 * options.metadata_interval

@@ -14,14 +14,14 @@ from contextlib import suppress
 
 import anyio.abc
 
-from liftbridge.client._connections.connection import Call, Connection
+from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client._publish.producers import PartitionSendQueue
 from liftbridge.client._publish.quota_delays import REPORT_DELAYS
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import RpcError
 
 
-class LeaderCalls:
+class LeaderPublishCallPool:
     """A publisher's calls to partition leaders, which are opened on demand.
 
     Args:
@@ -33,16 +33,16 @@ class LeaderCalls:
     def __init__(
         self,
         queues: Mapping[int, PartitionSendQueue],
-        receive: Callable[[Call], Awaitable[None]],
-        leave: Callable[[Connection], None],
+        receive: Callable[[GrpcClientCall], Awaitable[None]],
+        leave: Callable[[GrpcClientConnection], None],
     ) -> None:
         self._queues = queues
         self._receive = receive
         self._leave = leave
-        self._calls: dict[Connection, Call] = {}
+        self._calls: dict[GrpcClientConnection, GrpcClientCall] = {}
         self._tasks: anyio.abc.TaskGroup | None = None
 
-    def __contains__(self, call: Call) -> bool:
+    def __contains__(self, call: GrpcClientCall) -> bool:
         return call.is_idle is not None
 
     def begin(self, tasks: anyio.abc.TaskGroup) -> None:
@@ -50,7 +50,7 @@ class LeaderCalls:
         self._tasks = tasks
         self._calls.clear()
 
-    async def send(self, leader: Connection, data: bytes) -> None:
+    async def send(self, leader: GrpcClientConnection, data: bytes) -> None:
         """Send encoded messages to a leader, opening its call if necessary."""
         try:
             call = self._calls.get(leader) or await self._open(leader)
@@ -60,21 +60,21 @@ class LeaderCalls:
         except RpcError:
             self.end(leader)
 
-    def end(self, leader: Connection) -> None:
+    def end(self, leader: GrpcClientConnection) -> None:
         """Cancel the call to a leader, and have its unacknowledged messages resent."""
         call = self._calls.pop(leader, None)
         if call is not None:
             call.cancel()
         self._leave(leader)
 
-    async def _open(self, leader: Connection) -> Call:
+    async def _open(self, leader: GrpcClientConnection) -> GrpcClientCall:
         assert self._tasks is not None
         call = self._calls[leader] = await leader.call("PublishAsync", metadata=REPORT_DELAYS)
         call.is_idle = lambda: all(each.settled for each in self._queues.values() if each.leader is leader)
         self._tasks.start_soon(protected(self._serve), leader, call)
         return call
 
-    async def _serve(self, leader: Connection, call: Call) -> None:
+    async def _serve(self, leader: GrpcClientConnection, call: GrpcClientCall) -> None:
         # Ignore errors: the messages are resent through another server, which reports any lasting error.
         with call, suppress(RpcError):
             await self._receive(call)

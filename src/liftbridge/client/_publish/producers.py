@@ -17,7 +17,7 @@ import struct
 from collections import deque
 from collections.abc import Callable
 
-from liftbridge.client._connections.connection import Connection
+from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._publish.future import PublishFuture
 
 # The protobuf encoding of `producer`, `number`, `unacked` and `age`, appended to a PublishRequest.
@@ -31,7 +31,7 @@ _MAX_POOLED_PARTITIONS = 10_000
 _MAX_TRANSIT_SECONDS = 30.0  # the longest that a message is assumed to be in transit to the leader
 
 
-class Producer:
+class ProducerSequenceCounter:
     """A producer id, and the next sequence number for its messages to one partition."""
 
     __slots__ = ("id", "next", "used")
@@ -72,9 +72,9 @@ class ProducerPool:
     """
 
     def __init__(self) -> None:
-        self._idle: dict[tuple[str, int], list[Producer]] = {}
+        self._idle: dict[tuple[str, int], list[ProducerSequenceCounter]] = {}
 
-    def take(self, stream: str, partition: int, now: float) -> Producer:
+    def take(self, stream: str, partition: int, now: float) -> ProducerSequenceCounter:
         """Return a producer for one message."""
         idle = self._idle.get((stream, partition))
         if idle:
@@ -82,9 +82,9 @@ class ProducerPool:
             if producer.used + _MAX_IDLE_SECONDS > now:
                 return producer
             idle.clear()  # the remaining producers have been idle even longer
-        return Producer()
+        return ProducerSequenceCounter()
 
-    def put_back(self, stream: str, partition: int, producer: Producer, now: float) -> None:
+    def put_back(self, stream: str, partition: int, producer: ProducerSequenceCounter, now: float) -> None:
         """Put a producer back into the pool after its message was acknowledged.
 
         Do not call this after a failed publish: it is then unknown which number the server expects next.
@@ -111,11 +111,11 @@ class PartitionSendQueue:
     __slots__ = ("_acked", "_early", "_last", "_producer", "held", "leader", "stopped")
 
     def __init__(self) -> None:
-        self._producer = Producer()
+        self._producer = ProducerSequenceCounter()
         self._acked = 0  # all messages with lower sequence numbers were acknowledged or have failed
         self._early: set[int] = set()  # sequence numbers above `_acked` that already have a result
         self._last: PublishFuture | None = None
-        self.leader: Connection | None = None
+        self.leader: GrpcClientConnection | None = None
         self.stopped = False
         self.held: deque[PublishFuture] = deque()
 

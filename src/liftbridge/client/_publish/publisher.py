@@ -31,13 +31,13 @@ from typing import Any
 import anyio
 import anyio.lowlevel
 
-from liftbridge.client._connections.connection import Call, Connection
+from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client._connections.retries import RetryBudget
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.fire_and_forget import FireAndForgetTracker
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client._publish.key_warnings import UnpartitionedKeyWarner
-from liftbridge.client._publish.leader_calls import LeaderCalls
+from liftbridge.client._publish.leader_calls import LeaderPublishCallPool
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.producers import FIELDS_SIZE, PartitionSendQueue
 from liftbridge.client._publish.quota_delays import REPORT_DELAYS, QuotaDelayTracker
@@ -48,7 +48,7 @@ from liftbridge.client._publish.single import (
     publish_one,
 )
 from liftbridge.client._util.background import protected
-from liftbridge.client._util.wakeups import Wakeup
+from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
     AckTimeoutError,
     ClientClosedError,
@@ -69,7 +69,7 @@ from liftbridge.client.options import Options
 from liftbridge.client.values import Ack, AckPolicy, Outgoing, ack_of, wrong_type
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 
 _BATCH_BYTES = 256 * 1024
 _REQUEST_REUSE_BYTES = 1 << 20  # replace the reused request after this many bytes, to free its memory
@@ -104,7 +104,7 @@ class Publisher:
 
     def __init__(
         self,
-        router: Router,
+        router: RpcRouter,
         stream: str,
         options: Options,
         *,
@@ -140,9 +140,9 @@ class Publisher:
         self._in_flight: dict[str, PublishFuture] = {}
         self._bytes = 0
         self._work = anyio.Event()
-        self._settled = Wakeup()  # woken when messages get their results
+        self._settled = ReusableEvent()  # woken when messages get their results
         self._refused: list[PublishFuture] = []  # messages in flight that must be resent
-        self._refusal = Wakeup()
+        self._refusal = ReusableEvent()
         self._last_refusal = ""  # the reason for the latest resend since the last ack
         self._safe_bytes = _SAFE_MESSAGE_BYTES
         self._largest_acked = 0
@@ -159,7 +159,7 @@ class Publisher:
         self._queues: dict[int, PartitionSendQueue] = {}  # by partition; used only with sequence numbers
         self._held = 0  # messages that stopped queues hold back
         self._moving: set[int] = set()  # partitions whose queues have stopped to switch servers
-        self._leaders = LeaderCalls(self._queues, self._receive, self._on_leader_call_ended)
+        self._leaders = LeaderPublishCallPool(self._queues, self._receive, self._on_leader_call_ended)
         self._broken_calls = 0  # counted only behind a proxy
         self._closed = False
         self._open = False  # a call is open
@@ -406,7 +406,11 @@ class Publisher:
         raise lost[0]
 
     async def _until_lost(
-        self, work: Callable[[Call], Any], call: Call, lost: list[RpcError], scope: anyio.CancelScope
+        self,
+        work: Callable[[GrpcClientCall], Any],
+        call: GrpcClientCall,
+        lost: list[RpcError],
+        scope: anyio.CancelScope,
     ) -> None:
         try:
             await work(call)
@@ -414,7 +418,7 @@ class Publisher:
             lost.append(error)
             scope.cancel()
 
-    async def _send(self, call: Call) -> None:
+    async def _send(self, call: GrpcClientCall) -> None:
         unsent = self._unsent
         no_acks = self._policy is AckPolicy.NONE
         while True:
@@ -483,13 +487,13 @@ class Publisher:
             self._settled.wake()
         return b"".join(frames)
 
-    async def _send_numbered(self, call: Call, largest: int) -> None:
+    async def _send_numbered(self, call: GrpcClientCall, largest: int) -> None:
         """Send the next messages, each to the leader of its partition or on `call`."""
         while len(self._in_flight) >= _MAX_NUMBERED_IN_FLIGHT:
             await self._settled.wait()
         unsent = self._unsent
         now = anyio.current_time()
-        batches: dict[Connection | None, list[bytes]] = {}
+        batches: dict[GrpcClientConnection | None, list[bytes]] = {}
         routes: dict[int, tuple[PartitionSendQueue, list[bytes]]] = {}
         size = 0
         while unsent and size < _BATCH_BYTES and unsent[0].bytes <= largest:
@@ -532,7 +536,7 @@ class Publisher:
                 self._refusal.wake()  # `_resend` restarts the queue if no acks arrive
         return queue
 
-    def _on_leader_call_ended(self, leader: Connection) -> None:
+    def _on_leader_call_ended(self, leader: GrpcClientConnection) -> None:
         """Resend the unacknowledged messages through any server, after the call to a leader has ended."""
         partitions = [partition for partition, queue in self._queues.items() if queue.leader is leader]
         if not all(self._queues[partition].settled for partition in partitions):
@@ -584,7 +588,7 @@ class Publisher:
             self._settle(future, ack)
         self._settled.wake()
 
-    async def _receive(self, call: Call) -> None:
+    async def _receive(self, call: GrpcClientCall) -> None:
         decode = api_pb2.PublishResponse.FromString
         while responses := await call.receive():
             for raw in responses:
@@ -634,7 +638,9 @@ class Publisher:
             self._bytes += resend.bytes
             self._work.set()
 
-    def _on_refusal(self, call: Call, future: PublishFuture, error: api_pb2.PublishAsyncError) -> None:
+    def _on_refusal(
+        self, call: GrpcClientCall, future: PublishFuture, error: api_pb2.PublishAsyncError
+    ) -> None:
         kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
         refusal = kind(status, error.message, reason=error.reasonCode)
         if self._stored and isinstance(refusal, PermissionDeniedError) and self._router.renews_token:
@@ -670,7 +676,7 @@ class Publisher:
             return
         self._settle(future, None, refusal)
 
-    def _end_for_renewal(self, call: Call) -> None:
+    def _end_for_renewal(self, call: GrpcClientCall) -> None:
         """End the call if its token has expired and all its messages have a response.
 
         The next call uses a fresh token and resends the rejected messages.
@@ -684,9 +690,9 @@ class Publisher:
             self._router.note_refusal(call.token)
             raise RpcError(StatusCode.UNAVAILABLE, "the token is not valid any more")
 
-    async def _resend(self, call: Call) -> None:
+    async def _resend(self, call: GrpcClientCall) -> None:
         """Resend rejected messages, with exponential backoff while the server keeps rejecting them."""
-        backoff = Backoff(self._options.retry_pause, _MAX_RESEND_DELAY)
+        backoff = ExponentialBackoff(self._options.retry_pause, _MAX_RESEND_DELAY)
         pause = backoff.next_delay()
         while True:
             while not self._has_refused():
@@ -727,7 +733,7 @@ class Publisher:
         self._work.set()
         self._settled.wake()  # `_send_alone` may be waiting until nothing is in flight
 
-    async def _watch_timeouts(self, connection: Connection, call: Call) -> None:
+    async def _watch_timeouts(self, connection: GrpcClientConnection, call: GrpcClientCall) -> None:
         """Fail or resend messages whose acks time out."""
         while True:
             now = anyio.current_time()
@@ -739,11 +745,11 @@ class Publisher:
                 self._settled.wake()
             self._end_for_renewal(call)  # the last pending response may have come on a leader's call
 
-    def _on_overdue(self, connection: Connection, now: float) -> None:
+    def _on_overdue(self, connection: GrpcClientConnection, now: float) -> None:
         """Handle the messages whose acks are overdue. Raises RpcError to end the call on `connection`."""
         text = f"no ack came in {self._ack_timeout:g} s"
         may_resend = self._at_least_once or self._numbered
-        late: set[Connection | None] = set()
+        late: set[GrpcClientConnection | None] = set()
         stalled = False
         for future in [future for future in self._in_flight.values() if future.deadline <= now]:
             leader = self._queues[future.partition].leader if self._numbered else None

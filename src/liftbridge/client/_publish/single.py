@@ -15,9 +15,9 @@ from collections.abc import Callable
 
 import anyio
 
-from liftbridge.client._connections.connection import Connection
+from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.retries import RetryBudget
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client.errors import (
     AckTimeoutError,
@@ -40,7 +40,7 @@ _SERVER_TIMEOUT_MARGIN = 0.2  # seconds reserved for the server to report why th
 
 
 async def choose_partition(
-    router: Router,
+    router: RpcRouter,
     stream: str,
     key: bytes,
     value: bytes,
@@ -68,7 +68,7 @@ def check_partition(partition: int, count: int) -> int:
 
 
 async def publish_one(
-    router: Router,
+    router: RpcRouter,
     request: bytes,
     policy: AckPolicy,
     partition: int,
@@ -133,7 +133,7 @@ async def publish_one(
         began, left = anyio.current_time(), retries.left
 
 
-def _retire_if_silent(connection: Connection | None, failure: RpcError, began: float) -> bool:
+def _retire_if_silent(connection: GrpcClientConnection | None, failure: RpcError, began: float) -> bool:
     """Retire a connection that received nothing during a timed-out attempt, and return whether it did."""
     if connection is None or failure.code is not StatusCode.DEADLINE_EXCEEDED:
         return False

@@ -14,12 +14,12 @@ from time import monotonic
 
 import anyio
 
-from liftbridge.client._connections.connection import Call, Connection
+from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, TRANSIENT, RetryBudget
-from liftbridge.client._connections.routing import Router
-from liftbridge.client._queues.holdings import PartitionHoldings
+from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._queues.holdings import PartitionJobTracker
 from liftbridge.client._util.background import protected
-from liftbridge.client._util.wakeups import Wakeup
+from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
     NotFoundError,
     Reason,
@@ -44,7 +44,7 @@ _STABLE_UPTIME = 1.0  # seconds of uptime after which a call is reopened without
 _OUTAGE_WARNING_DELAY = 10.0  # seconds without an open call before a warning; longer than an election
 
 
-class WorkCall:
+class QueueWorkerRpc:
     """A worker's `Work` call for one partition, including its reconnections.
 
     Args:
@@ -62,12 +62,12 @@ class WorkCall:
 
     def __init__(
         self,
-        router: Router,
+        router: RpcRouter,
         options: Options,
         info: StreamInfo,
         opening: queue_pb2.Open,
         before_request: Callable[[], None],
-        on_response: Callable[[PartitionHoldings, queue_pb2.WorkResponse, int], None],
+        on_response: Callable[[PartitionJobTracker, queue_pb2.WorkResponse, int], None],
     ) -> None:
         self._router = router
         self._options = options
@@ -75,7 +75,7 @@ class WorkCall:
         self._before_request = before_request
         self._on_response = on_response
         self.opening = opening
-        self.holdings = PartitionHoldings(info.name, opening.partition)
+        self.holdings = PartitionJobTracker(info.name, opening.partition)
         self.live = False
         self.leader = ""
         self.unanswered = 0.0
@@ -84,10 +84,10 @@ class WorkCall:
         self._warned = False
         self._leaving = False
         self._attempt = anyio.CancelScope()
-        self._connection: Connection | None = None
+        self._connection: GrpcClientConnection | None = None
         self._calls = 0  # the number of calls that have ended
         self._written = 0  # sequence number of the last request written to the socket
-        self._progress = Wakeup()
+        self._progress = ReusableEvent()
         self._extended_at = 0.0
 
     async def run(self) -> None:
@@ -166,7 +166,7 @@ class WorkCall:
             if fault is not None:
                 raise fault
 
-    async def _send(self, connection: Connection, call: Call) -> None:
+    async def _send(self, connection: GrpcClientConnection, call: GrpcClientCall) -> None:
         holdings = self.holdings
         working = holdings.working()
         request = holdings.request(monotonic())

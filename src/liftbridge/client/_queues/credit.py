@@ -14,7 +14,7 @@ from __future__ import annotations
 import math
 from collections import deque
 
-from liftbridge.client._queues.holdings import PartitionHoldings
+from liftbridge.client._queues.holdings import PartitionJobTracker
 
 _EMPTY_PARTITION_TIMEOUT = 0.02  # seconds beyond the round trip before a partition counts as empty
 _PREFETCH_SECONDS = 0.05  # seconds of work to prefetch
@@ -37,7 +37,7 @@ class CreditAllocator:
 
     def __init__(self, max_reserve: int) -> None:
         self._max_reserve = max_reserve
-        self.partitions: deque[PartitionHoldings] = deque()
+        self.partitions: deque[PartitionJobTracker] = deque()
         self.duration = math.inf
         self.size = 1.0
         self.patience = _EMPTY_PARTITION_TIMEOUT
@@ -90,7 +90,7 @@ class CreditAllocator:
         return int(min(self._max_reserve, by_time, _MAX_RESERVE_BYTES / self.size))
 
     @staticmethod
-    def _give_back(partitions: list[PartitionHoldings], surplus: int, now: float) -> None:
+    def _give_back(partitions: list[PartitionJobTracker], surplus: int, now: float) -> None:
         """Withdraw unused credit, and release up to `surplus` prefetched jobs.
 
         Only jobs that have waited for `_STALL_SECONDS` are released, because one slow job may be an outlier.
@@ -102,7 +102,7 @@ class CreditAllocator:
                 each.give_back(count)
                 surplus -= count
 
-    def _grant(self, chosen: list[PartitionHoldings], wanted: int, now: float) -> None:
+    def _grant(self, chosen: list[PartitionJobTracker], wanted: int, now: float) -> None:
         each_gets, rest = divmod(wanted, len(chosen))
         for index, each in enumerate(chosen):
             each.ask(each_gets + (index < rest), now)

@@ -18,7 +18,7 @@ import math
 from collections import deque
 from itertools import repeat
 
-from liftbridge.client._util.wakeups import Wakeup
+from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.proto import queue_pb2
 
 _MAX_CREDIT = 10_000  # the protocol's limit for the credit
@@ -45,7 +45,7 @@ class JobDelivery:
     began: float
     failure: queue_pb2.Failure
 
-    def __init__(self, holdings: PartitionHoldings, message: queue_pb2.Job, number: int) -> None:
+    def __init__(self, holdings: PartitionJobTracker, message: queue_pb2.Job, number: int) -> None:
         self.holdings = holdings
         self.message = message
         self.offset = message.offset
@@ -64,7 +64,7 @@ class JobDelivery:
         return f"job {self.offset} of {self.holdings}"
 
 
-class PartitionHoldings:
+class PartitionJobTracker:
     """The jobs that a worker holds in one partition. Times come from `time.monotonic`.
 
     Attributes:
@@ -89,9 +89,9 @@ class PartitionHoldings:
         self.reserve_seconds = 1.0
         self.sequence = 0
         self.dirty = False
-        self.due = Wakeup()
+        self.due = ReusableEvent()
         self.awaiting = 0
-        self.settling = Wakeup()
+        self.settling = ReusableEvent()
         self._begun: list[JobDelivery] = []
         self._done: list[JobDelivery] = []
         self._failed: list[JobDelivery] = []

@@ -22,16 +22,16 @@ from time import monotonic
 import anyio
 import anyio.abc
 
-from liftbridge.client._connections.routing import Router
-from liftbridge.client._queues.calls import WorkCall
+from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._queues.calls import QueueWorkerRpc
 from liftbridge.client._queues.credit import CreditAllocator
-from liftbridge.client._queues.holdings import JobDelivery, JobResult, PartitionHoldings
-from liftbridge.client._queues.leases import LeaseThread, poll_interval
+from liftbridge.client._queues.holdings import JobDelivery, JobResult, PartitionJobTracker
+from liftbridge.client._queues.leases import LeaseRenewalThread, poll_interval
 from liftbridge.client._queues.outcomes import is_shutdown, reason_of
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._tracing.tracing import spans_of
 from liftbridge.client._util.background import ScopedTask, protected
-from liftbridge.client._util.wakeups import Wakeup
+from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
     ClientClosedError,
     JobLostError,
@@ -53,7 +53,7 @@ _STARTUP_WAIT = 1.0  # seconds to wait for the other leaders once one has respon
 _LEFT_WITHOUT_RESULT = "the worker left its `queue` block without giving the job a result"
 
 
-class JobIntake:
+class WorkerJobFetcher:
     """One worker's source of jobs, which runs during the `opened` block.
 
     Args:
@@ -70,7 +70,7 @@ class JobIntake:
 
     def __init__(
         self,
-        router: Router,
+        router: RpcRouter,
         options: Options,
         watch: PartitionWatcher,
         opening: queue_pb2.Open,
@@ -85,26 +85,26 @@ class JobIntake:
         self.timeout = math.inf
         spans = spans_of(options)
         self.spans = None if spans is None else spans.jobs(opening.group, opening.worker)
-        self._calls: dict[int, WorkCall] = {}
+        self._calls: dict[int, QueueWorkerRpc] = {}
         self._tasks: anyio.abc.TaskGroup | None = None
         self._created = 0
-        self._ready: deque[PartitionHoldings] = deque()  # partitions that may have prefetched jobs
+        self._ready: deque[PartitionJobTracker] = deque()  # partitions that may have prefetched jobs
         self._sleepers: deque[anyio.Event] = deque()
         self._waiting = 0  # tasks waiting in `take`, including woken ones that have not run yet
         self._waiting_since = self._batch_end = -math.inf
         self.failure: LiftbridgeError | None = None
         self._running = 0  # calls whose tasks have not ended
-        self._changed = Wakeup()
+        self._changed = ReusableEvent()
         self._closed = False
 
     @asynccontextmanager
-    async def opened(self) -> AsyncIterator[JobIntake]:
+    async def opened(self) -> AsyncIterator[WorkerJobFetcher]:
         """Run the worker during an `async with` block. On exit, `abandon` handles the unfinished jobs."""
         self._router.forget(self.opening.stream)
         info = await self._router.stream(self.opening.stream)
         self._created = info.creation_timestamp
         async with ScopedTask(self._router.tasks, lambda: self._run(info)):
-            leases = LeaseThread(self._router, self._calls, self.opening, lambda: self.timeout)
+            leases = LeaseRenewalThread(self._router, self._calls, self.opening, lambda: self.timeout)
             try:
                 await self._wait_for_leaders()
                 self._watch.begin(info.name, self._add_partitions)
@@ -278,7 +278,9 @@ class JobIntake:
             if now < holdings.valid_until and (holdings.reserve or holdings.offer):
                 holdings.give_back(len(holdings.reserve))
 
-    def _on_response(self, holdings: PartitionHoldings, response: queue_pb2.WorkResponse, size: int) -> None:
+    def _on_response(
+        self, holdings: PartitionJobTracker, response: queue_pb2.WorkResponse, size: int
+    ) -> None:
         now = monotonic()
         was_usable = now < holdings.valid_until
         for job in holdings.take(response, now):
@@ -319,7 +321,7 @@ class JobIntake:
             opening = queue_pb2.Open()
             opening.CopyFrom(self.opening)
             opening.partition = number
-            call = WorkCall(
+            call = QueueWorkerRpc(
                 self._router, self._options, info, opening, self._rebalance_credit, self._on_response
             )
             self._calls[number] = call
@@ -327,7 +329,7 @@ class JobIntake:
             self._running += 1
             self._tasks.start_soon(protected(self._serve), call)
 
-    async def _serve(self, call: WorkCall) -> None:
+    async def _serve(self, call: QueueWorkerRpc) -> None:
         try:
             await call.run()
         except LiftbridgeError as error:

@@ -4,7 +4,7 @@ The main thread gets a signal, which also interrupts most blocking system calls.
 threads on Windows, get an asynchronous exception, which Python raises only when the current C call returns. A
 gevent greenlet is killed.
 
-Invariant: the exception is raised only within `HandlerInterrupter.call`.
+Invariant: the exception is raised only within `JobHandlerInterrupter.call`.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ class HandlerInterrupted(BaseException):
     """The job's timeout or the worker's grace period has expired. `except Exception` does not catch this."""
 
 
-class HandlerInterrupter:
+class JobHandlerInterrupter:
     """A context manager that lets other threads interrupt handler calls in the thread that entered it."""
 
     def __init__(self) -> None:

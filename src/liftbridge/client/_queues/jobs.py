@@ -9,10 +9,10 @@ from datetime import timedelta
 
 from liftbridge.client._queues.delays import checked_delay
 from liftbridge.client._queues.holdings import JobDelivery, JobResult
-from liftbridge.client._queues.intake import JobIntake
+from liftbridge.client._queues.intake import WorkerJobFetcher
 
 
-class JobFields:
+class JobPropertiesMixin:
     """The properties shared by the async and the synchronous `Job`."""
 
     __slots__ = ("_delivery",)
@@ -77,7 +77,7 @@ class JobFields:
         return f"<{self._delivery}, delivery {self.delivery}>"
 
 
-class Job(JobFields):
+class Job(JobPropertiesMixin):
     """A message that this worker must handle and finish with one of `done`, `retry` and `reject`.
 
     These methods wait until the server has stored the result, even through a long outage. Cancelling the
@@ -87,7 +87,7 @@ class Job(JobFields):
 
     __slots__ = ("_intake",)
 
-    def __init__(self, intake: JobIntake, delivery: JobDelivery) -> None:
+    def __init__(self, intake: WorkerJobFetcher, delivery: JobDelivery) -> None:
         self._intake = intake
         self._delivery = delivery
         if intake.spans is not None:  # the span becomes current in the task or thread that creates the job

@@ -8,7 +8,7 @@ connection. This also covers connections that died silently. While the calls wor
 A handler that blocks the event loop cannot be cancelled. Once a job exceeds its timeout, the thread therefore
 lets the lease expire, and the leader fails this worker's jobs.
 
-Invariant: the thread never modifies `PartitionHoldings`. Leaders report lost jobs on the `Work` calls.
+Invariant: the thread never modifies `PartitionJobTracker`. Leaders report lost jobs on the `Work` calls.
 """
 
 from __future__ import annotations
@@ -20,8 +20,8 @@ from time import monotonic
 
 import anyio
 
-from liftbridge.client._connections.routing import Router
-from liftbridge.client._queues.calls import SERVICE, WorkCall
+from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._queues.calls import SERVICE, QueueWorkerRpc
 from liftbridge.client._queues.outcomes import CLEANUP_SECONDS
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.proto import queue_pb2
@@ -39,13 +39,13 @@ def poll_interval(opening: queue_pb2.Open) -> float:
     return min(0.25, opening.lease_ms / 16_000)
 
 
-class LeaseThread:
+class LeaseRenewalThread:
     """The watchdog thread of one worker. The event loop may add to `calls` while the thread runs."""
 
     def __init__(
         self,
-        router: Router,
-        calls: Mapping[int, WorkCall],
+        router: RpcRouter,
+        calls: Mapping[int, QueueWorkerRpc],
         opening: queue_pb2.Open,
         job_timeout: Callable[[], float],
     ) -> None:
@@ -54,7 +54,7 @@ class LeaseThread:
         self._router = router
         self._calls = calls
         self._stopping = threading.Event()
-        self._extending: set[WorkCall] = set()
+        self._extending: set[QueueWorkerRpc] = set()
         self._thread = threading.Thread(target=self._run, name=f"leases of {opening.worker}", daemon=True)
         self._thread.start()
 
@@ -72,12 +72,12 @@ class LeaseThread:
                 except (OSError, ValueError) as error:  # the token file is being replaced
                     logger.info("no lease could be extended: %s", error)
 
-    def _neglected(self) -> list[WorkCall]:
+    def _neglected(self) -> list[QueueWorkerRpc]:
         calls = list(self._calls.values())
         neglected = [call for call in calls if _is_neglected(call)]
         return [] if neglected and self._has_overdue_job(calls) else neglected
 
-    def _has_overdue_job(self, calls: list[WorkCall]) -> bool:
+    def _has_overdue_job(self, calls: list[QueueWorkerRpc]) -> bool:
         latest = monotonic() - self._job_timeout() - CLEANUP_SECONDS
         jobs = (job for call in calls for job in call.holdings.started.copy().values())
         return any(job.result is None and job.began < latest for job in jobs)
@@ -93,7 +93,7 @@ class LeaseThread:
                 await anyio.sleep(self._interval)
             tasks.cancel_scope.cancel()
 
-    async def _extend_while_neglected(self, router: Router, call: WorkCall) -> None:
+    async def _extend_while_neglected(self, router: RpcRouter, call: QueueWorkerRpc) -> None:
         holdings, opening, timeout = call.holdings, call.opening, _FIRST_EXTEND_TIMEOUT
         while _is_neglected(call):
             request = queue_pb2.ExtendRequest(
@@ -122,7 +122,7 @@ class LeaseThread:
         self._extending.discard(call)
 
 
-def _is_neglected(call: WorkCall) -> bool:
+def _is_neglected(call: QueueWorkerRpc) -> bool:
     holdings = call.holdings
     return (
         bool(holdings.started)

@@ -10,13 +10,13 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Literal
 
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._queues.delays import milliseconds_of
-from liftbridge.client._queues.intake import JobIntake
+from liftbridge.client._queues.intake import WorkerJobFetcher
 from liftbridge.client._queues.jobs import Job
-from liftbridge.client._queues.runners import Handler, TaskRunner
+from liftbridge.client._queues.runners import AsyncJobRunner, Handler
 from liftbridge.client._queues.sigterm import SIGTERM
-from liftbridge.client._queues.supervisor import HandlerSupervisor
+from liftbridge.client._queues.supervisor import JobHandlerSupervisor
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client.options import Options
 from liftbridge.proto import queue_pb2
@@ -40,7 +40,7 @@ class Queue:
     A job starts when the iteration returns it, and belongs to this worker until it has a result.
     """
 
-    def __init__(self, intake: JobIntake) -> None:
+    def __init__(self, intake: WorkerJobFetcher) -> None:
         self._intake = intake
 
     def __aiter__(self) -> Queue:
@@ -59,10 +59,10 @@ class Queue:
         self._intake.stop()
 
 
-class QueueMethods:
+class ClientWorkQueueMixin:
     """The work queue methods of `Client`."""
 
-    _router: Router
+    _router: RpcRouter
     _options: Options
     partition_watch: PartitionWatcher
 
@@ -114,8 +114,8 @@ class QueueMethods:
             async with block as jobs:
                 intake = jobs._intake
                 intake.timeout = timeout or math.inf
-                supervisor = HandlerSupervisor(
-                    intake, lambda: TaskRunner(intake, handler), concurrency, grace
+                supervisor = JobHandlerSupervisor(
+                    intake, lambda: AsyncJobRunner(intake, handler), concurrency, grace
                 )
                 await supervisor.run(self._router.tasks)
         if supervisor.failure is not None:
@@ -174,7 +174,7 @@ class QueueMethods:
             max_retry_delay_ms=milliseconds_of(max_retry_delay or 0),
             new_only=start == "new",
         )
-        intake = JobIntake(self._router, self._options, self.partition_watch, opening, reserve)
+        intake = WorkerJobFetcher(self._router, self._options, self.partition_watch, opening, reserve)
         async with intake.opened():
             yield Queue(intake)
 

@@ -18,12 +18,12 @@ import anyio
 import sniffio
 
 from liftbridge.client._queues.holdings import JobDelivery
-from liftbridge.client._queues.intake import JobIntake
-from liftbridge.client._queues.interruption import HandlerInterrupter
+from liftbridge.client._queues.intake import WorkerJobFetcher
+from liftbridge.client._queues.interruption import JobHandlerInterrupter
 from liftbridge.client._queues.jobs import Job
 from liftbridge.client._queues.outcomes import leaves_of, log_failure
 from liftbridge.client._queues.sigterm import SIGTERM
-from liftbridge.client._sync.loop import BackgroundLoop
+from liftbridge.client._sync.loop import BackgroundEventLoop
 from liftbridge.client._util.background import DetachedTask, threadsafe_callback
 
 Handler = Callable[[Job], Awaitable[object]]
@@ -32,7 +32,7 @@ Handler = Callable[[Job], Awaitable[object]]
 NEEDS_ASYNC = "the handler is `async`, and this client cannot run it: use liftbridge.client.connect"
 
 
-class HandlerRunner(ABC):
+class JobHandlerRunner(ABC):
     """The supervisor's handle on a task or thread that calls the handler. It is used from the event loop.
 
     Attributes:
@@ -41,7 +41,7 @@ class HandlerRunner(ABC):
         failure: An error that must stop the whole worker.
     """
 
-    def __init__(self, intake: JobIntake) -> None:
+    def __init__(self, intake: WorkerJobFetcher) -> None:
         self.job: JobDelivery | None = None
         self.ended = anyio.Event()
         self.interruption: BaseException | None = None
@@ -74,10 +74,10 @@ class HandlerRunner(ABC):
         return error is None or isinstance(error, Exception)
 
 
-class TaskRunner(HandlerRunner):
+class AsyncJobRunner(JobHandlerRunner):
     """A task that calls an async handler."""
 
-    def __init__(self, intake: JobIntake, handler: Handler) -> None:
+    def __init__(self, intake: WorkerJobFetcher, handler: Handler) -> None:
         super().__init__(intake)
         self._handler = handler
         self._task = DetachedTask(self._run, self.ended.set)
@@ -109,16 +109,16 @@ class TaskRunner(HandlerRunner):
             self.failure = error
 
 
-class ThreadRunner(HandlerRunner):
+class ThreadJobRunner(JobHandlerRunner):
     """A runner that calls a synchronous handler in the thread that calls `run`."""
 
     def __init__(
-        self, loop: BackgroundLoop, intake: JobIntake, handler: Callable[[JobDelivery], object]
+        self, loop: BackgroundEventLoop, intake: WorkerJobFetcher, handler: Callable[[JobDelivery], object]
     ) -> None:
         super().__init__(intake)
         self._loop = loop
         self._handler = handler
-        self._interrupter = HandlerInterrupter()
+        self._interrupter = JobHandlerInterrupter()
         # Unlike `loop.call`, this callback still works while the client is closing.
         self._report_end = threadsafe_callback(self.ended.set)
 

@@ -19,8 +19,8 @@ from time import monotonic
 import anyio
 
 from liftbridge.client._queues import outcomes
-from liftbridge.client._queues.intake import JobIntake
-from liftbridge.client._queues.runners import HandlerRunner
+from liftbridge.client._queues.intake import WorkerJobFetcher
+from liftbridge.client._queues.runners import JobHandlerRunner
 from liftbridge.client._queues.sigterm import SIGTERM
 from liftbridge.client._util.background import BackgroundTaskGroup, ScopedTask, protected
 
@@ -32,7 +32,7 @@ _FURTHER_INTERRUPTIONS = (0.1, 0.1, 0.1)
 _MAX_STUCK = 100  # unstoppable handlers that are tolerated, in addition to the concurrency
 
 
-class HandlerSupervisor:
+class JobHandlerSupervisor:
     """The supervisor that keeps `concurrency` runners going and enforces their time limits.
 
     Attributes:
@@ -41,14 +41,18 @@ class HandlerSupervisor:
     """
 
     def __init__(
-        self, intake: JobIntake, start_runner: Callable[[], HandlerRunner], concurrency: int, grace: float
+        self,
+        intake: WorkerJobFetcher,
+        start_runner: Callable[[], JobHandlerRunner],
+        concurrency: int,
+        grace: float,
     ) -> None:
         self.failure: BaseException | None = None
         self._intake = intake
         self._start_runner = start_runner
         self._concurrency = concurrency
         self._grace = grace
-        self._stuck: list[HandlerRunner] = []
+        self._stuck: list[JobHandlerRunner] = []
         self._ending = anyio.Event()
         self._ended = anyio.Event()
 
@@ -106,16 +110,16 @@ class HandlerSupervisor:
                 self.failure = self.failure or self._intake.failure
                 self._ending.set()
 
-    async def _wait_for_end_or_timeout(self, runner: HandlerRunner) -> None:
+    async def _wait_for_end_or_timeout(self, runner: JobHandlerRunner) -> None:
         while not runner.ended.is_set() and (seconds := self._time_left(runner)) > 0:
             with anyio.move_on_after(seconds):
                 await runner.ended.wait()
 
-    def _time_left(self, runner: HandlerRunner) -> float:
+    def _time_left(self, runner: JobHandlerRunner) -> float:
         timeout = self._intake.timeout
         return timeout if runner.job is None else runner.job.began + timeout - monotonic()
 
-    async def _retire(self, runner: HandlerRunner) -> None:
+    async def _retire(self, runner: JobHandlerRunner) -> None:
         """Stop a runner that is still running, and fail its job if the job has exceeded the timeout."""
         if not runner.ended.is_set():
             job, timed_out = runner.job, self._time_left(runner) <= 0
@@ -127,7 +131,7 @@ class HandlerSupervisor:
                 self._intake.finish(job, error)
         self.failure = self.failure or runner.failure
 
-    async def _interrupt(self, runner: HandlerRunner) -> None:
+    async def _interrupt(self, runner: JobHandlerRunner) -> None:
         for seconds in (outcomes.CLEANUP_SECONDS, *_FURTHER_INTERRUPTIONS):
             runner.interrupt()
             with anyio.move_on_after(seconds):

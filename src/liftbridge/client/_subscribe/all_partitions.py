@@ -21,11 +21,11 @@ import anyio
 import anyio.abc
 import anyio.lowlevel
 
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
 from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec, is_empty_range
 from liftbridge.client._util.background import ScopedTask, protected
-from liftbridge.client._util.wakeups import Wakeup
+from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError, PartitionReadonlyError
 from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, Message, Progress, StreamInfo
@@ -36,7 +36,7 @@ class AllPartitionsSubscription(Subscription):
 
     def __init__(
         self,
-        router: Router,
+        router: RpcRouter,
         wanted: SubscriptionSpec,
         options: Options,
         on_gap: OnGap | None,
@@ -50,7 +50,7 @@ class AllPartitionsSubscription(Subscription):
         self._known: set[int] = set()
         self._reading: dict[int, Subscription | None] = {}  # None until subscribed
         self._queue: deque[tuple[list[bytes], Progress, anyio.Event]] = deque()
-        self._changed = Wakeup()
+        self._changed = ReusableEvent()
         self._read_only: PartitionReadonlyError | None = None
         self._failure: LiftbridgeError | None = None
 

@@ -15,7 +15,7 @@ from dataclasses import replace
 
 import anyio
 
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec
 from liftbridge.client._util.background import protected
 from liftbridge.client.errors import DeadlineExceededError, LiftbridgeError, StatusCode
@@ -28,7 +28,7 @@ _MAX_CONCURRENT_PARTITIONS = 64
 class LatestMessageSearch:
     """One search for the newest matching message. `wanted` gives the stream, filter and resume flag."""
 
-    def __init__(self, router: Router, options: Options, wanted: SubscriptionSpec) -> None:
+    def __init__(self, router: RpcRouter, options: Options, wanted: SubscriptionSpec) -> None:
         self._router = router
         self._options = options
         self._wanted = replace(wanted, start="latest", reverse=True, newest_only=True)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 
 import anyio
 
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec
 from liftbridge.client.errors import ClientClosedError, RpcError
 from liftbridge.client.options import Options
@@ -28,7 +28,7 @@ MetadataCallback = Callable[[StreamInfo], None]
 class PartitionWatcher:
     """A poller that passes the current metadata of streams to registered callbacks."""
 
-    def __init__(self, router: Router, options: Options) -> None:
+    def __init__(self, router: RpcRouter, options: Options) -> None:
         self._router = router
         self._interval = options.metadata_interval
         self._watchers: dict[MetadataCallback, str] = {}
@@ -73,7 +73,7 @@ class DefaultPartitionSubscription(Subscription):
 
     def __init__(
         self,
-        router: Router,
+        router: RpcRouter,
         wanted: SubscriptionSpec,
         options: Options,
         on_gap: OnGap | None,

@@ -31,11 +31,11 @@ from typing import TYPE_CHECKING
 import anyio
 import anyio.lowlevel
 
-from liftbridge.client._connections.connection import Call
+from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, TRANSIENT, RetryBudget
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._tracing.tracing import receiving
-from liftbridge.client._util.time_slice import TimeSlice
+from liftbridge.client._util.time_slice import TimeSliceTimer
 from liftbridge.client.errors import (
     ClientClosedError,
     ConsumerReplacedError,
@@ -69,11 +69,11 @@ from liftbridge.client.values import (
     partition_of,
 )
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, Filter
+from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
 from liftbridge.protocol.grpc_messages import message_frame
 
 if TYPE_CHECKING:
-    from liftbridge.client._tracing.spans import ReaderSpans
+    from liftbridge.client._tracing.spans import SubscriberSpanTracker
 
 _MAX_LEADER_ATTEMPTS = 5
 _STABLE_UPTIME = 5.0  # seconds of uptime after which a failure starts a new retry period
@@ -112,7 +112,7 @@ class SubscriptionSpec:
     resume: bool = False
     read_replica: bool = False
     member: GroupMember | None = None
-    filter: Filter | None = None
+    filter: SubscriptionFilter | None = None
     newest_only: bool = False
     keep_paused: bool = False
 
@@ -150,7 +150,7 @@ class Subscription:
 
     def __init__(
         self,
-        router: Router,
+        router: RpcRouter,
         wanted: SubscriptionSpec,
         options: Options,
         on_gap: OnGap | None = None,
@@ -162,11 +162,13 @@ class Subscription:
         self._wanted = wanted
         self._options = options
         self._on_gap = on_gap
-        self._time_slice = TimeSlice()
-        self._spans: ReaderSpans | None = None  # None without tracing, or if a wrapper creates the spans
+        self._time_slice = TimeSliceTimer()
+        self._spans: SubscriberSpanTracker | None = (
+            None  # None without tracing, or if a wrapper creates the spans
+        )
         self._name = f"partition {wanted.partition} of stream {wanted.stream!r}"
         self._request = api_pb2.SubscribeRequest()
-        self._call: Call | None = None
+        self._call: GrpcClientCall | None = None
         self._arrived: Iterator[Message] = iter(())
         self._handshake: list[bytes] = []  # messages that arrived together with the handshake
         self._last: int | None = None  # the last offset that was received or filtered out
@@ -322,7 +324,7 @@ class Subscription:
                     continue
             return raw
 
-    def _take_filtered(self, raw: list[bytes], wanted: Filter) -> list[bytes]:
+    def _take_filtered(self, raw: list[bytes], wanted: SubscriptionFilter) -> list[bytes]:
         """Return the messages that match the filter, report gaps, and update `_reached`."""
         kept: list[bytes] = []
         last, skipped = None, 0
@@ -487,7 +489,7 @@ class Subscription:
     async def _open(self, retries: RetryBudget) -> None:
         """Make one attempt to subscribe: find the leader, send the request and wait for the handshake."""
         wanted = self._wanted
-        call: Call | None = None
+        call: GrpcClientCall | None = None
         try:
             with anyio.fail_after(retries.left):
                 connection = await self._router.leader(
@@ -524,7 +526,7 @@ class Subscription:
             )
         raise UnavailableError(StatusCode.UNAVAILABLE, "the server has ended the subscription")
 
-    async def _on_end(self, call: Call, error: RpcError) -> None:
+    async def _on_end(self, call: GrpcClientCall, error: RpcError) -> None:
         """Handle the end of the call: resubscribe, finish the iteration, or raise an error.
 
         Servers signal the regular end of a subscription with RESOURCE_EXHAUSTED. A reset call can have the
@@ -651,7 +653,7 @@ def is_empty_range(error: LiftbridgeError, stop: StopPosition) -> bool:
     return refused and (stop == "latest" or isinstance(stop, (datetime, Timestamp)))
 
 
-async def leader_info(router: Router, stream: str, partition: int, timeout: float) -> PartitionInfo:
+async def leader_info(router: RpcRouter, stream: str, partition: int, timeout: float) -> PartitionInfo:
     """Fetch a partition's metadata from its leader.
 
     Raises:

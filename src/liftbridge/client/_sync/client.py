@@ -25,7 +25,7 @@ from liftbridge.client._publish import future as publish_future
 from liftbridge.client._publish import publisher as publishing
 from liftbridge.client._subscribe import subscription
 from liftbridge.client._sync import queues
-from liftbridge.client._sync.loop import BackgroundLoop, HeldContext
+from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
 from liftbridge.client._sync.queues import Handler
 from liftbridge.client._tracing.tracing import receiving
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
@@ -52,7 +52,7 @@ _SEND_BATCH_SIZE = 1000  # messages that `send_batch` passes to the event loop a
 class _SyncWrapper(Generic[A_co]):
     """The base of the synchronous wrappers: an async object and the event loop that it belongs to."""
 
-    def __init__(self, loop: BackgroundLoop, original: A_co) -> None:
+    def __init__(self, loop: BackgroundEventLoop, original: A_co) -> None:
         self._loop = loop
         self._original = original
 
@@ -68,12 +68,12 @@ class _SyncContextManager(Generic[T, F]):
 
     def __init__(
         self,
-        loop: BackgroundLoop,
+        loop: BackgroundEventLoop,
         manager: AbstractAsyncContextManager[T, bool | None],
-        wrap: Callable[[BackgroundLoop, T], F],
+        wrap: Callable[[BackgroundEventLoop, T], F],
     ) -> None:
         self._loop = loop
-        self._held = HeldContext(loop, manager)
+        self._held = BlockingContextAdapter(loop, manager)
         self._wrap = wrap
 
     def __enter__(self) -> F:
@@ -97,7 +97,7 @@ def _blocking(
 
 
 def _wrapping(
-    method: Callable[Concatenate[A, P], T], wrap: Callable[[BackgroundLoop, T], R], returns: str
+    method: Callable[Concatenate[A, P], T], wrap: Callable[[BackgroundEventLoop, T], R], returns: str
 ) -> Callable[Concatenate[_SyncWrapper[A], P], R]:
     """Create a method that calls a plain method in the event loop and wraps the returned object."""
 
@@ -200,9 +200,9 @@ class Subscription(_SyncWrapper[subscription.Subscription]):
     the subscription is established. It ends and raises errors like `liftbridge.client.Subscription`.
     """
 
-    def __init__(self, loop: BackgroundLoop, original: subscription.Subscription) -> None:
+    def __init__(self, loop: BackgroundEventLoop, original: subscription.Subscription) -> None:
         super().__init__(loop, original)
-        self._held = HeldContext(loop, original)
+        self._held = BlockingContextAdapter(loop, original)
         self._arrived: deque[Message] = deque()
         self._progress: Progress | None = None
         # Spans have to be current in the caller's thread, not in the event loop's thread.
@@ -303,7 +303,7 @@ class Consumer(_SyncWrapper[groups.Consumer]):
     The client's thread keeps sending heartbeats, however long the handling takes.
     """
 
-    def __init__(self, loop: BackgroundLoop, original: groups.Consumer) -> None:
+    def __init__(self, loop: BackgroundEventLoop, original: groups.Consumer) -> None:
         super().__init__(loop, original)
         self.group = original.group
         self.id = original.id
@@ -392,7 +392,7 @@ class Client(_SyncWrapper[client.Client]):
     use it as `with connect(...) as client`.
     """
 
-    def __init__(self, loop: BackgroundLoop, held: HeldContext[client.Client]) -> None:
+    def __init__(self, loop: BackgroundEventLoop, held: BlockingContextAdapter[client.Client]) -> None:
         super().__init__(loop, held.open())
         self._held = held
         self.cluster = Cluster(loop, self._original.cluster)
@@ -523,9 +523,9 @@ def _connecting(
     """Create the synchronous `connect`, which also starts the client's event loop thread."""
 
     def call(*args: P.args, **kwargs: P.kwargs) -> Client:
-        loop = BackgroundLoop()
+        loop = BackgroundEventLoop()
         try:
-            return Client(loop, HeldContext(loop, loop.call(connect, *args, **kwargs)))
+            return Client(loop, BlockingContextAdapter(loop, loop.call(connect, *args, **kwargs)))
         except BaseException:
             loop.stop()
             raise

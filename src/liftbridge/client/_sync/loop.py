@@ -4,8 +4,8 @@ The thread is a daemon, because the interpreter would otherwise wait for it at e
 close their clients.
 
 Invariants:
-- The thread stops when `stop` is called, when the `BackgroundLoop` is garbage collected, and at interpreter
-  exit. Open context managers are exited first, starting with the newest.
+- The thread stops when `stop` is called, when the `BackgroundEventLoop` is garbage collected, and at
+  interpreter exit. Open context managers are exited first, starting with the newest.
 - Every call returns, because a stopping loop cancels all calls.
 - An exception in the caller's thread, such as KeyboardInterrupt, cancels the call and waits for it to finish,
   so no call continues unnoticed.
@@ -39,7 +39,7 @@ P = ParamSpec("P")
 T = TypeVar("T")
 
 
-class BackgroundLoop:
+class BackgroundEventLoop:
     """An asyncio event loop in a background thread, which any number of threads may use."""
 
     def __init__(self) -> None:
@@ -111,13 +111,15 @@ class BackgroundLoop:
         task.add_done_callback(lambda ended: kept.pop(ended, None))
 
 
-class HeldContext(Generic[T]):
+class BlockingContextAdapter(Generic[T]):
     """An async context manager that a task in the background loop keeps open for a synchronous caller.
 
     A single task must enter and exit the context manager, because it may contain a task group.
     """
 
-    def __init__(self, loop: BackgroundLoop, manager: AbstractAsyncContextManager[T, bool | None]) -> None:
+    def __init__(
+        self, loop: BackgroundEventLoop, manager: AbstractAsyncContextManager[T, bool | None]
+    ) -> None:
         self._loop = loop
         self._holder = _ContextHolderTask(manager)
 
@@ -146,9 +148,9 @@ class HeldContext(Generic[T]):
 
 
 class _ContextHolderTask(Generic[T]):
-    """The task of a `HeldContext`.
+    """The task of a `BlockingContextAdapter`.
 
-    It must not refer to the `BackgroundLoop`, which could then never be garbage collected.
+    It must not refer to the `BackgroundEventLoop`, which could then never be garbage collected.
     """
 
     def __init__(self, manager: AbstractAsyncContextManager[T, bool | None]) -> None:
@@ -166,12 +168,12 @@ class _ContextHolderTask(Generic[T]):
         return self._task
 
     async def _hold(self, entered: asyncio.Future[T]) -> None:
-        with contextlib.suppress(_FailedBlockError):
+        with contextlib.suppress(_WithBlockFailedError):
             async with self._manager as value:
                 entered.set_result(value)
                 await self._left.wait()
                 if self._failed:
-                    raise _FailedBlockError
+                    raise _WithBlockFailedError
 
     async def close(self, failed: bool) -> None:
         if self._task is not None and not self._left.is_set():
@@ -180,7 +182,7 @@ class _ContextHolderTask(Generic[T]):
             await self._task
 
 
-class _FailedBlockError(Exception):
+class _WithBlockFailedError(Exception):
     """The exception that exits an async context manager when the caller's `with` block has failed.
 
     The original exception is not used, because a KeyboardInterrupt would stop the event loop.
@@ -220,13 +222,13 @@ class _SubmittedCall(Generic[T]):
 
 
 _KeptTasks: TypeAlias = "dict[asyncio.Task[None], None]"
-"""The tasks registered with `BackgroundLoop.keep`, oldest first."""
+"""The tasks registered with `BackgroundEventLoop.keep`, oldest first."""
 
 
 class _LoopThread:
     """The thread and its event loop.
 
-    It must not refer to a `BackgroundLoop`, which could then never be garbage collected.
+    It must not refer to a `BackgroundEventLoop`, which could then never be garbage collected.
     """
 
     def __init__(self) -> None:
@@ -237,14 +239,14 @@ class _LoopThread:
         self._loop = asyncio.SelectorEventLoop()
         self._ended = False
         self.ends = False
-        """Whether the thread is stopping, and so no further `BackgroundLoop` may share it."""
+        """Whether the thread is stopping, and so no further `BackgroundEventLoop` may share it."""
         self._stopped = asyncio.Event()
         self._ending: set[asyncio.Task[None]] = set()
         self.thread = threading.Thread(target=self._run, name="liftbridge client", daemon=True)
         self._started = False
 
     def start(self, kept: _KeptTasks) -> None:
-        """Register a `BackgroundLoop` by its tasks, and start the thread if necessary.
+        """Register a `BackgroundEventLoop` by its tasks, and start the thread if necessary.
 
         Under gevent or eventlet, starting the thread may switch to other greenlets.
         """
@@ -279,7 +281,7 @@ class _LoopThread:
             self._loop.call_soon_threadsafe(call.cancel)
 
     def leave(self, kept: _KeptTasks) -> None:
-        """Unregister a `BackgroundLoop`, and stop the thread if no other one uses it.
+        """Unregister a `BackgroundEventLoop`, and stop the thread if no other one uses it.
 
         This never waits, because the garbage collector may call it in any thread.
         """

@@ -17,22 +17,22 @@ from typing import Any
 
 from liftbridge.client._queues import jobs, methods
 from liftbridge.client._queues.holdings import JobDelivery
-from liftbridge.client._queues.intake import JobIntake
+from liftbridge.client._queues.intake import WorkerJobFetcher
 from liftbridge.client._queues.outcomes import is_shutdown
-from liftbridge.client._queues.runners import NEEDS_ASYNC, ThreadRunner
+from liftbridge.client._queues.runners import NEEDS_ASYNC, ThreadJobRunner
 from liftbridge.client._queues.sigterm import SIGTERM
-from liftbridge.client._queues.supervisor import HandlerSupervisor
-from liftbridge.client._sync.loop import BackgroundLoop, HeldContext
+from liftbridge.client._queues.supervisor import JobHandlerSupervisor
+from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
 from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import ClientClosedError
 
 
-class Job(jobs.JobFields):
+class Job(jobs.JobPropertiesMixin):
     """The synchronous form of `liftbridge.client.Job`. Any thread may use it."""
 
     __slots__ = ("_loop", "_original")
 
-    def __init__(self, loop: BackgroundLoop, intake: JobIntake, delivery: JobDelivery) -> None:
+    def __init__(self, loop: BackgroundEventLoop, intake: WorkerJobFetcher, delivery: JobDelivery) -> None:
         self._loop = loop
         self._delivery = delivery
         self._original = jobs.Job(intake, delivery)
@@ -60,11 +60,13 @@ class Queue:
     Use it as `with client.queue(...) as jobs`, and iterate with `for`.
     """
 
-    _intake: JobIntake
+    _intake: WorkerJobFetcher
 
-    def __init__(self, loop: BackgroundLoop, block: AbstractAsyncContextManager[methods.Queue, Any]) -> None:
+    def __init__(
+        self, loop: BackgroundEventLoop, block: AbstractAsyncContextManager[methods.Queue, Any]
+    ) -> None:
         self._loop = loop
-        self._held = HeldContext(loop, block)
+        self._held = BlockingContextAdapter(loop, block)
 
     def __enter__(self) -> Queue:
         self._intake = self._held.open()._intake
@@ -114,15 +116,15 @@ def work(
         intake.timeout = timeout or math.inf
         for_caller = _CallerThreadExecutor(loop, intake)
 
-        def start_runner() -> ThreadRunner:
-            runner = ThreadRunner(loop, intake, lambda job: handler(Job(loop, intake, job)))
+        def start_runner() -> ThreadJobRunner:
+            runner = ThreadJobRunner(loop, intake, lambda job: handler(Job(loop, intake, job)))
             if concurrency == 1:
                 for_caller.submit(runner)
             else:  # a daemon, because a handler that cannot be stopped must not keep the process alive
                 threading.Thread(target=runner.run, name="job", daemon=True).start()
             return runner
 
-        supervisor = loop.call(HandlerSupervisor, intake, start_runner, concurrency, grace)
+        supervisor = loop.call(JobHandlerSupervisor, intake, start_runner, concurrency, grace)
         if concurrency == 1:
             for_caller.run(supervisor, tasks)
         else:
@@ -134,17 +136,17 @@ def work(
 class _CallerThreadExecutor:
     """An executor of runners in the thread that called `work`. Their supervisor runs in the event loop."""
 
-    def __init__(self, loop: BackgroundLoop, intake: JobIntake) -> None:
+    def __init__(self, loop: BackgroundEventLoop, intake: WorkerJobFetcher) -> None:
         self._loop = loop
         self._intake = intake
-        self._submitted: queue.Queue[ThreadRunner | None] = queue.Queue()
-        self._newest: ThreadRunner | None = None
+        self._submitted: queue.Queue[ThreadJobRunner | None] = queue.Queue()
+        self._newest: ThreadJobRunner | None = None
 
-    def submit(self, runner: ThreadRunner) -> None:
+    def submit(self, runner: ThreadJobRunner) -> None:
         self._newest = runner
         self._submitted.put(runner)
 
-    def run(self, supervisor: HandlerSupervisor, tasks: BackgroundTaskGroup) -> None:
+    def run(self, supervisor: JobHandlerSupervisor, tasks: BackgroundTaskGroup) -> None:
         finished = threading.Event()
 
         async def supervise() -> None:

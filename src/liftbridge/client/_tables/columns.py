@@ -19,7 +19,7 @@ _KINDS |= {kind.__name__: name for kind, name in _KINDS.items() if isinstance(ki
 _KINDS |= {"uint": "uint", "json": "json"}
 
 
-class Column(NamedTuple):
+class TableColumnSpec(NamedTuple):
     """A column definition for `ArrowBatchBuilder` in `_table.pyx`, which lists the valid kinds and sources.
 
     Attributes:
@@ -31,17 +31,17 @@ class Column(NamedTuple):
     name: str = "item"
     source: str = "field"
     field: str = ""
-    children: tuple[Column, ...] = ()
+    children: tuple[TableColumnSpec, ...] = ()
 
 
-def of_schema(schema: object, path: str = "schema", depth: int = 0) -> Column:
+def of_schema(schema: object, path: str = "schema", depth: int = 0) -> TableColumnSpec:
     """Convert a user's JSON schema to a column. Raises TypeError and ValueError."""
     if depth > MAX_DEPTH:
         raise ValueError(f'{path} is more than {MAX_DEPTH} levels deep: give it the type "json"')
     if typing.get_origin(schema) is list:
         schema = list(typing.get_args(schema))
     if isinstance(schema, list) and len(schema) == 1:
-        return Column("list", children=(of_schema(schema[0], f"{path}[0]", depth + 1),))
+        return TableColumnSpec("list", children=(of_schema(schema[0], f"{path}[0]", depth + 1),))
     if isinstance(schema, Mapping) and schema:
         for name in schema:
             if not isinstance(name, str) or not is_name(name):
@@ -50,14 +50,14 @@ def of_schema(schema: object, path: str = "schema", depth: int = 0) -> Column:
             {name: of_schema(kind, f"{path}[{name!r}]", depth + 1) for name, kind in schema.items()}
         )
     if isinstance(schema, (str, type)) and schema in _KINDS:
-        return Column(_KINDS[schema])
+        return TableColumnSpec(_KINDS[schema])
     raise TypeError(
         f'{path} is {schema!r}: write bool, int, float, str, datetime, "uint", "json", a list of one type, '
         "or a dict of names and types"
     )
 
 
-def schema_of(column: Column) -> object:
+def schema_of(column: TableColumnSpec) -> object:
     """Convert a column back to a JSON-serializable schema, with type names in place of types."""
     if column.kind == "struct":
         return {each.field: schema_of(each) for each in column.children}
@@ -66,7 +66,7 @@ def schema_of(column: Column) -> object:
     return {"text": "str", "unknown": "str", "number": "float"}.get(column.kind, column.kind)
 
 
-def has_unknown_types(columns: Iterable[Column]) -> bool:
+def has_unknown_types(columns: Iterable[TableColumnSpec]) -> bool:
     """Return whether a column or nested field has no type, because all its sampled values were null."""
     return any(each.kind == "unknown" or has_unknown_types(each.children) for each in columns)
 
@@ -76,12 +76,14 @@ def is_name(text: str) -> bool:
     return "\0" not in text and text.encode(errors="replace").decode() == text
 
 
-def struct(fields: Mapping[str, Column]) -> Column:
+def struct(fields: Mapping[str, TableColumnSpec]) -> TableColumnSpec:
     """Return the struct column for a JSON object with these fields."""
-    return Column("struct", children=_named(kind._replace(field=name) for name, kind in fields.items()))
+    return TableColumnSpec(
+        "struct", children=_named(kind._replace(field=name) for name, kind in fields.items())
+    )
 
 
-def _named(fields: Iterable[Column], reserved: Iterable[str] = ()) -> tuple[Column, ...]:
+def _named(fields: Iterable[TableColumnSpec], reserved: Iterable[str] = ()) -> tuple[TableColumnSpec, ...]:
     """Name columns after their JSON fields, prefixing `value_` until each name is unique."""
     fields, taken = tuple(fields), {"", *reserved}
     own = {each.field.lower() for each in fields}
@@ -96,24 +98,24 @@ def _named(fields: Iterable[Column], reserved: Iterable[str] = ()) -> tuple[Colu
 
 
 def columns_of(
-    key: str, value: str, document: Column | None, chosen: Sequence[str] | None, *, flat: bool
-) -> list[Column]:
+    key: str, value: str, document: TableColumnSpec | None, chosen: Sequence[str] | None, *, flat: bool
+) -> list[TableColumnSpec]:
     """Return the columns of a table. `document` is the type of the JSON values, if they are parsed.
 
     JSON fields that are not in `chosen` are appended as skipped columns. Raises ValueError if a chosen column
     does not exist.
     """
     before = [
-        Column("int32", "partition", "partition"),
-        Column("int", "offset", "offset"),
-        Column("datetime", "timestamp", "timestamp"),
-        Column("text", "subject", "subject"),
-        Column(key, "key", "key"),
+        TableColumnSpec("int32", "partition", "partition"),
+        TableColumnSpec("int", "offset", "offset"),
+        TableColumnSpec("datetime", "timestamp", "timestamp"),
+        TableColumnSpec("text", "subject", "subject"),
+        TableColumnSpec(key, "key", "key"),
     ]
-    headers = Column("json" if flat else "map", "headers", "headers")
-    values: Sequence[Column]
+    headers = TableColumnSpec("json" if flat else "map", "headers", "headers")
+    values: Sequence[TableColumnSpec]
     if document is None:
-        values = [Column(value, "value", "value")]
+        values = [TableColumnSpec(value, "value", "value")]
     elif document.kind == "struct":
         values = _named(document.children, [*(each.name for each in before), headers.name, RAW_VALUE])
     else:
@@ -122,7 +124,7 @@ def columns_of(
         values = [each._replace(kind="json", children=()) if each.children else each for each in values]
     if chosen is None:
         return [*before, *values, headers]
-    raw = [] if document is None else [Column("text" if flat else "bytes", RAW_VALUE, "value")]
+    raw = [] if document is None else [TableColumnSpec("text" if flat else "bytes", RAW_VALUE, "value")]
     known = {each.name: each for each in (*before, *values, headers, *raw)}
     for name in chosen or [""]:
         if name not in known:

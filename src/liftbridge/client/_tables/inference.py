@@ -11,22 +11,22 @@ from __future__ import annotations
 
 import json
 
-from liftbridge.client._tables.columns import MAX_DEPTH, Column, is_name, struct
+from liftbridge.client._tables.columns import MAX_DEPTH, TableColumnSpec, is_name, struct
 
 MAX_FIELDS = 1000
 """An object with more distinct field names than this is treated as a map, and stays JSON text."""
 _EXACT_IN_FLOAT = 1 << 53
 
 
-class JsonShape:
+class JsonTypeInferrer:
     """The types and integer range seen so far at one path in the JSON values."""
 
     def __init__(self, depth: int = 0) -> None:
         self._depth = depth
         self._types: set[type] = set()
         self._least = self._greatest = 0
-        self._fields: dict[str, JsonShape] = {}
-        self._items: JsonShape | None = None
+        self._fields: dict[str, JsonTypeInferrer] = {}
+        self._items: JsonTypeInferrer | None = None
 
     def add_document(self, value: bytes) -> None:
         """Add a message value to the sample.
@@ -48,29 +48,29 @@ class JsonShape:
         elif self._depth >= MAX_DEPTH:
             return
         elif isinstance(value, list):
-            self._items = self._items or JsonShape(self._depth + 1)
+            self._items = self._items or JsonTypeInferrer(self._depth + 1)
             for item in value:
                 self._items._add(item)
         elif isinstance(value, dict):
             for name, item in value.items():
                 if name not in self._fields and len(self._fields) <= MAX_FIELDS and is_name(name):
-                    self._fields[name] = JsonShape(self._depth + 1)
+                    self._fields[name] = JsonTypeInferrer(self._depth + 1)
                 if name in self._fields:
                     self._fields[name]._add(item)
 
-    def column(self) -> Column:
+    def column(self) -> TableColumnSpec:
         """Return the column type that fits all values seen so far."""
         types = {dict} if self._depth == 0 and dict in self._types else self._types
         if types == {dict} and 0 < len(self._fields) <= MAX_FIELDS:
             return struct({name: shape.column() for name, shape in self._fields.items()})
         if types == {list} and self._items is not None:
-            return Column("list", children=(self._items.column(),))
+            return TableColumnSpec("list", children=(self._items.column(),))
         if types == {int} and self._least >= -(1 << 63) and self._greatest < 1 << 63:
-            return Column("int")
+            return TableColumnSpec("int")
         if types == {int} and self._least >= 0 and self._greatest < 1 << 64:
-            return Column("uint")
+            return TableColumnSpec("uint")
         if types in ({float}, {float, int}) and max(self._greatest, -self._least) <= _EXACT_IN_FLOAT:
-            return Column("number")
+            return TableColumnSpec("number")
         if not types:
-            return Column("unknown")
-        return Column("bool" if types == {bool} else "text" if types == {str} else "json")
+            return TableColumnSpec("unknown")
+        return TableColumnSpec("bool" if types == {bool} else "text" if types == {str} else "json")

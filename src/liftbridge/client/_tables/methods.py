@@ -8,7 +8,7 @@ if TYPE_CHECKING:
     import os
     from collections.abc import Callable, Iterable, Mapping
 
-    from liftbridge.client._connections.routing import Router
+    from liftbridge.client._connections.routing import RpcRouter
     from liftbridge.client._subscribe.subscription import OnGap
     from liftbridge.client._tables.query import TableStart
     from liftbridge.client._tables.table import Table
@@ -18,10 +18,10 @@ if TYPE_CHECKING:
 _NON_QUERY_ARGUMENTS = ("self", "resume", "source")
 
 
-class TableMethods:
+class ClientTableMixin:
     """The table method of `Client`."""
 
-    _router: Router
+    _router: RpcRouter
     _options: Options
 
     async def table(

@@ -6,7 +6,7 @@ import json
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from liftbridge.client._tables.columns import RAW_VALUE, Column, schema_of
+from liftbridge.client._tables.columns import RAW_VALUE, TableColumnSpec, schema_of
 from liftbridge.client._tables.compiled import ArrowBatchBuilder
 
 NO_OBJECT = "(no JSON object)"
@@ -15,12 +15,12 @@ _MAX_SCHEMA_LENGTH = 1000  # characters in a warning
 
 
 @dataclass(frozen=True)
-class Misfit:
+class ColumnTypeMismatch:
     """The values of one column that are null because they do not fit its type.
 
     Attributes:
         name: The path of the column, such as `at.x` or `tags[]`, or NO_OBJECT or OTHER_FIELDS.
-        source: The part of the message that contains the values, as in `Column`.
+        source: The part of the message that contains the values, as in `TableColumnSpec`.
         partition: The partition of the first affected message.
         offset: The offset of the first affected message.
     """
@@ -42,7 +42,9 @@ class Misfit:
         )
 
 
-def misfits_of(rows: ArrowBatchBuilder, columns: Sequence[Column], *, inferred: bool) -> list[Misfit]:
+def misfits_of(
+    rows: ArrowBatchBuilder, columns: Sequence[TableColumnSpec], *, inferred: bool
+) -> list[ColumnTypeMismatch]:
     """Return the values that a scan has found so far not to fit their columns.
 
     JSON fields without a column are included only if the schema was inferred.
@@ -51,10 +53,14 @@ def misfits_of(rows: ArrowBatchBuilder, columns: Sequence[Column], *, inferred: 
     tallies = {**rows.misfits(), NO_OBJECT: rows.no_objects}
     if inferred:
         tallies[OTHER_FIELDS] = rows.other_fields
-    return [Misfit(name, sources.get(name, "field"), *tally) for name, tally in tallies.items() if tally[0]]
+    return [
+        ColumnTypeMismatch(name, sources.get(name, "field"), *tally)
+        for name, tally in tallies.items()
+        if tally[0]
+    ]
 
 
-def python_advice(misfit: Misfit, document: Column | None) -> str:
+def python_advice(misfit: ColumnTypeMismatch, document: TableColumnSpec | None) -> str:
     """Suggest arguments of `Client.table` with which the misfit values would not become null.
 
     `document` is the current type of the JSON values, or None if they are not parsed.

@@ -8,10 +8,10 @@ from datetime import datetime
 from typing import Literal, TypeVar
 
 from liftbridge.client._subscribe.subscription import OnGap
-from liftbridge.client._tables.columns import Column, of_schema
+from liftbridge.client._tables.columns import TableColumnSpec, of_schema
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import StopPosition, Timestamp, nanoseconds_of
-from liftbridge.protocol.filters import Filter
+from liftbridge.protocol.filters import SubscriptionFilter
 
 TableStart = Literal["earliest"] | int | datetime | Timestamp
 """Where a table begins in each partition."""
@@ -37,10 +37,10 @@ class TableQuery:
     last: int
     since: int
     until: int
-    filter: Filter
+    filter: SubscriptionFilter
     key: str
     value: str
-    document: Column | None
+    document: TableColumnSpec | None
     columns: tuple[str, ...] | None
     flat: bool
     on_gap: OnGap | None
@@ -79,7 +79,7 @@ class TableQuery:
             last=LATEST if last is None else last,
             since=EARLIEST if since is None else since,
             until=LATEST if until is None else until,
-            filter=Filter.of(subjects, keys, headers),
+            filter=SubscriptionFilter.of(subjects, keys, headers),
             key=key,
             value=value if schema is None else "json",
             document=None if schema is None else of_schema(schema),

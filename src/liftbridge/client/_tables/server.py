@@ -25,9 +25,9 @@ import anyio.from_thread
 import anyio.to_thread
 from anyio.streams.memory import MemoryObjectReceiveStream, MemoryObjectSendStream
 
-from liftbridge.client._connections.connection import Call
+from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.retries import RetryBudget
-from liftbridge.client._connections.routing import Router
+from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import (
     REPORT_GAPS,
     RESUBSCRIBE_STATUSES,
@@ -36,7 +36,7 @@ from liftbridge.client._subscribe.subscription import (
     leader_info,
     logger,
 )
-from liftbridge.client._sync.loop import BackgroundLoop, HeldContext
+from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
 from liftbridge.client._tables.compiled import PartitionRange
 from liftbridge.client._tables.query import EARLIEST, TableQuery
 from liftbridge.client._tables.table import BATCH_SECONDS, MessageChunk, Table, TableError
@@ -68,11 +68,11 @@ _Item: TypeAlias = MessageChunk | Gap | Exception
 _Deliver: TypeAlias = Callable[[bytearray | range], Awaitable[None]]
 
 
-async def table_of_servers(router: Router, options: Options, query: TableQuery, *, resume: bool) -> Table:
+async def table_of_servers(router: RpcRouter, options: Options, query: TableQuery, *, resume: bool) -> Table:
     """Create a table, resolving its offset ranges and its columns."""
     router.forget(query.stream)
     info = await router.stream(query.stream)
-    source = _ServerSource(router, options, query, resume, info.creation_timestamp, len(info.partitions))
+    source = _ServerTableSource(router, options, query, resume, info.creation_timestamp, len(info.partitions))
     await _for_each(query.chosen(info.partitions), source.fix_range, MAX_CONCURRENT_PARTITIONS)
     return await anyio.to_thread.run_sync(
         Table, query, source, anyio.from_thread.check_cancelled, abandon_on_cancel=True
@@ -99,7 +99,7 @@ async def _for_each(partitions: Iterable[int], work: Callable[[int], Awaitable[N
 
 
 @dataclass
-class _ServerSource:
+class _ServerTableSource:
     """The `TableSource` that reads a stream from the servers.
 
     Attributes:
@@ -108,7 +108,7 @@ class _ServerSource:
         ranges: The offsets of each partition that has rows.
     """
 
-    router: Router
+    router: RpcRouter
     options: Options
     query: TableQuery
     resume: bool
@@ -151,7 +151,7 @@ class _ServerSource:
             info = await leader_info(self.router, stream, number, timeout)
         return min(info.high_watermark, stored)
 
-    async def same_stream(self, router: Router, number: int | None = None) -> StreamInfo:
+    async def same_stream(self, router: RpcRouter, number: int | None = None) -> StreamInfo:
         """Return the stream's metadata.
 
         Raises if the stream was deleted or recreated, or if partition `number` is paused and `resume` is off.
@@ -169,9 +169,9 @@ class _ServerSource:
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         if not self.ranges:
             return
-        loop = BackgroundLoop()
+        loop = BackgroundEventLoop()
         try:
-            items = HeldContext(loop, self._reading(enough)).open()
+            items = BlockingContextAdapter(loop, self._reading(enough)).open()
             done = 0.0
             while (arrived := loop.run(_arrived, items)) is not None:
                 for item in arrived or [MessageChunk(0, b"", done)]:
@@ -194,7 +194,7 @@ class _ServerSource:
                 yield items
 
     async def _read_all(
-        self, router: Router, sending: MemoryObjectSendStream[_Item], enough: Container[int] | None
+        self, router: RpcRouter, sending: MemoryObjectSendStream[_Item], enough: Container[int] | None
     ) -> None:
         query, total, done = self.query, sum(map(len, self.ranges.values())), 0
 
@@ -250,8 +250,8 @@ class _PartitionReader:
         enough: The partitions that need no more sample rows. The reader stops once its partition is added.
     """
 
-    source: _ServerSource
-    router: Router
+    source: _ServerTableSource
+    router: RpcRouter
     number: int
     span: PartitionRange
     deliver: _Deliver | None
@@ -327,7 +327,7 @@ class _PartitionReader:
                 )
             await self._take_all(call, received)
 
-    async def _open(self, call: Call) -> bytearray:
+    async def _open(self, call: GrpcClientCall) -> bytearray:
         """Send the request, and return the bytes that arrived after the empty handshake message."""
         received, confirmation = bytearray(), message_frame(b"")
         with anyio.move_on_after(self.source.options.timeout):
@@ -340,7 +340,7 @@ class _PartitionReader:
             return received[len(confirmation) :]
         raise DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "the leader does not answer in time")
 
-    async def _take_all(self, call: Call, received: bytearray) -> None:
+    async def _take_all(self, call: GrpcClientCall, received: bytearray) -> None:
         span = self.span
         while True:
             try:
@@ -368,7 +368,7 @@ class _PartitionReader:
                 return
 
 
-async def _receive(call: Call, least: int = 1) -> bytearray:
+async def _receive(call: GrpcClientCall, least: int = 1) -> bytearray:
     if received := await call.receive_bytes(least):
         return received
     raise UnavailableError(StatusCode.UNAVAILABLE, "the server has ended the subscription")

@@ -24,10 +24,10 @@ from contextlib import closing
 from functools import lru_cache
 from typing import NamedTuple, Protocol
 
-from liftbridge.client._tables.columns import Column, columns_of, has_unknown_types
+from liftbridge.client._tables.columns import TableColumnSpec, columns_of, has_unknown_types
 from liftbridge.client._tables.compiled import ArrowBatchBuilder, FilterRules, close_streams, stream_capsule
-from liftbridge.client._tables.inference import JsonShape
-from liftbridge.client._tables.misfits import Misfit, misfits_of, python_advice
+from liftbridge.client._tables.inference import JsonTypeInferrer
+from liftbridge.client._tables.misfits import ColumnTypeMismatch, misfits_of, python_advice
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError
 from liftbridge.client.values import Gap
@@ -84,8 +84,8 @@ class Table:
         error: The exception of the last failed query. The querying library sees only its text.
         on_progress: An optional callback that receives the fraction read, from 0 to 1, during a query.
         on_misfit: An optional callback that replaces the warnings about values that do not fit their column.
-            Before every batch and at the end, it is called with each `Misfit` found so far. If it raises,
-            the query fails.
+            Before every batch and at the end, it is called with each `ColumnTypeMismatch` found so far. If it
+            raises, the query fails.
     """
 
     def __init__(
@@ -95,13 +95,13 @@ class Table:
         self.missing = 0
         self.error: Exception | None = None
         self.on_progress: Callable[[float], None] | None = None
-        self.on_misfit: Callable[[Misfit], None] | None = None
+        self.on_misfit: Callable[[ColumnTypeMismatch], None] | None = None
         self._query = query
         self._source = source
         self._lock = threading.RLock()  # reentrant, as the garbage collector may close a scan at any time
         self._misfits: dict[str, int] = {}
         self._rules = lru_cache(_CACHED_RULES)(lambda number: FilterRules(*query.filter.encoded(number)))
-        self._shape = JsonShape() if query.document is None and query.value == "json" else None
+        self._shape = JsonTypeInferrer() if query.document is None and query.value == "json" else None
         if self._shape is not None:
             self._sample(self._shape, check)
             if self._is_incomplete():
@@ -153,7 +153,7 @@ class Table:
     def __repr__(self) -> str:
         return f"<table of stream {self._query.stream!r}: {', '.join(self.columns)}>"
 
-    def _rows(self, columns: Sequence[Column]) -> ArrowBatchBuilder:
+    def _rows(self, columns: Sequence[TableColumnSpec]) -> ArrowBatchBuilder:
         return ArrowBatchBuilder(columns, None, BATCH_BYTES)
 
     def _filtered(self, rows: ArrowBatchBuilder, chunk: MessageChunk) -> ArrowBatchBuilder:
@@ -162,11 +162,11 @@ class Table:
             rows.set_filter(self._rules(chunk.partition if self._source.partition_count > 1 else None))
         return rows
 
-    def _document(self) -> Column | None:
+    def _document(self) -> TableColumnSpec | None:
         """Return the type of the JSON values, or None if values are not parsed as JSON."""
         return self._query.document if self._shape is None else self._shape.column()
 
-    def _columns_named(self, names: Sequence[str] | None) -> list[Column]:
+    def _columns_named(self, names: Sequence[str] | None) -> list[TableColumnSpec]:
         query = self._query
         return columns_of(query.key, query.value, self._document(), names, flat=query.flat)
 
@@ -177,7 +177,7 @@ class Table:
         except ValueError:
             return True
 
-    def _sample(self, shape: JsonShape, check: Callable[[], None]) -> None:
+    def _sample(self, shape: JsonTypeInferrer, check: Callable[[], None]) -> None:
         """Sample the first rows, and some rows of each partition, because partitions often differ."""
         rows, seen, enough = self._rows([]), Counter[int](), set[int]()
         with closing(self._source.read(enough)) as chunks:
@@ -194,7 +194,7 @@ class Table:
                     enough.add(chunk.partition)
 
     def _read_ahead(
-        self, shape: JsonShape, check: Callable[[], None], budget: float, is_needed: Callable[[], bool]
+        self, shape: JsonTypeInferrer, check: Callable[[], None], budget: float, is_needed: Callable[[], bool]
     ) -> bool:
         """Widen `shape` with the values that do not fit it, and return whether a type has changed.
 
@@ -219,10 +219,10 @@ class Table:
                     break
         return document != first
 
-    def _json_columns(self) -> list[Column]:
+    def _json_columns(self) -> list[TableColumnSpec]:
         return [each for each in self._columns_named(None) if each.source in ("field", "document")]
 
-    def _fits(self, chunk: MessageChunk, columns: Sequence[Column]) -> bool:
+    def _fits(self, chunk: MessageChunk, columns: Sequence[TableColumnSpec]) -> bool:
         rest = memoryview(chunk.frames)
         while rest:
             rows = self._filtered(self._rows(columns), chunk)
@@ -244,7 +244,7 @@ class Table:
         if self._query.on_gap is not None:
             self._query.on_gap(gap)
 
-    def _misfits_in(self, rows: ArrowBatchBuilder) -> list[Misfit]:
+    def _misfits_in(self, rows: ArrowBatchBuilder) -> list[ColumnTypeMismatch]:
         return misfits_of(rows, self._columns, inferred=self._shape is not None)
 
     def _report_misfits(self, rows: ArrowBatchBuilder) -> None:

@@ -71,20 +71,20 @@ class SpanFactory:
     def __init__(self, tracer: trace.Tracer) -> None:
         self._tracer = tracer
 
-    def sending(self, name: str, headers: Headers | None, *, is_subject: bool = False) -> SendSpan:
+    def sending(self, name: str, headers: Headers | None, *, is_subject: bool = False) -> PublishTraceSpan:
         """Start the span of a message that is published to a stream or a subject."""
-        return SendSpan(self._tracer, name, headers or {}, is_subject=is_subject)
+        return PublishTraceSpan(self._tracer, name, headers or {}, is_subject=is_subject)
 
-    def reading(self, group: str = "", consumer: str = "") -> ReaderSpans:
+    def reading(self, group: str = "", consumer: str = "") -> SubscriberSpanTracker:
         """Return the span tracker for one subscription or consumer."""
-        return ReaderSpans(self._tracer, _member_attributes(group, consumer) if group else {})
+        return SubscriberSpanTracker(self._tracer, _member_attributes(group, consumer) if group else {})
 
-    def jobs(self, group: str, worker: str) -> JobSpans:
+    def jobs(self, group: str, worker: str) -> JobSpanTracker:
         """Return the span tracker for one worker."""
-        return JobSpans(self._tracer, _member_attributes(group, worker))
+        return JobSpanTracker(self._tracer, _member_attributes(group, worker))
 
 
-class SendSpan:
+class PublishTraceSpan:
     """The `send` span of a published message.
 
     Attributes:
@@ -122,7 +122,7 @@ class SendSpan:
 
 
 @dataclass(eq=False)
-class _ProcessSpan:
+class _ProcessingTraceSpan:
     """A `process` span, and the context that was current before it."""
 
     reader: object
@@ -135,15 +135,15 @@ class _ProcessSpan:
         _end(self.span, error)
 
 
-class ReaderSpans:
+class SubscriberSpanTracker:
     """The spans of one subscription or consumer. On exit from a `with` block, the open span is ended."""
 
     def __init__(self, tracer: trace.Tracer, member: Attributes) -> None:
         self._tracer = tracer
         self._member = member
-        self._current: _ProcessSpan | None = None
+        self._current: _ProcessingTraceSpan | None = None
 
-    def __enter__(self) -> ReaderSpans:
+    def __enter__(self) -> SubscriberSpanTracker:
         return self
 
     def __exit__(self, kind: object, error: BaseException | None, traceback: object) -> None:
@@ -184,13 +184,13 @@ class ReaderSpans:
         return messages
 
 
-class JobSpans:
+class JobSpanTracker:
     """The spans of one worker. Its jobs run concurrently, so each span lasts until its job has a result."""
 
     def __init__(self, tracer: trace.Tracer, member: Attributes) -> None:
         self._tracer = tracer
         self._member = member
-        self._open: dict[TracedDelivery, _ProcessSpan] = {}
+        self._open: dict[TracedDelivery, _ProcessingTraceSpan] = {}
 
     def begin(self, delivery: TracedDelivery, job: TracedMessage) -> None:
         """Start a job's `process` span and make it current."""
@@ -222,7 +222,9 @@ class JobSpans:
             self.end(delivery)
 
 
-def _begin(reader: object, tracer: trace.Tracer, message: TracedMessage, more: Attributes) -> _ProcessSpan:
+def _begin(
+    reader: object, tracer: trace.Tracer, message: TracedMessage, more: Attributes
+) -> _ProcessingTraceSpan:
     """Start a `process` span and make it current."""
     outer, headers = _without_ended(context.get_current()), message.headers
     around = _outside_process_spans(outer)
@@ -236,15 +238,19 @@ def _begin(reader: object, tracer: trace.Tracer, message: TracedMessage, more: A
     else:
         name = f"process {message.stream}"
         span = tracer.start_span(name, parent, trace.SpanKind.CONSUMER, attributes, links)
-    processing = _ProcessSpan(reader, span, outer)
+    processing = _ProcessingTraceSpan(reader, span, outer)
     context.attach(context.set_value(_PROCESSING, processing, trace.set_span_in_context(span, parent)))
     return processing
 
 
-def _processing_in(given: context.Context) -> _ProcessSpan | None:
+def _processing_in(given: context.Context) -> _ProcessingTraceSpan | None:
     """Return the `process` span of a context, or None if another span or none is current there."""
     found = given.get(_PROCESSING)
-    return found if isinstance(found, _ProcessSpan) and found.span is trace.get_current_span(given) else None
+    return (
+        found
+        if isinstance(found, _ProcessingTraceSpan) and found.span is trace.get_current_span(given)
+        else None
+    )
 
 
 def _without_ended(given: context.Context) -> context.Context:

@@ -14,7 +14,7 @@ from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.values import Ack
 
 if TYPE_CHECKING:
-    from liftbridge.client._tracing.spans import SendSpan, SpanFactory
+    from liftbridge.client._tracing.spans import PublishTraceSpan, SpanFactory
 
 
 class TracedPublisher(Publisher):
@@ -42,9 +42,9 @@ class _TracedFuture(PublishFuture):
 
     __slots__ = ("_sending",)
 
-    def __init__(self, plain: PublishFuture, sending: SendSpan) -> None:
+    def __init__(self, plain: PublishFuture, sending: PublishTraceSpan) -> None:
         super().__init__(plain.correlation_id, plain.frame, plain.partition)
-        self._sending: SendSpan | None = sending
+        self._sending: PublishTraceSpan | None = sending
 
     def settle(self, ack: Ack | None, error: LiftbridgeError | None = None) -> None:
         super().settle(ack, error)

@@ -19,7 +19,7 @@ from liftbridge.client.options import Options
 from liftbridge.client.values import Ack, Message
 
 if TYPE_CHECKING:
-    from liftbridge.client._tracing.spans import ReaderSpans, SpanFactory
+    from liftbridge.client._tracing.spans import SpanFactory, SubscriberSpanTracker
 
 P = ParamSpec("P")
 T = TypeVar("T")
@@ -51,13 +51,13 @@ def _spans(provider: Any) -> SpanFactory | None:
     return SpanFactory(tracer)
 
 
-def reading_of(options: Options, group: str = "", consumer: str = "") -> ReaderSpans | None:
+def reading_of(options: Options, group: str = "", consumer: str = "") -> SubscriberSpanTracker | None:
     """Return the span tracker for one subscription or consumer, or None without tracing."""
     spans = spans_of(options)
     return None if spans is None else spans.reading(group, consumer)
 
 
-def receiving(reading: ReaderSpans | None) -> Callable[[list[Message]], list[Message]]:
+def receiving(reading: SubscriberSpanTracker | None) -> Callable[[list[Message]], list[Message]]:
     """Start timing a batch request. Return a function that records the batch's span and returns the batch."""
     if reading is None:
         return lambda messages: messages

@@ -13,7 +13,7 @@ from datetime import timedelta
 from functools import lru_cache
 from typing import SupportsIndex
 
-from liftbridge.protocol.stream_settings import Setting
+from liftbridge.protocol.stream_settings import StreamSettingSpec
 from liftbridge.util.quantities import MILLISECOND
 
 logger = logging.getLogger("liftbridge.client")
@@ -27,7 +27,7 @@ def milliseconds_of(name: str, duration: object) -> int:
     return -(-duration // timedelta(milliseconds=1))
 
 
-def setting_milliseconds(setting: Setting, duration: object) -> int:
+def setting_milliseconds(setting: StreamSettingSpec, duration: object) -> int:
     """Convert a duration setting, given as a `timedelta` or as an integer of milliseconds.
 
     Raises:

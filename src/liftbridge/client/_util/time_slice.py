@@ -19,7 +19,7 @@ _BLOCKED_THRESHOLD = 0.01
 _CHECKPOINTS_AFTER_BLOCKING = 10
 
 
-class TimeSlice:
+class TimeSliceTimer:
     """The time that a loop over messages may run before it must yield to other tasks."""
 
     __slots__ = ("_end",)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import anyio
 
 
-class Wakeup:
+class ReusableEvent:
     """A reusable event. Waiters loop over `wait` until their condition holds; others call `wake`."""
 
     __slots__ = ("_event",)

@@ -31,8 +31,8 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from itertools import pairwise
 from typing import TypeAlias
 
-from liftbridge.core.metadata.brokers import Broker
-from liftbridge.core.metadata.model import PartitionKey, Stream
+from liftbridge.core.metadata.brokers import RegisteredBroker
+from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 
 # One step of a plan: the new replicas of each partition that it changes, the preferred leader first.
 Step: TypeAlias = Mapping[PartitionKey, tuple[str, ...]]
@@ -48,7 +48,7 @@ class ReplicaPlanner:
         open: the brokers that may get replicas.
     """
 
-    def __init__(self, streams: Iterable[Stream], brokers: Iterable[Broker]) -> None:
+    def __init__(self, streams: Iterable[StreamRecord], brokers: Iterable[RegisteredBroker]) -> None:
         brokers = list(brokers)
         self.open = sorted(broker.id for broker in brokers if broker.serves)
         self._racks = {broker.id: broker.rack or f"broker {broker.id}" for broker in brokers}
@@ -322,7 +322,7 @@ class ReplicaPlanner:
         return []
 
 
-def plan(streams: Iterable[Stream], brokers: Iterable[Broker]) -> Step:
+def plan(streams: Iterable[StreamRecord], brokers: Iterable[RegisteredBroker]) -> Step:
     """Return the planned replicas of all partitions that have to change."""
     layout = ReplicaPlanner(streams, brokers)
     before = layout.replicas

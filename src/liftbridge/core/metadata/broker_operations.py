@@ -31,8 +31,8 @@ class ShutdownKind(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class RegisterBroker:
-    """The registration of a broker that has started. It is fenced until `UnfenceBroker` follows.
+class RegisterBrokerOperation:
+    """The registration of a broker that has started. It is fenced until `UnfenceBrokerOperation` follows.
 
     The index of the operation becomes the broker epoch. Fails with FAILED_PRECONDITION if the broker was
     removed, unless `returns` is set.
@@ -76,7 +76,7 @@ class RegisterBroker:
 
 
 @dataclass(frozen=True, slots=True)
-class FenceBroker:
+class FenceBrokerOperation:
     """The operation that declares a broker dead, so that it loses its leaderships and leaves every ISR.
 
     `suggested` names new leaders, which are used if they are eligible. Fails with NOT_FOUND for an unknown
@@ -95,8 +95,9 @@ class FenceBroker:
 
 
 @dataclass(frozen=True, slots=True)
-class UnfenceBroker:
-    """The operation that lets a live broker with current metadata lead. It fails like `FenceBroker`."""
+class UnfenceBrokerOperation:
+    """The operation that lets a live broker with current metadata lead. It fails like
+    `FenceBrokerOperation`."""
 
     broker: str
     broker_epoch: int
@@ -107,8 +108,8 @@ class UnfenceBroker:
 
 
 @dataclass(frozen=True, slots=True)
-class AdmitBroker:
-    """A variant of `UnfenceBroker` that elects no leader for partitions with several replicas.
+class AdmitBrokerOperation:
+    """A variant of `UnfenceBrokerOperation` that elects no leader for partitions with several replicas.
 
     The controller compares their logs first (`comparison.py`).
     """
@@ -122,10 +123,10 @@ class AdmitBroker:
 
 
 @dataclass(frozen=True, slots=True)
-class DrainBroker:
+class DrainBrokerOperation:
     """The operation that moves leaderships away from a broker that is about to stop.
 
-    It fails like `FenceBroker`, and with FAILED_PRECONDITION if the broker is fenced.
+    It fails like `FenceBrokerOperation`, and with FAILED_PRECONDITION if the broker is fenced.
     """
 
     broker: str
@@ -140,10 +141,10 @@ class DrainBroker:
 
 
 @dataclass(frozen=True, slots=True)
-class UnregisterBroker:
+class UnregisterBrokerOperation:
     """The operation that removes a broker permanently.
 
-    It fails like `FenceBroker`, and with FAILED_PRECONDITION if the broker still has a replica.
+    It fails like `FenceBrokerOperation`, and with FAILED_PRECONDITION if the broker still has a replica.
     """
 
     broker: str
@@ -155,10 +156,10 @@ class UnregisterBroker:
 
 
 @dataclass(frozen=True, slots=True)
-class WithdrawReplicas:
+class WithdrawReplicasOperation:
     """The operation that takes replicas of a broker out of leadership and ISR until they have caught up.
 
-    It fails like `FenceBroker`. Partitions that do not exist are skipped.
+    It fails like `FenceBrokerOperation`. Partitions that do not exist are skipped.
 
     Attributes:
         replicas: (stream UUID, partition id) of each.
@@ -187,7 +188,7 @@ class WithdrawReplicas:
         return envelope(internal_pb2.WITHDRAW_REPLICAS, body)
 
 
-class OperatorMark(Enum):
+class BrokerMaintenanceFlag(Enum):
     """An operator's mark on a broker, which persists across restarts."""
 
     DRAINED = 1  # the broker gets no new partitions, and leads only if no other replica can
@@ -195,7 +196,7 @@ class OperatorMark(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class MarkBroker:
+class MarkBrokerOperation:
     """The idempotent operation that sets a mark on a broker, or with `end` clears it.
 
     Fails with NOT_FOUND for an unknown broker, and with FAILED_PRECONDITION if the broker was removed or
@@ -203,7 +204,7 @@ class MarkBroker:
     """
 
     broker: str
-    mark: OperatorMark
+    mark: BrokerMaintenanceFlag
     end: bool = False
 
     def encode(self) -> bytes:
@@ -212,14 +213,14 @@ class MarkBroker:
 
 
 BrokerOperation: TypeAlias = (
-    RegisterBroker
-    | FenceBroker
-    | UnfenceBroker
-    | AdmitBroker
-    | DrainBroker
-    | UnregisterBroker
-    | WithdrawReplicas
-    | MarkBroker
+    RegisterBrokerOperation
+    | FenceBrokerOperation
+    | UnfenceBrokerOperation
+    | AdmitBrokerOperation
+    | DrainBrokerOperation
+    | UnregisterBrokerOperation
+    | WithdrawReplicasOperation
+    | MarkBrokerOperation
 )
 
 
@@ -255,9 +256,9 @@ def _decode_suggested(wishes: RepeatedCompositeFieldContainer[internal_pb2.Leade
     return tuple((decode_stream_id(wish.stream_id), wish.partition, wish.leader) for wish in wishes)
 
 
-def _decode_register(body: bytes) -> RegisterBroker:
+def _decode_register(body: bytes) -> RegisterBrokerOperation:
     message = internal_pb2.RegisterBroker.FromString(body)
-    return RegisterBroker(
+    return RegisterBrokerOperation(
         broker=message.broker,
         incarnation=decode_uuid(message.incarnation, "incarnation of a broker"),
         addresses=tuple(message.addresses),
@@ -270,34 +271,34 @@ def _decode_register(body: bytes) -> RegisterBroker:
     )
 
 
-def _decode_fence(body: bytes) -> FenceBroker:
+def _decode_fence(body: bytes) -> FenceBrokerOperation:
     message = internal_pb2.FenceBroker.FromString(body)
-    return FenceBroker(message.broker, message.broker_epoch, _decode_suggested(message.wishes))
+    return FenceBrokerOperation(message.broker, message.broker_epoch, _decode_suggested(message.wishes))
 
 
-def _decode_unfence(body: bytes) -> UnfenceBroker:
+def _decode_unfence(body: bytes) -> UnfenceBrokerOperation:
     message = internal_pb2.UnfenceBroker.FromString(body)
-    return UnfenceBroker(message.broker, message.broker_epoch)
+    return UnfenceBrokerOperation(message.broker, message.broker_epoch)
 
 
-def _decode_admit(body: bytes) -> AdmitBroker:
+def _decode_admit(body: bytes) -> AdmitBrokerOperation:
     message = internal_pb2.AdmitBroker.FromString(body)
-    return AdmitBroker(message.broker, message.broker_epoch)
+    return AdmitBrokerOperation(message.broker, message.broker_epoch)
 
 
-def _decode_drain(body: bytes) -> DrainBroker:
+def _decode_drain(body: bytes) -> DrainBrokerOperation:
     message = internal_pb2.DrainBroker.FromString(body)
-    return DrainBroker(message.broker, message.broker_epoch, _decode_suggested(message.wishes))
+    return DrainBrokerOperation(message.broker, message.broker_epoch, _decode_suggested(message.wishes))
 
 
-def _decode_unregister(body: bytes) -> UnregisterBroker:
+def _decode_unregister(body: bytes) -> UnregisterBrokerOperation:
     message = internal_pb2.UnregisterBroker.FromString(body)
-    return UnregisterBroker(message.broker, message.broker_epoch)
+    return UnregisterBrokerOperation(message.broker, message.broker_epoch)
 
 
-def _decode_withdraw(body: bytes) -> WithdrawReplicas:
+def _decode_withdraw(body: bytes) -> WithdrawReplicasOperation:
     message = internal_pb2.WithdrawReplicas.FromString(body)
-    return WithdrawReplicas(
+    return WithdrawReplicasOperation(
         broker=message.broker,
         broker_epoch=message.broker_epoch,
         replicas=_decode_replicas(message.replicas),
@@ -307,13 +308,13 @@ def _decode_withdraw(body: bytes) -> WithdrawReplicas:
     )
 
 
-def _decode_mark(body: bytes) -> MarkBroker:
+def _decode_mark(body: bytes) -> MarkBrokerOperation:
     message = internal_pb2.MarkBroker.FromString(body)
     try:
-        mark = OperatorMark(message.mark)
+        mark = BrokerMaintenanceFlag(message.mark)
     except ValueError:
         raise OperationError(f"mark {message.mark} is not known to this version of liftbridge") from None
-    return MarkBroker(message.broker, mark, message.end)
+    return MarkBrokerOperation(message.broker, mark, message.end)
 
 
 DECODERS: dict[int, Callable[[bytes], BrokerOperation]] = {

@@ -20,21 +20,21 @@ from enum import Enum
 from types import MappingProxyType
 
 from liftbridge.core.metadata.broker_operations import (
-    AdmitBroker,
+    AdmitBrokerOperation,
+    BrokerMaintenanceFlag,
     BrokerOperation,
-    DrainBroker,
-    MarkBroker,
-    OperatorMark,
-    RegisterBroker,
+    DrainBrokerOperation,
+    MarkBrokerOperation,
+    RegisterBrokerOperation,
     ShutdownKind,
-    UnfenceBroker,
-    UnregisterBroker,
-    WithdrawReplicas,
+    UnfenceBrokerOperation,
+    UnregisterBrokerOperation,
+    WithdrawReplicasOperation,
     decode_ended,
 )
 from liftbridge.core.metadata.operation_format import OperationError, decode_uuid
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 
 REMOVED_KEPT = 1024
 
@@ -47,8 +47,8 @@ class BrokerState(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class Broker:
-    """The metadata record of a registered broker. Most attributes are those of `RegisterBroker`.
+class RegisteredBroker:
+    """The metadata record of a registered broker. Most attributes are those of `RegisterBrokerOperation`.
 
     Attributes:
         epoch: the broker epoch, which is the index of its registration.
@@ -85,19 +85,19 @@ class Broker:
 
 
 class BrokerRegistry:
-    def __init__(self, records: Iterable[Broker] = ()) -> None:
+    def __init__(self, records: Iterable[RegisteredBroker] = ()) -> None:
         self._by_id = {record.id: record for record in records}
 
     @property
-    def by_id(self) -> Mapping[str, Broker]:
+    def by_id(self) -> Mapping[str, RegisteredBroker]:
         """All records by id, in order of their first registration; a live view."""
         return MappingProxyType(self._by_id)
 
-    def record(self, broker: str) -> Broker:
+    def record(self, broker: str) -> RegisteredBroker:
         """Return the record of a broker. Raises MetadataError NOT_FOUND if there is none."""
         record = self._by_id.get(broker)
         if record is None:
-            raise MetadataError(MetadataCode.NOT_FOUND, f"No such broker: {broker!r}")
+            raise MetadataError(MetadataErrorCode.NOT_FOUND, f"No such broker: {broker!r}")
         return record
 
     def alive(self, broker: str) -> bool:
@@ -124,7 +124,7 @@ class BrokerRegistry:
 
         `holds_replicas`: whether a partition has a replica on the broker.
         """
-        if isinstance(operation, RegisterBroker):
+        if isinstance(operation, RegisterBrokerOperation):
             if not operation.broker:
                 raise invalid("a broker needs an id")
             known = self._by_id.get(operation.broker)
@@ -136,11 +136,11 @@ class BrokerRegistry:
             return
         record = self.record(operation.broker)
         if record.state is BrokerState.REMOVED:
-            if isinstance(operation, MarkBroker):
+            if isinstance(operation, MarkBrokerOperation):
                 text = f"No such broker: {operation.broker!r} was removed from the cluster"
-                raise MetadataError(MetadataCode.NOT_FOUND, text)
+                raise MetadataError(MetadataErrorCode.NOT_FOUND, text)
             raise _failed(f"broker {operation.broker!r} was removed from the cluster")
-        if isinstance(operation, MarkBroker):
+        if isinstance(operation, MarkBrokerOperation):
             self._check_mark(operation)
             return
         if record.epoch != operation.broker_epoch:
@@ -148,12 +148,12 @@ class BrokerRegistry:
                 f"broker {operation.broker!r} has a newer registration, with epoch {record.epoch}; the "
                 f"operation was meant for epoch {operation.broker_epoch}"
             )
-        if isinstance(operation, DrainBroker) and not record.alive:
+        if isinstance(operation, DrainBrokerOperation) and not record.alive:
             raise _failed(f"broker {operation.broker!r} is fenced and leads nothing")
-        if isinstance(operation, UnregisterBroker) and holds_replicas:
+        if isinstance(operation, UnregisterBrokerOperation) and holds_replicas:
             raise _failed(f"broker {operation.broker!r} holds replicas; move them to other brokers first")
 
-    def _check_mark(self, operation: MarkBroker) -> None:
+    def _check_mark(self, operation: MarkBrokerOperation) -> None:
         others = [
             record.id
             for record in self._by_id.values()
@@ -165,15 +165,15 @@ class BrokerRegistry:
                 "that is neither drained nor being removed"
             )
 
-    def apply(self, index: int, operation: BrokerOperation) -> Broker:
+    def apply(self, index: int, operation: BrokerOperation) -> RegisteredBroker:
         """Apply a checked operation to the record. Returns the new record."""
         record = self._by_id.get(operation.broker)
-        if isinstance(operation, RegisterBroker):
+        if isinstance(operation, RegisterBrokerOperation):
             if record is not None and record.incarnation == operation.incarnation:
                 return record
             if record is not None and record.state is BrokerState.REMOVED:
                 record = None  # a returning broker starts without its earlier marks
-            record = Broker(
+            record = RegisteredBroker(
                 operation.broker,
                 operation.incarnation,
                 index,
@@ -188,21 +188,21 @@ class BrokerRegistry:
             )
         else:
             assert record is not None, operation
-            if isinstance(operation, UnfenceBroker | AdmitBroker):
+            if isinstance(operation, UnfenceBrokerOperation | AdmitBrokerOperation):
                 # A draining broker keeps draining.
                 if not record.alive:
                     record = replace(record, state=BrokerState.ACTIVE)
-            elif isinstance(operation, DrainBroker):
+            elif isinstance(operation, DrainBrokerOperation):
                 record = replace(record, state=BrokerState.DRAINING)
-            elif isinstance(operation, UnregisterBroker):
+            elif isinstance(operation, UnregisterBrokerOperation):
                 record = replace(record, state=BrokerState.REMOVED)
-            elif isinstance(operation, MarkBroker):
+            elif isinstance(operation, MarkBrokerOperation):
                 wanted = not operation.end
-                if operation.mark is OperatorMark.DRAINED:
+                if operation.mark is BrokerMaintenanceFlag.DRAINED:
                     record = replace(record, drained=wanted)
                 else:
                     record = replace(record, removing=wanted)
-            elif not isinstance(operation, WithdrawReplicas):
+            elif not isinstance(operation, WithdrawReplicasOperation):
                 record = replace(record, state=BrokerState.FENCED)
         self._by_id[record.id] = record
         self._forget_removed()
@@ -245,7 +245,7 @@ class BrokerRegistry:
                 ) from None
             if message.broker in brokers._by_id:
                 raise OperationError(f"broker {message.broker!r} is listed twice")
-            brokers._by_id[message.broker] = Broker(
+            brokers._by_id[message.broker] = RegisteredBroker(
                 message.broker,
                 decode_uuid(message.incarnation, "incarnation of a broker"),
                 message.broker_epoch,
@@ -262,4 +262,4 @@ class BrokerRegistry:
 
 
 def _failed(text: str) -> MetadataError:
-    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)

@@ -1,9 +1,9 @@
 """Compares the logs of a partition without a leader, and chooses the replica that should lead.
 
-The metadata knows which replicas had every committed message (`Partition.elr`), but not what their disks have
-lost since. A server often cannot detect such a loss itself, because a log that lost its tail looks like one
-that was never longer. The controller therefore asks all replicas where their logs end, and the one with the
-longest log leads, whether or not the metadata lists it as eligible.
+The metadata knows which replicas had every committed message (`PartitionRecord.elr`), but not what their
+disks have lost since. A server often cannot detect such a loss itself, because a log that lost its tail looks
+like one that was never longer. The controller therefore asks all replicas where their logs end, and the one
+with the longest log leads, whether or not the metadata lists it as eligible.
 
 This loses no committed message. Suppose that replica R has every committed message, and that another log is
 chosen. If that log ends in the same leader epoch as R's, it is at least as long and so contains R's log. If
@@ -18,8 +18,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from liftbridge.core.metadata.elections import CandidateRanking
-from liftbridge.core.metadata.model import Partition
+from liftbridge.core.metadata.elections import LeaderCandidateRanker
+from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.replica_operations import ElectionMode
 
 
@@ -42,7 +42,7 @@ class LogEndPosition:
     damaged: int = 0
 
 
-def suffices(partition: Partition, positions: Mapping[str, LogEndPosition]) -> bool:
+def suffices(partition: PartitionRecord, positions: Mapping[str, LogEndPosition]) -> bool:
     """Whether enough replicas have reported their log ends to elect a leader.
 
     This is the case if all replicas have reported, or if the eligible replicas that have reported are a
@@ -53,7 +53,7 @@ def suffices(partition: Partition, positions: Mapping[str, LogEndPosition]) -> b
 
 
 def most_complete_leader(
-    partition: Partition, positions: Mapping[str, LogEndPosition], electorate: CandidateRanking
+    partition: PartitionRecord, positions: Mapping[str, LogEndPosition], electorate: LeaderCandidateRanker
 ) -> tuple[str, ElectionMode]:
     """Return the replica that should lead, and the mode of its election.
 

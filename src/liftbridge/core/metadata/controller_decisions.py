@@ -15,8 +15,8 @@ The decisions:
   If it has several replicas, their logs are compared first (`comparison.py`), and the election waits a
   limited time for replicas that are down.
 - If no such replica is left, the available replicas are asked for their log ends (`wanted`, `stated`), and
-  the most complete one leads. This requires that all of `Partition.last_known` are back, that the stream
-  allows unclean elections, or that an operator forces the election (`force`).
+  the most complete one leads. This requires that all of `PartitionRecord.last_known` are back, that the
+  stream allows unclean elections, or that an operator forces the election (`force`).
 - Partitions move away from brokers that an operator has marked, and from replicas that are about to be
   removed, if another replica can lead.
 - Preferred leaders take over again, a few at a time, after they have been available for a while. A broker
@@ -41,21 +41,21 @@ from dataclasses import dataclass
 from enum import Enum
 
 from liftbridge.core.metadata.broker_operations import (
-    AdmitBroker,
-    DrainBroker,
-    FenceBroker,
+    AdmitBrokerOperation,
+    DrainBrokerOperation,
+    FenceBrokerOperation,
     SuggestedLeaders,
-    UnfenceBroker,
+    UnfenceBrokerOperation,
 )
-from liftbridge.core.metadata.brokers import Broker, BrokerState
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.comparison import LogEndPosition, most_complete_leader, suffices
-from liftbridge.core.metadata.elections import CandidateRanking, most_complete, recoverable
+from liftbridge.core.metadata.elections import LeaderCandidateRanker, most_complete, recoverable
 from liftbridge.core.metadata.features import COMPARISON_LEVEL, replicates_paused
 from liftbridge.core.metadata.groups import choose_coordinator
-from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
-from liftbridge.core.metadata.operations import ChangeGroupCoordinator, Operation
-from liftbridge.core.metadata.pending_work import PendingWork
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, ElectionMode, LeaderChange
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
+from liftbridge.core.metadata.operations import ChangeCoordinatorOperation, Operation
+from liftbridge.core.metadata.pending_work import LeaderChangeBacklog
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, ElectionMode, LeaderChange
 from liftbridge.core.metadata.replicas import preferred_leaders
 from liftbridge.core.metadata.state import ClusterState
 
@@ -139,7 +139,7 @@ class _ReportedPosition:
     position: LogEndPosition
 
 
-class ControllerDecisions:
+class ControllerDecisionMaker:
     """The decision logic of one controller.
 
     Each new controller creates a new instance, after it has applied all earlier operations. Sessions
@@ -170,7 +170,7 @@ class ControllerDecisions:
         self._leader_proposals: dict[PartitionKey, _PendingProposal] = {}
         self._group_proposals: dict[str, _PendingProposal] = {}
         self._reported: dict[PartitionKey, dict[str, _ReportedPosition]] = {}
-        self._pending_work = PendingWork(state)
+        self._pending_work = LeaderChangeBacklog(state)
         self._leaderless_since: dict[PartitionKey, float] = {}
         self._forced: dict[PartitionKey, float] = {}
         self._moved = now
@@ -262,11 +262,14 @@ class ControllerDecisions:
 
     def resolved(self, operation: Operation, now: float) -> None:
         """Record that an operation from `due` was applied, or that it can no longer take effect."""
-        if isinstance(operation, FenceBroker | UnfenceBroker | AdmitBroker | DrainBroker):
+        if isinstance(
+            operation,
+            FenceBrokerOperation | UnfenceBrokerOperation | AdmitBrokerOperation | DrainBrokerOperation,
+        ):
             self._resolve(
                 self._broker_proposals.get(operation.broker), operation, operation.broker_epoch, now
             )
-        elif isinstance(operation, ChangeLeaders):
+        elif isinstance(operation, ChangeLeadersOperation):
             for change in operation.changes:
                 proposed = self._leader_proposals.get((change.stream_id, change.partition))
                 self._resolve(proposed, operation, change.epoch, now)
@@ -318,23 +321,23 @@ class ControllerDecisions:
             found.append(operation)
         changes = self._leader_changes(now)
         for change in changes:
-            proposed = _PendingProposal(ChangeLeaders, change.epoch, self._retry_time(now))
+            proposed = _PendingProposal(ChangeLeadersOperation, change.epoch, self._retry_time(now))
             self._leader_proposals[change.stream_id, change.partition] = proposed
         if changes:
-            found.append(ChangeLeaders(tuple(changes)))
+            found.append(ChangeLeadersOperation(tuple(changes)))
         found += self._coordinators(now)
         return found
 
     # -- brokers
 
-    def _broker_operation(self, record: Broker, now: float) -> Operation | None:
+    def _broker_operation(self, record: RegisteredBroker, now: float) -> Operation | None:
         """Return the operation to propose about a broker, if any."""
         session = self._sessions.get(record.id)
         proposed = self._broker_proposals.get(record.id)
         if proposed is not None:
             if now < proposed.retry_at:
                 return None
-            if proposed.unknown and proposed.kind is FenceBroker:
+            if proposed.unknown and proposed.kind is FenceBrokerOperation:
                 # The earlier fence proposal may still be committed, so repeat it until it is.
                 return self._fence(record, now)
             del self._broker_proposals[record.id]
@@ -349,24 +352,24 @@ class ControllerDecisions:
         if self._silent(record, now) or self._drained(record, session, now):
             return self._fence(record, now)
         if session.leaving is not None and record.state is BrokerState.ACTIVE:
-            return DrainBroker(record.id, record.epoch, self._suggested_leaders(record.id, now))
+            return DrainBrokerOperation(record.id, record.epoch, self._suggested_leaders(record.id, now))
         return None
 
-    def _admit(self, record: Broker) -> AdmitBroker | UnfenceBroker:
+    def _admit(self, record: RegisteredBroker) -> AdmitBrokerOperation | UnfenceBrokerOperation:
         """Return the operation that unfences a broker. It defers elections if logs have to be compared."""
         shares = any(
             record.id in partition.replicas and len(partition.replicas) > 1
             for _, partition in self._partitions()
         )
-        operation = AdmitBroker(record.id, record.epoch)
+        operation = AdmitBrokerOperation(record.id, record.epoch)
         if shares and self._state.permits(operation):
             return operation
-        return UnfenceBroker(record.id, record.epoch)
+        return UnfenceBrokerOperation(record.id, record.epoch)
 
-    def _fence(self, record: Broker, now: float) -> FenceBroker:
-        return FenceBroker(record.id, record.epoch, self._suggested_leaders(record.id, now))
+    def _fence(self, record: RegisteredBroker, now: float) -> FenceBrokerOperation:
+        return FenceBrokerOperation(record.id, record.epoch, self._suggested_leaders(record.id, now))
 
-    def _drained(self, record: Broker, session: _BrokerSession, now: float) -> bool:
+    def _drained(self, record: RegisteredBroker, session: _BrokerSession, now: float) -> bool:
         """Whether a stopping broker may be fenced now.
 
         The broker must lead no partition that another broker could lead, and no partition may fall below its
@@ -395,7 +398,7 @@ class ControllerDecisions:
         if not unfit:
             return ()
         led = self._led()
-        electorate = CandidateRanking(self._state.registry, led)
+        electorate = LeaderCandidateRanker(self._state.registry, led)
         suggested: list[tuple[uuid.UUID, int, str]] = []
         for stream, partition in self._partitions():
             if partition.leader == broker and unfit.intersection(partition.isr):
@@ -428,7 +431,7 @@ class ControllerDecisions:
             del self._sessions[broker]
             self._broker_proposals.pop(broker, None)
 
-    def _session_of(self, record: Broker, now: float) -> _BrokerSession:
+    def _session_of(self, record: RegisteredBroker, now: float) -> _BrokerSession:
         session = self._sessions.get(record.id)
         if session is None or session.epoch != record.epoch:
             session = self._sessions[record.id] = _BrokerSession(record.epoch, now)
@@ -437,18 +440,18 @@ class ControllerDecisions:
     def _session_deadline(self, session: _BrokerSession) -> float:
         return max(session.begun, session.last_heartbeat, self._since) + self._session
 
-    def _silent(self, record: Broker, now: float) -> bool:
+    def _silent(self, record: RegisteredBroker, now: float) -> bool:
         session = self._sessions.get(record.id)
         if session is None or session.epoch != record.epoch:
             return False
         return now >= self._session_deadline(session)
 
-    def _may_be_fenced(self, record: Broker) -> bool:
+    def _may_be_fenced(self, record: RegisteredBroker) -> bool:
         """Whether a fence for this run of a broker has been proposed."""
         proposed = self._broker_proposals.get(record.id)
         return (
             proposed is not None
-            and proposed.kind is FenceBroker
+            and proposed.kind is FenceBrokerOperation
             and proposed.unknown
             and proposed.epoch == record.epoch
         )
@@ -500,7 +503,7 @@ class ControllerDecisions:
     def _proposals(self, now: float) -> Iterator[LeaderChange]:
         """Return changes of leaders, the most urgent first."""
         led = self._led()
-        electorate = CandidateRanking(self._state.registry, led)
+        electorate = LeaderCandidateRanker(self._state.registry, led)
         for where, (stream, partition) in self._pending_work.leaderless.items():
             if where in self._leader_proposals:
                 continue
@@ -519,9 +522,9 @@ class ControllerDecisions:
     def _compared(
         self,
         where: PartitionKey,
-        partition: Partition,
+        partition: PartitionRecord,
         eligible: Sequence[str],
-        electorate: CandidateRanking,
+        electorate: LeaderCandidateRanker,
         now: float,
     ) -> tuple[str, ElectionMode]:
         """Choose a leader among the eligible replicas and any with longer logs. "" means to keep waiting."""
@@ -545,14 +548,14 @@ class ControllerDecisions:
             return electorate.best(partition, eligible), ElectionMode.CLEAN
         return most_complete_leader(partition, positions, electorate)
 
-    def _compares(self, partition: Partition) -> bool:
+    def _compares(self, partition: PartitionRecord) -> bool:
         """Whether the logs of a partition are compared before one of its replicas leads."""
         known = self._state.feature_level >= COMPARISON_LEVEL
         is_open = not partition.paused or replicates_paused(self._state.brokers.values())
         return known and len(partition.replicas) > 1 and is_open
 
     def _most_complete(
-        self, where: PartitionKey, stream: Stream, partition: Partition, now: float
+        self, where: PartitionKey, stream: StreamRecord, partition: PartitionRecord, now: float
     ) -> tuple[str, ElectionMode]:
         """Choose a leader and an election mode when no replica is complete. "" means to keep waiting."""
         asked = self._recovery_candidates(stream, partition)
@@ -581,7 +584,7 @@ class ControllerDecisions:
         return (_longest_log(whole or fit) if waited >= enough * self._session else ""), ElectionMode.UNCLEAN
 
     def _handovers(
-        self, electorate: CandidateRanking, led: dict[str, int], now: float
+        self, electorate: LeaderCandidateRanker, led: dict[str, int], now: float
     ) -> Iterator[LeaderChange]:
         """Move leaderships away from brokers that are draining, marked, or about to lose the replica.
 
@@ -628,14 +631,14 @@ class ControllerDecisions:
                 if found == MOVES_AT_ONCE:
                     return
 
-    def _questioned(self, stream: Stream, partition: Partition) -> tuple[str, ...]:
+    def _questioned(self, stream: StreamRecord, partition: PartitionRecord) -> tuple[str, ...]:
         """Return the replicas of a leaderless partition that are asked for their log ends."""
         alive = self._state.registry.alive
         if self._compares(partition) and any(map(alive, partition.elr)):
             return tuple(filter(alive, partition.replicas))
         return self._recovery_candidates(stream, partition)
 
-    def _recovery_candidates(self, stream: Stream, partition: Partition) -> tuple[str, ...]:
+    def _recovery_candidates(self, stream: StreamRecord, partition: PartitionRecord) -> tuple[str, ...]:
         """Return the replicas whose log ends decide an election that may lose data; empty if none is due."""
         brokers = self._state.registry
         if recoverable(partition, brokers):
@@ -645,7 +648,7 @@ class ControllerDecisions:
             return ()
         return tuple(each for each in partition.replicas if brokers.alive(each))
 
-    def _positions(self, where: PartitionKey, partition: Partition) -> dict[str, LogEndPosition]:
+    def _positions(self, where: PartitionKey, partition: PartitionRecord) -> dict[str, LogEndPosition]:
         """Return the log ends that were reported in the current partition epoch and broker epochs."""
         brokers = self._state.brokers
         return {
@@ -676,10 +679,10 @@ class ControllerDecisions:
             if not staying or len(self._group_proposals) >= CHANGES_AT_ONCE:
                 return
             if group.group_id not in self._group_proposals:
-                proposed = _PendingProposal(ChangeGroupCoordinator, group.epoch, self._retry_time(now))
+                proposed = _PendingProposal(ChangeCoordinatorOperation, group.epoch, self._retry_time(now))
                 self._group_proposals[group.group_id] = proposed
                 coordinator = choose_coordinator(serving or staying, self._state.coordinated)
-                yield ChangeGroupCoordinator(group.group_id, coordinator, group.epoch)
+                yield ChangeCoordinatorOperation(group.group_id, coordinator, group.epoch)
 
     # -- the state
 
@@ -692,7 +695,7 @@ class ControllerDecisions:
         for where in self._reported.keys() - leaderless.keys():
             del self._reported[where]
 
-    def _partitions(self) -> Iterator[tuple[Stream, Partition]]:
+    def _partitions(self) -> Iterator[tuple[StreamRecord, PartitionRecord]]:
         for stream in self._state.streams.values():
             for partition in stream.partitions:
                 yield stream, partition
@@ -705,13 +708,13 @@ class ControllerDecisions:
         return now + _PROPOSAL_TIMEOUT * self._session
 
 
-def _done(proposed: _PendingProposal, record: Broker, in_sync: bool) -> bool:
+def _done(proposed: _PendingProposal, record: RegisteredBroker, in_sync: bool) -> bool:
     """Whether a proposal about a broker is applied or obsolete. `in_sync`: the broker is in some ISR."""
     if record.epoch != proposed.epoch or record.state is BrokerState.REMOVED:
         return True
-    if proposed.kind in (UnfenceBroker, AdmitBroker):
+    if proposed.kind in (UnfenceBrokerOperation, AdmitBrokerOperation):
         return record.alive
-    if proposed.kind is FenceBroker:
+    if proposed.kind is FenceBrokerOperation:
         return not record.alive and not in_sync
     return record.state is not BrokerState.ACTIVE
 

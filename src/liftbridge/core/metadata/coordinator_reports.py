@@ -15,11 +15,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from liftbridge.core.metadata.groups import Group
+from liftbridge.core.metadata.groups import ConsumerGroupRecord
 
 
 @dataclass
-class _GroupReports:
+class _CoordinatorFailureVotes:
     """The members that reported the coordinator of a group, and the time of the last report."""
 
     coordinator: str
@@ -27,14 +27,14 @@ class _GroupReports:
     reporters: set[str] = field(default_factory=set)
 
 
-class CoordinatorReports:
+class CoordinatorFailureTracker:
     """Counts the members' reports of unresponsive group coordinators. Reports expire after `timeout`."""
 
     def __init__(self, timeout: float) -> None:
         self._timeout = timeout
-        self._collected: dict[str, _GroupReports] = {}
+        self._collected: dict[str, _CoordinatorFailureVotes] = {}
 
-    def add(self, group: Group, consumer_id: str, now: float) -> bool:
+    def add(self, group: ConsumerGroupRecord, consumer_id: str, now: float) -> bool:
         """Record a member's report about its coordinator. Return whether a majority has reported it."""
         collected = self._collected.get(group.group_id)
         if (
@@ -42,7 +42,7 @@ class CoordinatorReports:
             or collected.coordinator != group.coordinator
             or now - collected.last > self._timeout
         ):
-            collected = self._collected[group.group_id] = _GroupReports(group.coordinator, now)
+            collected = self._collected[group.group_id] = _CoordinatorFailureVotes(group.coordinator, now)
         collected.last = now
         collected.reporters.add(consumer_id)
         collected.reporters.intersection_update(group.members)

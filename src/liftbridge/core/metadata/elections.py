@@ -28,7 +28,7 @@ from dataclasses import dataclass, field
 from enum import Enum
 
 from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
-from liftbridge.core.metadata.model import Guarantees, Partition
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 
 
 class ReplicaDataLoss(Enum):
@@ -40,7 +40,7 @@ class ReplicaDataLoss(Enum):
 
 
 @dataclass(slots=True)
-class CandidateRanking:
+class LeaderCandidateRanker:
     """Ranks the candidates in partition leader elections.
 
     Attributes:
@@ -55,7 +55,7 @@ class CandidateRanking:
     suggested: str = ""
     compares: bool = False
 
-    def best(self, partition: Partition, candidates: Iterable[str]) -> str:
+    def best(self, partition: PartitionRecord, candidates: Iterable[str]) -> str:
         """Return the candidate that should lead, or "" if none can.
 
         Brokers that are giving up leaderships come last, especially those about to stop. The others are
@@ -95,7 +95,9 @@ def most_complete(positions: Mapping[str, tuple[int, int]], preferred: Collectio
     return min(positions, key=order)
 
 
-def with_isr(partition: Partition, members: Collection[str], guarantees: Guarantees) -> Partition:
+def with_isr(
+    partition: PartitionRecord, members: Collection[str], guarantees: DurabilitySettings
+) -> PartitionRecord:
     """Return the partition with a new ISR and the resulting eligible replicas.
 
     While the ISR is smaller than `min_isr`, replicas that leave it become eligible, and stay eligible.
@@ -111,7 +113,9 @@ def with_isr(partition: Partition, members: Collection[str], guarantees: Guarant
     )
 
 
-def led_by(partition: Partition, leader: str, index: int, guarantees: Guarantees) -> Partition:
+def led_by(
+    partition: PartitionRecord, leader: str, index: int, guarantees: DurabilitySettings
+) -> PartitionRecord:
     """Return the partition after the operation at `index` elects an in-sync or eligible leader."""
     assert leader in partition.isr or leader in partition.elr, (leader, partition)
     if leader not in partition.isr:
@@ -119,7 +123,7 @@ def led_by(partition: Partition, leader: str, index: int, guarantees: Guarantees
     return partition._replace(leader=leader, leader_epoch=index, epoch=index)
 
 
-def led_uncleanly_by(partition: Partition, leader: str, index: int) -> Partition:
+def led_uncleanly_by(partition: PartitionRecord, leader: str, index: int) -> PartitionRecord:
     """Return the partition after the operation at `index` elects a leader that may lack commits."""
     return partition._replace(
         leader=leader,
@@ -132,13 +136,13 @@ def led_uncleanly_by(partition: Partition, leader: str, index: int) -> Partition
     )
 
 
-def offline(partition: Partition, index: int, guarantees: Guarantees) -> Partition:
+def offline(partition: PartitionRecord, index: int, guarantees: DurabilitySettings) -> PartitionRecord:
     """Return the partition without a leader. The in-sync replicas become eligible."""
     partition = with_isr(partition, (), guarantees)
     return partition._replace(leader="", leader_epoch=index, epoch=index)
 
 
-def running(partition: Partition, index: int, guarantees: Guarantees) -> Partition:
+def running(partition: PartitionRecord, index: int, guarantees: DurabilitySettings) -> PartitionRecord:
     """Return the partition as resumed. It stays leaderless if its replicas' logs must be compared first."""
     partition = partition._replace(paused=False)
     if not partition.compares_on_resume:
@@ -147,13 +151,13 @@ def running(partition: Partition, index: int, guarantees: Guarantees) -> Partiti
 
 
 def elected(
-    partition: Partition,
+    partition: PartitionRecord,
     index: int,
-    guarantees: Guarantees,
-    electorate: CandidateRanking,
+    guarantees: DurabilitySettings,
+    electorate: LeaderCandidateRanker,
     *,
     not_by: str = "",
-) -> Partition:
+) -> PartitionRecord:
     """Return the partition after an automatic election; it is offline if there is no candidate.
 
     The broker `not_by` is not a candidate.
@@ -172,14 +176,14 @@ def elected(
 
 
 def without(
-    partition: Partition,
+    partition: PartitionRecord,
     broker: str,
     index: int,
-    guarantees: Guarantees,
-    electorate: CandidateRanking,
+    guarantees: DurabilitySettings,
+    electorate: LeaderCandidateRanker,
     *,
     loss: ReplicaDataLoss,
-) -> Partition:
+) -> PartitionRecord:
     """Return the partition after a broker's replica has left the ISR, or the same object if unchanged.
 
     If `loss` says that the replica may lack messages, it cannot lead before it has caught up.
@@ -203,8 +207,12 @@ def without(
 
 
 def restarted(
-    partition: Partition, broker: str, index: int, guarantees: Guarantees, electorate: CandidateRanking
-) -> Partition:
+    partition: PartitionRecord,
+    broker: str,
+    index: int,
+    guarantees: DurabilitySettings,
+    electorate: LeaderCandidateRanker,
+) -> PartitionRecord:
     """Return the partition after a replica has restarted without loss, or the same object if unchanged.
 
     The replica loses its leadership but stays in the ISR, so nothing is committed without it. So if all
@@ -215,7 +223,7 @@ def restarted(
     return elected(partition, index, guarantees, electorate, not_by=broker)
 
 
-def recoverable(partition: Partition, brokers: BrokerRegistry) -> bool:
+def recoverable(partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
     """Whether the most complete of the last known replicas may lead.
 
     This is the case if no complete replica is left, and all last known ones are alive and can report their

@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Collection
 from dataclasses import replace
 
-from liftbridge.core.metadata.model import Erasures, Partition, Stream
-from liftbridge.core.metadata.stream_operations import EraseMessages
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.core.metadata.model import ErasedOffsetList, PartitionRecord, StreamRecord
+from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 from liftbridge.util.quantities import INT64_MAX
 
 # Never change these limits: all versions must get the same result when they apply an operation.
@@ -37,20 +37,20 @@ def check_offsets(offsets: Collection[int]) -> None:
             raise invalid(f"{offset} is not the offset of a message")
 
 
-def check_room(stream: Stream, operation: EraseMessages) -> None:
+def check_room(stream: StreamRecord, operation: EraseMessagesOperation) -> None:
     """Raise MetadataError if an erasure is invalid, or the partition has too many pending erasures."""
     check_offsets(operation.offsets)
     partition = stream.partitions[operation.partition]
     if len(_after(partition, operation).offsets) > MAX_REMEMBERED:
         raise MetadataError(
-            MetadataCode.RESOURCE_EXHAUSTED,
+            MetadataErrorCode.RESOURCE_EXHAUSTED,
             f"nothing was erased: partition {partition.id} of stream {stream.name!r} can remember "
             f"{MAX_REMEMBERED} erasures that a replica has not completed; start or remove the servers that "
             "`liftbridge cluster status` names",
         )
 
 
-def with_erased(stream: Stream, operation: EraseMessages) -> Stream:
+def with_erased(stream: StreamRecord, operation: EraseMessagesOperation) -> StreamRecord:
     """Return the stream after an operation that has passed its check."""
     partitions = list(stream.partitions)
     partition = partitions[operation.partition]
@@ -58,7 +58,7 @@ def with_erased(stream: Stream, operation: EraseMessages) -> Stream:
     return replace(stream, partitions=tuple(partitions))
 
 
-def _after(partition: Partition, operation: EraseMessages) -> Erasures:
+def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> ErasedOffsetList:
     before = partition.erasures
     offsets = tuple(dict.fromkeys((*before.offsets, *operation.offsets)))
     if offsets == before.offsets:
@@ -66,4 +66,4 @@ def _after(partition: Partition, operation: EraseMessages) -> Erasures:
     # Ignore the confirmation if it does not cover every replica, since one may have been added meanwhile.
     confirmed = operation.confirmed if set(partition.replicas) <= set(operation.confirmed_by) else 0
     dropped = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
-    return Erasures(offsets[dropped:], before.forgotten + dropped, max(before.end, max(offsets) + 1))
+    return ErasedOffsetList(offsets[dropped:], before.forgotten + dropped, max(before.end, max(offsets) + 1))

@@ -4,9 +4,9 @@ A broker cannot skip an operation that it does not know, because its state would
 So each operation has a level, each broker registers with the highest level that it supports, and the cluster
 has a level in effect: the highest one of the operations that it has applied.
 
-`FinishUpgrade` raises the level in effect. Until then the cluster uses only what the previous release knows
-(`ClusterState.usable_level`), so that every server can go back to it. docs/internals/replication.md describes
-what a new operation needs.
+`FinishUpgradeOperation` raises the level in effect. Until then the cluster uses only what the previous
+release knows (`ClusterState.usable_level`), so that every server can go back to it.
+docs/internals/replication.md describes what a new operation needs.
 
 Invariants:
 - The level of an operation never changes, and neither does the meaning of a level.
@@ -19,35 +19,44 @@ from __future__ import annotations
 from collections.abc import Container, Iterable
 
 from liftbridge.core.metadata.broker_operations import (
-    AdmitBroker,
-    MarkBroker,
-    OperatorMark,
-    RegisterBroker,
-    WithdrawReplicas,
+    AdmitBrokerOperation,
+    BrokerMaintenanceFlag,
+    MarkBrokerOperation,
+    RegisterBrokerOperation,
+    WithdrawReplicasOperation,
 )
-from liftbridge.core.metadata.brokers import Broker, BrokerState
-from liftbridge.core.metadata.mirror_operations import FollowSource, MirrorOperation, PromoteMirror
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
+from liftbridge.core.metadata.mirror_operations import (
+    MirrorOperation,
+    PromoteMirrorOperation,
+    SyncMirrorSettingsOperation,
+)
 from liftbridge.core.metadata.operations import (
-    AddPartitions,
-    CreateStream,
-    DeleteStream,
-    FinishUpgrade,
-    JoinGroup,
+    AddPartitionsOperation,
+    CreateStreamOperation,
+    DeleteStreamOperation,
+    FinishUpgradeOperation,
+    JoinGroupOperation,
     Operation,
 )
 from liftbridge.core.metadata.replica_operations import (
-    Balance,
-    ChangeLeaders,
+    ChangeLeadersOperation,
     ElectionMode,
-    ReassignPartitions,
+    ReassignPartitionsOperation,
+    RebalanceOperation,
 )
-from liftbridge.core.metadata.stream_operations import EditStream, EraseMessages, PurgeStream
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.core.metadata.stream_operations import (
+    EditStreamOperation,
+    EraseMessagesOperation,
+    PurgeStreamOperation,
+)
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 from liftbridge.protocol.stream_settings import FIELDS
 
 # The feature level of this version.
 FEATURE_LEVEL = 5
-# Releases below this level have no `FinishUpgrade`. They use a feature as soon as all brokers support it.
+# Releases below this level have no `FinishUpgradeOperation`. They use a feature as soon as all brokers
+# support it.
 EXPLICIT_UPGRADE_LEVEL = 5
 # From this level on, a replica that was absent leads only after a comparison of the logs.
 COMPARISON_LEVEL = 2
@@ -82,43 +91,45 @@ _FEATURES = {
 
 # The feature level that each operation type needs. Every version supports the types that are not listed.
 _LEVELS: dict[type[object], int] = {
-    MarkBroker: 1,
-    AddPartitions: 1,
-    Balance: 1,
-    AdmitBroker: COMPARISON_LEVEL,
-    PurgeStream: 3,
-    EraseMessages: 4,
-    ReassignPartitions: 1,  # 0.1.0 could decode this operation, but completed it differently
+    MarkBrokerOperation: 1,
+    AddPartitionsOperation: 1,
+    RebalanceOperation: 1,
+    AdmitBrokerOperation: COMPARISON_LEVEL,
+    PurgeStreamOperation: 3,
+    EraseMessagesOperation: 4,
+    ReassignPartitionsOperation: 1,  # 0.1.0 could decode this operation, but completed it differently
 }
 
 
 def level_of(operation: Operation) -> int:
     """Return the feature level that a broker needs to apply an operation."""
-    if isinstance(operation, FinishUpgrade):
+    if isinstance(operation, FinishUpgradeOperation):
         return operation.level
-    if isinstance(operation, FollowSource) or (isinstance(operation, PromoteMirror) and operation.state_ns):
+    if isinstance(operation, SyncMirrorSettingsOperation) or (
+        isinstance(operation, PromoteMirrorOperation) and operation.state_ns
+    ):
         return FOLLOWING_LEVEL
-    if isinstance(operation, CreateStream) and operation.mirror:
+    if isinstance(operation, CreateStreamOperation) and operation.mirror:
         return FOLLOWING_LEVEL if operation.mirror.followed else MIRRORS_LEVEL
     if isinstance(operation, MirrorOperation):
         return MIRRORS_LEVEL
-    if isinstance(operation, RegisterBroker) and operation.returns:
+    if isinstance(operation, RegisterBrokerOperation) and operation.returns:
         return 4  # earlier versions refuse a broker that was removed
-    if isinstance(operation, JoinGroup) and (operation.instance or operation.replaced):
+    if isinstance(operation, JoinGroupOperation) and (operation.instance or operation.replaced):
         return 4  # earlier versions refuse a consumer that is a member already
-    if isinstance(operation, WithdrawReplicas) and operation.leader_epochs:
+    if isinstance(operation, WithdrawReplicasOperation) and operation.leader_epochs:
         return 1  # the first version ignored `leader_epochs`
-    if isinstance(operation, CreateStream) and operation.more_subjects:
+    if isinstance(operation, CreateStreamOperation) and operation.more_subjects:
         return 4  # earlier versions would record only the first subject
-    if isinstance(operation, EditStream) and (operation.add_subjects or operation.remove_subjects):
+    if isinstance(operation, EditStreamOperation) and (operation.add_subjects or operation.remove_subjects):
         return 4
-    if isinstance(operation, CreateStream):
+    if isinstance(operation, CreateStreamOperation):
         return _level_of_settings(operation.settings.given())
-    if isinstance(operation, EditStream):
+    if isinstance(operation, EditStreamOperation):
         return max(3, _level_of_settings({*operation.settings.given(), *operation.reset}))
-    if isinstance(operation, DeleteStream) and operation.noted:
+    if isinstance(operation, DeleteStreamOperation) and operation.noted:
         return 2  # earlier versions kept only the UUID of a deleted stream
-    if isinstance(operation, ChangeLeaders) and any(
+    if isinstance(operation, ChangeLeadersOperation) and any(
         change.mode is ElectionMode.COMPARED for change in operation.changes
     ):
         return COMPARISON_LEVEL
@@ -130,13 +141,13 @@ def _level_of_settings(names: Container[str]) -> int:
     return max((setting.level for name, setting in FIELDS.items() if name in names), default=0)
 
 
-def check_level(operation: Operation, level: int, brokers: Iterable[Broker]) -> None:
+def check_level(operation: Operation, level: int, brokers: Iterable[RegisteredBroker]) -> None:
     """Raise FAILED_PRECONDITION if an operation is incompatible with a broker's feature level.
 
     That is the case if a registered broker does not support the operation, or if the operation registers a
     broker that does not support `level`, the level in effect.
     """
-    if isinstance(operation, RegisterBroker):
+    if isinstance(operation, RegisterBrokerOperation):
         if operation.feature_level < level:
             raise _failed(
                 f"the cluster uses feature level {level}, and the version of liftbridge that broker "
@@ -149,7 +160,7 @@ def check_level(operation: Operation, level: int, brokers: Iterable[Broker]) -> 
         check_support(needed, (broker for broker in brokers if not _is_removed(operation, broker)))
 
 
-def check_support(level: int, brokers: Iterable[Broker], feature: str = "this") -> None:
+def check_support(level: int, brokers: Iterable[RegisteredBroker], feature: str = "this") -> None:
     """Raise FAILED_PRECONDITION if a broker does not support the level that a feature needs."""
     for broker in brokers:
         if broker.feature_level < level and broker.state is not BrokerState.REMOVED:
@@ -170,26 +181,26 @@ def disabled_features(in_effect: int, usable: int) -> list[str]:
     return guarantees + [text for level, text in _FEATURES.items() if level > usable]
 
 
-def supported_level(brokers: Iterable[Broker]) -> int:
+def supported_level(brokers: Iterable[RegisteredBroker]) -> int:
     """Return the highest level that all brokers support."""
     levels = (broker.feature_level for broker in brokers if broker.state is not BrokerState.REMOVED)
     return min(levels, default=FEATURE_LEVEL)
 
 
-def replicates_paused(brokers: Iterable[Broker]) -> bool:
+def replicates_paused(brokers: Iterable[RegisteredBroker]) -> bool:
     """Whether the replicas of paused partitions stay in sync: all active brokers have to support that."""
     return all(broker.feature_level >= PAUSED_REPLICATION_LEVEL for broker in brokers if broker.alive)
 
 
-def _is_removed(operation: Operation, broker: Broker) -> bool:
+def _is_removed(operation: Operation, broker: RegisteredBroker) -> bool:
     """Whether the operation removes this dead broker, whose feature level then does not matter."""
     return (
-        isinstance(operation, MarkBroker)
-        and operation.mark is OperatorMark.REMOVED
+        isinstance(operation, MarkBrokerOperation)
+        and operation.mark is BrokerMaintenanceFlag.REMOVED
         and operation.broker == broker.id
         and not broker.alive
     )
 
 
 def _failed(text: str) -> MetadataError:
-    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)

@@ -5,7 +5,8 @@ Every change of the assignment gives the group a new epoch, the index of the ope
 member includes the epoch in its requests. If that epoch is outdated, the request is rejected and the member
 fetches its assignment again.
 
-A `Group` is an immutable value. Only `ClusterState` changes `ConsumerGroupTable`, the table of all groups,
+A `ConsumerGroupRecord` is an immutable value. Only `ClusterState` changes `ConsumerGroupTable`, the table of
+all groups,
 when it applies an operation: a member joins or leaves, the coordinator changes, or a stream is created or
 deleted. So all brokers that have applied the same operations have the same assignments with the same epochs.
 
@@ -25,16 +26,16 @@ from dataclasses import dataclass, replace
 from types import MappingProxyType
 
 from liftbridge.core.metadata.assignment import RebalanceBudget, Share, assign
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operations import (
     GroupOperation,
-    JoinGroup,
-    LeaveGroup,
+    JoinGroupOperation,
+    LeaveGroupOperation,
     OperationError,
 )
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 
 MAX_ID_BYTES = 256
 MAX_MEMBER_STREAMS = 500
@@ -49,7 +50,7 @@ BALANCING = 400_000
 
 
 @dataclass(frozen=True, slots=True)
-class Member:
+class GroupMemberRecord:
     """A member of a group.
 
     Attributes:
@@ -66,7 +67,7 @@ class Member:
 
 
 @dataclass(frozen=True, slots=True)
-class Group:
+class ConsumerGroupRecord:
     """A consumer group.
 
     Attributes:
@@ -80,7 +81,7 @@ class Group:
     group_id: str
     coordinator: str
     epoch: int
-    members: Mapping[str, Member]
+    members: Mapping[str, GroupMemberRecord]
 
     def owns(self, consumer_id: str, stream: str, partition: int) -> bool:
         member = self.members.get(consumer_id)
@@ -99,7 +100,7 @@ def check_ids(**ids: str) -> None:
 def check_join(group_id: str, consumer_id: str, streams: Collection[str]) -> tuple[str, ...]:
     """Check a request to join a group without the cluster state; MetadataError INVALID_ARGUMENT.
 
-    Returns the stream names sorted and without duplicates, as `JoinGroup` requires.
+    Returns the stream names sorted and without duplicates, as `JoinGroupOperation` requires.
     """
     check_ids(groupId=group_id, consumerId=consumer_id)
     if not streams:
@@ -120,18 +121,18 @@ def choose_coordinator(brokers: Collection[str], coordinated: Mapping[str, int])
 
 def no_such_group(group_id: str) -> MetadataError:
     return MetadataError(
-        MetadataCode.NOT_FOUND,
+        MetadataErrorCode.NOT_FOUND,
         f"there is no consumer group {shown(group_id)}; the first consumer that joins creates it",
     )
 
 
-def not_a_member(group: Group, consumer_id: str) -> MetadataError:
+def not_a_member(group: ConsumerGroupRecord, consumer_id: str) -> MetadataError:
     return refused(
         f"consumer {shown(consumer_id)} is not a member of group {shown(group.group_id)}; join it first"
     )
 
 
-def check_instance(group: Group, member: Member, instance: str) -> None:
+def check_instance(group: ConsumerGroupRecord, member: GroupMemberRecord, instance: str) -> None:
     """Refuse a call from an earlier run of a member that has since been replaced.
 
     Clients that send no instance id get FAILED_PRECONDITION, as if the consumer were not a member. Others get
@@ -143,19 +144,21 @@ def check_instance(group: Group, member: Member, instance: str) -> None:
         f"another run of consumer {shown(member.consumer_id)} has taken its place in group "
         f"{shown(group.group_id)}; stop this process, or give each process a consumerId of its own"
     )
-    raise MetadataError(MetadataCode.ABORTED if instance else MetadataCode.FAILED_PRECONDITION, text)
+    raise MetadataError(
+        MetadataErrorCode.ABORTED if instance else MetadataErrorCode.FAILED_PRECONDITION, text
+    )
 
 
 def refused(text: str) -> MetadataError:
     """Return the error for a request that conflicts with the current state of a group."""
-    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
 
 
 class ConsumerGroupTable:
     """The table of all consumer groups. Only `ClusterState` may change it, in the order of the operations."""
 
     def __init__(self) -> None:
-        self._groups: dict[str, Group] = {}
+        self._groups: dict[str, ConsumerGroupRecord] = {}
         # An index from each stream name to the groups that subscribe to it, in subscription order.
         self._wanting: dict[str, dict[str, None]] = {}
         self._coordinated: Counter[str] = Counter()
@@ -163,7 +166,7 @@ class ConsumerGroupTable:
         self._assigned = 0
 
     @property
-    def by_id(self) -> Mapping[str, Group]:
+    def by_id(self) -> Mapping[str, ConsumerGroupRecord]:
         """All groups by id, in order of creation; a live view."""
         return MappingProxyType(self._groups)
 
@@ -172,15 +175,15 @@ class ConsumerGroupTable:
         """The number of groups that each broker coordinates; a live view."""
         return MappingProxyType(self._coordinated)
 
-    def check(self, operation: GroupOperation, streams: Mapping[str, Stream]) -> None:
+    def check(self, operation: GroupOperation, streams: Mapping[str, StreamRecord]) -> None:
         """Raise the MetadataError with which an operation would be refused."""
         group = self._groups.get(operation.group_id)
-        if isinstance(operation, JoinGroup):
+        if isinstance(operation, JoinGroupOperation):
             self._check_join(operation, group, streams)
             return
         if group is None:
             raise no_such_group(operation.group_id)
-        if isinstance(operation, LeaveGroup):
+        if isinstance(operation, LeaveGroupOperation):
             member = group.members.get(operation.consumer_id)
             if member is None or member.joined != operation.joined:
                 raise not_a_member(group, operation.consumer_id)
@@ -194,16 +197,18 @@ class ConsumerGroupTable:
                 f"group {shown(group.group_id)} needs another coordinator than {group.coordinator!r}"
             )
 
-    def apply(self, index: int, operation: GroupOperation, streams: Mapping[str, Stream]) -> Group:
+    def apply(
+        self, index: int, operation: GroupOperation, streams: Mapping[str, StreamRecord]
+    ) -> ConsumerGroupRecord:
         """Apply a checked operation. Returns the new group."""
         group = self._groups.get(operation.group_id)
         if group is None:
-            assert isinstance(operation, JoinGroup), operation
-            begun = Group(operation.group_id, operation.coordinator, 0, {})
+            assert isinstance(operation, JoinGroupOperation), operation
+            begun = ConsumerGroupRecord(operation.group_id, operation.coordinator, 0, {})
             return self._put(_balanced(_joined(begun, operation, index), streams, RebalanceBudget(BALANCING)))
-        if isinstance(operation, JoinGroup):
+        if isinstance(operation, JoinGroupOperation):
             changed = _joined(group, operation, index)
-        elif isinstance(operation, LeaveGroup):
+        elif isinstance(operation, LeaveGroupOperation):
             left = {name: member for name, member in group.members.items() if name != operation.consumer_id}
             changed = replace(group, members=left)
         else:
@@ -220,7 +225,7 @@ class ConsumerGroupTable:
                 "fewer partitions, or another name"
             )
 
-    def stream_changed(self, index: int, name: str, streams: Mapping[str, Stream]) -> None:
+    def stream_changed(self, index: int, name: str, streams: Mapping[str, StreamRecord]) -> None:
         """Rebalance the groups of a stream that was created or deleted, or that got more partitions."""
         budget = RebalanceBudget(BALANCING)
         for group_id in list(self._wanting.get(name, ())):
@@ -240,7 +245,12 @@ class ConsumerGroupTable:
             groups._put(_decode(message))
         return groups
 
-    def _check_join(self, operation: JoinGroup, group: Group | None, streams: Mapping[str, Stream]) -> None:
+    def _check_join(
+        self,
+        operation: JoinGroupOperation,
+        group: ConsumerGroupRecord | None,
+        streams: Mapping[str, StreamRecord],
+    ) -> None:
         if check_join(operation.group_id, operation.consumer_id, operation.streams) != operation.streams:
             raise invalid("the streams of a consumer must be in order, each once")
         member = None if group is None else group.members.get(operation.consumer_id)
@@ -281,7 +291,7 @@ class ConsumerGroupTable:
                 f"the limit of {MAX_ASSIGNED}; let some consumers leave"
             )
 
-    def _put(self, group: Group) -> Group:
+    def _put(self, group: ConsumerGroupRecord) -> ConsumerGroupRecord:
         """Replace a group by its new version. A group without members ends."""
         old = self._groups.get(group.group_id)
         if old is not None:
@@ -306,30 +316,32 @@ class ConsumerGroupTable:
             del self._groups[group.group_id]
         return group
 
-    def _count(self, group: Group, sign: int) -> None:
+    def _count(self, group: ConsumerGroupRecord, sign: int) -> None:
         for member in group.members.values():
             self._subscriptions += sign * len(member.share)
             self._assigned += sign * sum(map(len, member.share.values()))
 
 
 def _exhausted(text: str) -> MetadataError:
-    return MetadataError(MetadataCode.RESOURCE_EXHAUSTED, text)
+    return MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, text)
 
 
-def _wanted(group: Group) -> dict[str, None]:
+def _wanted(group: ConsumerGroupRecord) -> dict[str, None]:
     """Return the streams that the members want, in a fixed order."""
     return dict.fromkeys(stream for member in group.members.values() for stream in member.share)
 
 
-def _joined(group: Group, operation: JoinGroup, index: int) -> Group:
+def _joined(group: ConsumerGroupRecord, operation: JoinGroupOperation, index: int) -> ConsumerGroupRecord:
     others = dict(group.members)
     before = others.pop(operation.consumer_id, None)  # a member that is replaced keeps its partitions
     share = {stream: () if before is None else before.share.get(stream, ()) for stream in operation.streams}
-    member = Member(operation.consumer_id, index, share, operation.instance)
+    member = GroupMemberRecord(operation.consumer_id, index, share, operation.instance)
     return replace(group, members={**others, operation.consumer_id: member})
 
 
-def _balanced(group: Group, streams: Mapping[str, Stream], budget: RebalanceBudget) -> Group:
+def _balanced(
+    group: ConsumerGroupRecord, streams: Mapping[str, StreamRecord], budget: RebalanceBudget
+) -> ConsumerGroupRecord:
     """Return the group with a new assignment of the partitions."""
     partitions = {name: len(streams[name].partitions) for name in _wanted(group) if name in streams}
     shares = assign({name: member.share for name, member in group.members.items()}, partitions, budget)
@@ -340,7 +352,7 @@ def _balanced(group: Group, streams: Mapping[str, Stream], budget: RebalanceBudg
     return replace(group, members=members)
 
 
-def _encode(group: Group) -> internal_pb2.GroupState:
+def _encode(group: ConsumerGroupRecord) -> internal_pb2.GroupState:
     places = {stream: place for place, stream in enumerate(_wanted(group))}
     return internal_pb2.GroupState(
         group_id=group.group_id,
@@ -362,8 +374,8 @@ def _encode(group: Group) -> internal_pb2.GroupState:
     )
 
 
-def _decode(message: internal_pb2.GroupState) -> Group:
-    members: dict[str, Member] = {}
+def _decode(message: internal_pb2.GroupState) -> ConsumerGroupRecord:
+    members: dict[str, GroupMemberRecord] = {}
     taken: set[tuple[int, int]] = set()
     for stored in message.members:
         share: dict[str, tuple[int, ...]] = {}
@@ -378,7 +390,9 @@ def _decode(message: internal_pb2.GroupState) -> Group:
                 raise OperationError(f"group {message.group_id!r} has a partition assigned twice")
             taken |= owned
             share[message.streams[subscription.stream]] = partitions
-        members[stored.consumer_id] = Member(stored.consumer_id, stored.joined, share, stored.instance)
+        members[stored.consumer_id] = GroupMemberRecord(
+            stored.consumer_id, stored.joined, share, stored.instance
+        )
     if len(members) != len(message.members) or not members:
         raise OperationError(f"group {message.group_id!r} has no members, or one of them twice")
-    return Group(message.group_id, message.coordinator, message.epoch, members)
+    return ConsumerGroupRecord(message.group_id, message.coordinator, message.epoch, members)

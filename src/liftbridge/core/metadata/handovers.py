@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from liftbridge.core.metadata.elections import CandidateRanking
+from liftbridge.core.metadata.elections import LeaderCandidateRanker
 from liftbridge.core.metadata.replica_operations import LeaderChange
 from liftbridge.core.metadata.state import ClusterState
 
@@ -19,7 +19,7 @@ def successors(
         paused: whether paused partitions get another leader, too.
     """
     led = {each: state.load(each).leaders for each in state.brokers}
-    electorate = CandidateRanking(state.registry, led)
+    electorate = LeaderCandidateRanker(state.registry, led)
     changes = []
     for stream in state.streams.values():
         for partition in stream.partitions:

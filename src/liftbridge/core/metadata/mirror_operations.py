@@ -11,9 +11,9 @@ from dataclasses import dataclass
 from typing import TypeAlias
 
 from liftbridge.core.metadata.model import (
-    Followed,
-    Guarantees,
-    SourceCheck,
+    DurabilitySettings,
+    MirrorDivergenceResult,
+    MirrorSyncState,
     StreamSettings,
     decode_followed,
     decode_guarantees,
@@ -27,12 +27,12 @@ from liftbridge.proto import internal_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class CheckMirror:
+class CheckMirrorOperation:
     """The operation that records the result of comparing a mirror partition with its source."""
 
     name: str
     stream_id: uuid.UUID
-    check: SourceCheck
+    check: MirrorDivergenceResult
 
     def encode(self) -> bytes:
         check = internal_pb2.SourceCheck(**self.check._asdict())
@@ -41,7 +41,7 @@ class CheckMirror:
 
 
 @dataclass(frozen=True, slots=True)
-class FollowSource:
+class SyncMirrorSettingsOperation:
     """The operation that copies the source's settings and subjects to a mirror, except for overrides.
 
     Attributes:
@@ -54,8 +54,8 @@ class FollowSource:
     name: str
     stream_id: uuid.UUID
     settings: StreamSettings
-    guarantees: Guarantees
-    followed: Followed
+    guarantees: DurabilitySettings
+    followed: MirrorSyncState
 
     def encode(self) -> bytes:
         body = internal_pb2.FollowSource(
@@ -69,7 +69,7 @@ class FollowSource:
 
 
 @dataclass(frozen=True, slots=True)
-class StopMirror:
+class StopMirrorOperation:
     """The operation that permanently stops a mirror's copying, as the first step of a promotion."""
 
     name: str
@@ -81,7 +81,7 @@ class StopMirror:
 
 
 @dataclass(frozen=True, slots=True)
-class PromoteMirror:
+class PromoteMirrorOperation:
     """The operation that turns a stopped mirror into an ordinary stream, unless a leader has changed.
 
     Attributes:
@@ -107,18 +107,22 @@ class PromoteMirror:
         return envelope(internal_pb2.PROMOTE_MIRROR, body)
 
 
-MirrorOperation: TypeAlias = CheckMirror | FollowSource | StopMirror | PromoteMirror
+MirrorOperation: TypeAlias = (
+    CheckMirrorOperation | SyncMirrorSettingsOperation | StopMirrorOperation | PromoteMirrorOperation
+)
 
 
-def _decode_check(body: bytes) -> CheckMirror:
+def _decode_check(body: bytes) -> CheckMirrorOperation:
     message = internal_pb2.CheckMirror.FromString(body)
-    check = SourceCheck(message.check.partition, message.check.unclean_epoch, message.check.divergence)
-    return CheckMirror(message.name, decode_stream_id(message.stream_id), check)
+    check = MirrorDivergenceResult(
+        message.check.partition, message.check.unclean_epoch, message.check.divergence
+    )
+    return CheckMirrorOperation(message.name, decode_stream_id(message.stream_id), check)
 
 
-def _decode_follow(body: bytes) -> FollowSource:
+def _decode_follow(body: bytes) -> SyncMirrorSettingsOperation:
     message = internal_pb2.FollowSource.FromString(body)
-    return FollowSource(
+    return SyncMirrorSettingsOperation(
         message.name,
         decode_stream_id(message.stream_id),
         decode_settings(message.settings),
@@ -127,16 +131,16 @@ def _decode_follow(body: bytes) -> FollowSource:
     )
 
 
-def _decode_stop(body: bytes) -> StopMirror:
+def _decode_stop(body: bytes) -> StopMirrorOperation:
     message = internal_pb2.StopMirror.FromString(body)
-    return StopMirror(message.name, decode_stream_id(message.stream_id))
+    return StopMirrorOperation(message.name, decode_stream_id(message.stream_id))
 
 
-def _decode_promote(body: bytes) -> PromoteMirror:
+def _decode_promote(body: bytes) -> PromoteMirrorOperation:
     message = internal_pb2.PromoteMirror.FromString(body)
     stream_id = decode_stream_id(message.stream_id)
     offsets, epochs = tuple(message.next_offsets), tuple(message.leader_epochs)
-    return PromoteMirror(message.name, stream_id, offsets, epochs, message.state_ns)
+    return PromoteMirrorOperation(message.name, stream_id, offsets, epochs, message.state_ns)
 
 
 DECODERS: dict[int, Callable[[bytes], MirrorOperation]] = {

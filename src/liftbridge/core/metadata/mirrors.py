@@ -1,8 +1,8 @@
 """Applies operations to mirrors.
 
 A mirror is a stream whose leaders copy a stream of another cluster (`broker/mirrors/`). A promotion has two
-steps. `StopMirror` ends the copying, so that the leaders can tell where their partitions end. `PromoteMirror`
-records these offsets, and makes the stream an ordinary one.
+steps. `StopMirrorOperation` ends the copying, so that the leaders can tell where their partitions end.
+`PromoteMirrorOperation` records these offsets, and makes the stream an ordinary one.
 
 Invariants:
 - All partitions of a mirror are readonly, and only a promotion changes that.
@@ -17,65 +17,72 @@ from dataclasses import replace
 
 from liftbridge.core.metadata import stream_changes
 from liftbridge.core.metadata.mirror_operations import (
-    CheckMirror,
-    FollowSource,
+    CheckMirrorOperation,
     MirrorOperation,
-    PromoteMirror,
-    StopMirror,
+    PromoteMirrorOperation,
+    StopMirrorOperation,
+    SyncMirrorSettingsOperation,
 )
-from liftbridge.core.metadata.model import OWN_SUBJECTS, Followed, Mirror, SourceCheck, Stream, StreamSettings
+from liftbridge.core.metadata.model import (
+    OWN_SUBJECTS,
+    MirrorDivergenceResult,
+    MirrorRecord,
+    MirrorSyncState,
+    StreamRecord,
+    StreamSettings,
+)
 from liftbridge.core.metadata.pausing import no_such_partition
-from liftbridge.core.metadata.stream_operations import EditStream
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.core.metadata.stream_operations import EditStreamOperation
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 from liftbridge.protocol.stream_settings import FIELDS
 
 
-def created(stream: Stream, mirror: Mirror) -> Stream:
+def created(stream: StreamRecord, mirror: MirrorRecord) -> StreamRecord:
     """Return a newly created stream with its mirror state set and all partitions read-only."""
     partitions = tuple(each._replace(readonly=True) for each in stream.partitions)
     return replace(stream, partitions=partitions, mirror=mirror)
 
 
-def mirror_of(stream: Stream) -> Mirror:
+def mirror_of(stream: StreamRecord) -> MirrorRecord:
     """Return a stream's mirror state. Raises MetadataError FAILED_PRECONDITION if it is not a mirror."""
     if stream.mirror is None:
         text = f"stream {stream.name!r} is no mirror; `liftbridge mirror list` shows those that are"
-        raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+        raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
     return stream.mirror
 
 
-def refuse_mirror(stream: Stream, consequence: str) -> None:
+def refuse_mirror(stream: StreamRecord, consequence: str) -> None:
     """Raise MetadataError FAILED_PRECONDITION if a stream is a mirror."""
     if stream.mirror is not None:
         raise MetadataError(
-            MetadataCode.FAILED_PRECONDITION,
+            MetadataErrorCode.FAILED_PRECONDITION,
             f"stream {stream.name!r} is a mirror of {stream.mirror.source}, so {consequence}; "
             f"`liftbridge mirror promote {stream.name}` turns it into an ordinary stream",
         )
 
 
-def check_change(stream: Stream, operation: MirrorOperation) -> None:
+def check_change(stream: StreamRecord, operation: MirrorOperation) -> None:
     """Raise MetadataError if the operation cannot be applied to this stream."""
     mirror = mirror_of(stream)
-    if isinstance(operation, CheckMirror) and operation.check.partition >= len(stream.partitions):
+    if isinstance(operation, CheckMirrorOperation) and operation.check.partition >= len(stream.partitions):
         raise no_such_partition(stream, operation.check.partition)
-    if isinstance(operation, FollowSource):
+    if isinstance(operation, SyncMirrorSettingsOperation):
         stream_changes.check_change(stream, edit_for(stream, operation))
-    if isinstance(operation, PromoteMirror):
+    if isinstance(operation, PromoteMirrorOperation):
         epochs = tuple(each.leader_epoch for each in stream.partitions)
         if not mirror.stopped or epochs != operation.leader_epochs:
             text = f"the leaders of mirror {stream.name!r} have changed during the promotion; ask again"
-            raise MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+            raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
 
 
-def changed(index: int, stream: Stream, operation: MirrorOperation) -> Stream:
+def changed(index: int, stream: StreamRecord, operation: MirrorOperation) -> StreamRecord:
     """Return the stream after an operation that has passed `check_change`."""
     mirror = mirror_of(stream)
-    if isinstance(operation, StopMirror):
+    if isinstance(operation, StopMirrorOperation):
         return replace(stream, mirror=replace(mirror, stopped=True))
-    if isinstance(operation, CheckMirror):
+    if isinstance(operation, CheckMirrorOperation):
         return replace(stream, mirror=_checked(mirror, operation.check))
-    if isinstance(operation, FollowSource):
+    if isinstance(operation, SyncMirrorSettingsOperation):
         followed = replace(operation.followed, own=(mirror.followed or operation.followed).own)
         edited = stream_changes.changed(index, stream, edit_for(stream, operation))
         return replace(edited, mirror=replace(mirror, followed=followed))
@@ -91,9 +98,12 @@ def changed(index: int, stream: Stream, operation: MirrorOperation) -> Stream:
     )
 
 
-def edit_for(stream: Stream, operation: FollowSource) -> EditStream:
+def edit_for(stream: StreamRecord, operation: SyncMirrorSettingsOperation) -> EditStreamOperation:
     """Return the edit that applies the source's changed settings and subjects to a mirror."""
-    before, after = mirror_of(stream).followed or Followed(own=operation.followed.own), operation.followed
+    before, after = (
+        mirror_of(stream).followed or MirrorSyncState(own=operation.followed.own),
+        operation.followed,
+    )
     differing = {
         name: getattr(operation.settings, name)
         for name, setting in FIELDS.items()
@@ -106,7 +116,7 @@ def edit_for(stream: Stream, operation: FollowSource) -> EditStream:
     if OWN_SUBJECTS in before.own:
         added = removed = ()
     reset = tuple(name for name, value in differing.items() if value is None)
-    return EditStream(
+    return EditStreamOperation(
         stream.name,
         stream.stream_id,
         StreamSettings(**differing),
@@ -117,9 +127,9 @@ def edit_for(stream: Stream, operation: FollowSource) -> EditStream:
     )
 
 
-def _checked(mirror: Mirror, new: SourceCheck) -> Mirror:
+def _checked(mirror: MirrorRecord, new: MirrorDivergenceResult) -> MirrorRecord:
     old = mirror.check_of(new.partition)
-    both = SourceCheck(
+    both = MirrorDivergenceResult(
         new.partition, max(old.unclean_epoch, new.unclean_epoch), old.divergence or new.divergence
     )
     others = (each for each in mirror.checks if each.partition != new.partition)

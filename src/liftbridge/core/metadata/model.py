@@ -1,7 +1,7 @@
 """Streams and partitions in the metadata: immutable values.
 
-The state machine replaces these values and never changes them. So a `Stream` is always a consistent version,
-and another thread can write a snapshot.
+The state machine replaces these values and never changes them. So a `StreamRecord` is always a consistent
+version, and another thread can write a snapshot.
 
 A UUID identifies a stream. If a stream is deleted and another is created with the same name, it gets another
 UUID. So their files and messages are never confused.
@@ -22,28 +22,28 @@ PartitionKey: TypeAlias = tuple[uuid.UUID, int]
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeTimes:
+class ChangeTimestamps:
     """First and latest time of a change, in ns since the epoch; 0 = never."""
 
     first_ns: int = 0
     latest_ns: int = 0
 
-    def noted(self, now_ns: int) -> ChangeTimes:
+    def noted(self, now_ns: int) -> ChangeTimestamps:
         """Return the times after one more change."""
-        return ChangeTimes(self.first_ns or now_ns, now_ns)
+        return ChangeTimestamps(self.first_ns or now_ns, now_ns)
 
 
 # One shared instance for the many partitions that were never paused or made read-only.
-NEVER = ChangeTimes()
+NEVER = ChangeTimestamps()
 
 
 @dataclass(frozen=True, slots=True)
-class Guarantees:
+class DurabilitySettings:
     """The stream settings that elections depend on, stored in the metadata so that all servers agree.
 
     Attributes:
         min_isr: nothing is committed with fewer in-sync replicas. A partition with fewer replicas than that
-            needs all of them (`Partition.required_isr`).
+            needs all of them (`PartitionRecord.required_isr`).
         unclean_election: whether a replica that may lack committed messages can lead if no other can.
         synced: whether a message counts as replicated only when it is on disk. Then a power failure loses no
             committed message.
@@ -55,11 +55,11 @@ class Guarantees:
 
 
 # The default guarantees, shared by all streams that have them.
-DEFAULT_GUARANTEES = Guarantees()
+DEFAULT_GUARANTEES = DurabilitySettings()
 
 
 @dataclass(frozen=True, slots=True)
-class Erasures:
+class ErasedOffsetList:
     """The erased messages of a partition (`erasures.py`).
 
     Attributes:
@@ -79,10 +79,10 @@ class Erasures:
 
 
 # Shared by the partitions without erased messages.
-NO_ERASURES = Erasures()
+NO_ERASURES = ErasedOffsetList()
 
 
-class Partition(NamedTuple):
+class PartitionRecord(NamedTuple):
     """A partition of a stream.
 
     This is a NamedTuple because `dataclasses.replace` takes six times as long as `_replace`, and thousands of
@@ -123,8 +123,8 @@ class Partition(NamedTuple):
     epoch: int
     paused: bool = False
     readonly: bool = False
-    pause_times: ChangeTimes = NEVER
-    readonly_times: ChangeTimes = NEVER
+    pause_times: ChangeTimestamps = NEVER
+    readonly_times: ChangeTimestamps = NEVER
     elr: tuple[str, ...] = ()
     last_known: tuple[str, ...] = ()
     unclean_epoch: int = 0
@@ -133,7 +133,7 @@ class Partition(NamedTuple):
     running_for_move: bool = False
     purged: int = 0
     compares_on_resume: bool = False
-    erasures: Erasures = NO_ERASURES
+    erasures: ErasedOffsetList = NO_ERASURES
 
     @property
     def moving(self) -> bool:
@@ -145,7 +145,7 @@ class Partition(NamedTuple):
         """The replicas, or those after the current reassignment."""
         return tuple(broker for broker in self.replicas if broker not in self.removing)
 
-    def required_isr(self, guarantees: Guarantees) -> int:
+    def required_isr(self, guarantees: DurabilitySettings) -> int:
         """Return the ISR size needed to commit: the stream's minimum ISR, capped by the replica count.
 
         The replica count normally excludes replicas that a reassignment is still adding. It includes them
@@ -156,7 +156,7 @@ class Partition(NamedTuple):
         return min(guarantees.min_isr, len(self.replicas) - (0 if left else len(self.adding)))
 
 
-class SourceCheck(NamedTuple):
+class MirrorDivergenceResult(NamedTuple):
     """The result of comparing a partition of a mirror with its source.
 
     Attributes:
@@ -170,12 +170,12 @@ class SourceCheck(NamedTuple):
     divergence: str = ""
 
 
-# The entry in `Followed.own` which means that the mirror overrides its source's subjects.
+# The entry in `MirrorSyncState.own` which means that the mirror overrides its source's subjects.
 OWN_SUBJECTS = "subjects"
 
 
 @dataclass(frozen=True, slots=True)
-class Followed:
+class MirrorSyncState:
     """The state other than messages that a mirror has copied from its source.
 
     Attributes:
@@ -196,7 +196,7 @@ class Followed:
 
 
 @dataclass(frozen=True, slots=True)
-class Mirror:
+class MirrorRecord:
     """The source and state of a mirror stream. Addresses and secrets are in each server's configuration.
 
     Attributes:
@@ -212,16 +212,16 @@ class Mirror:
     stream: str
     creation_ns: int
     stopped: bool = False
-    checks: tuple[SourceCheck, ...] = ()
-    followed: Followed | None = None
+    checks: tuple[MirrorDivergenceResult, ...] = ()
+    followed: MirrorSyncState | None = None
 
-    def check_of(self, partition_id: int) -> SourceCheck:
+    def check_of(self, partition_id: int) -> MirrorDivergenceResult:
         found = (each for each in self.checks if each.partition == partition_id)
-        return next(found, SourceCheck(partition_id))
+        return next(found, MirrorDivergenceResult(partition_id))
 
 
 @dataclass(frozen=True, slots=True)
-class Stream:
+class StreamRecord:
     """The metadata of a stream.
 
     Attributes:
@@ -247,12 +247,12 @@ class Stream:
     stream_id: uuid.UUID
     creation_ns: int
     settings: StreamSettings
-    partitions: tuple[Partition, ...]
+    partitions: tuple[PartitionRecord, ...]
     resume_all: bool = False
-    guarantees: Guarantees = DEFAULT_GUARANTEES
+    guarantees: DurabilitySettings = DEFAULT_GUARANTEES
     after_deletion: int = 0
     more_subjects: tuple[str, ...] = ()
-    mirror: Mirror | None = None
+    mirror: MirrorRecord | None = None
     promoted_at: tuple[int, ...] = ()
     promoted_state_ns: int = 0
 
@@ -279,9 +279,9 @@ class Stream:
         return tuple(f"{each}.0" for each in subjects if f"{each}.0" not in subjects)
 
 
-def is_unfinished(stream: Stream) -> bool:
+def is_unfinished(stream: StreamRecord) -> bool:
     """Whether a restore has created this stream and has not finished yet."""
-    since_creation = ChangeTimes(stream.creation_ns, stream.creation_ns)
+    since_creation = ChangeTimestamps(stream.creation_ns, stream.creation_ns)
     return all(each.readonly and each.readonly_times == since_creation for each in stream.partitions)
 
 
@@ -329,7 +329,7 @@ def decode_settings(message: internal_pb2.StreamSettings) -> StreamSettings:
     return StreamSettings(**{name: getattr(message, name) for name in FIELDS if message.HasField(name)})
 
 
-def encode_mirror(mirror: Mirror | None) -> internal_pb2.Mirror | None:
+def encode_mirror(mirror: MirrorRecord | None) -> internal_pb2.Mirror | None:
     if mirror is None:
         return None
     return internal_pb2.Mirror(
@@ -342,23 +342,25 @@ def encode_mirror(mirror: Mirror | None) -> internal_pb2.Mirror | None:
     )
 
 
-def decode_mirror(message: internal_pb2.Mirror) -> Mirror | None:
+def decode_mirror(message: internal_pb2.Mirror) -> MirrorRecord | None:
     """Decode the result of `encode_mirror`. Return None for an unset message, whose `source` is empty."""
     if not message.source:
         return None
     checks = tuple(
-        SourceCheck(each.partition, each.unclean_epoch, each.divergence) for each in message.checks
+        MirrorDivergenceResult(each.partition, each.unclean_epoch, each.divergence) for each in message.checks
     )
     followed = decode_followed(message.followed) if message.HasField("followed") else None
-    return Mirror(message.source, message.stream, message.creation_ns, message.stopped, checks, followed)
+    return MirrorRecord(
+        message.source, message.stream, message.creation_ns, message.stopped, checks, followed
+    )
 
 
-def encode_followed(followed: Followed) -> internal_pb2.Followed:
+def encode_followed(followed: MirrorSyncState) -> internal_pb2.Followed:
     return internal_pb2.Followed(**asdict(followed) | {"own": sorted(followed.own)})
 
 
-def decode_followed(message: internal_pb2.Followed) -> Followed:
-    return Followed(
+def decode_followed(message: internal_pb2.Followed) -> MirrorSyncState:
+    return MirrorSyncState(
         tuple(message.subjects),
         frozenset(message.own),
         message.state_ns,
@@ -368,7 +370,7 @@ def decode_followed(message: internal_pb2.Followed) -> Followed:
     )
 
 
-def encode_guarantees(guarantees: Guarantees) -> internal_pb2.Guarantees | None:
+def encode_guarantees(guarantees: DurabilitySettings) -> internal_pb2.Guarantees | None:
     """Encode guarantees; None for the defaults."""
     if guarantees == DEFAULT_GUARANTEES:
         return None
@@ -377,6 +379,6 @@ def encode_guarantees(guarantees: Guarantees) -> internal_pb2.Guarantees | None:
     )
 
 
-def decode_guarantees(message: internal_pb2.Guarantees) -> Guarantees:
-    found = Guarantees(message.min_isr or 1, message.unclean_election, message.synced)
+def decode_guarantees(message: internal_pb2.Guarantees) -> DurabilitySettings:
+    found = DurabilitySettings(message.min_isr or 1, message.unclean_election, message.synced)
     return DEFAULT_GUARANTEES if found == DEFAULT_GUARANTEES else found

@@ -20,14 +20,18 @@ from itertools import chain
 from types import MappingProxyType
 
 from liftbridge.core.metadata.balance import ReplicaPlanner, Step
-from liftbridge.core.metadata.broker_operations import UnregisterBroker
-from liftbridge.core.metadata.brokers import Broker, BrokerState
-from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
+from liftbridge.core.metadata.broker_operations import UnregisterBrokerOperation
+from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operations import Operation
-from liftbridge.core.metadata.replica_operations import Balance, Reassignment, ReassignPartitions
+from liftbridge.core.metadata.replica_operations import (
+    ReassignPartitionsOperation,
+    RebalanceOperation,
+    ReplicaReassignment,
+)
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 
 # The maximum number of replicas being copied to one broker at a time. Copying competes with live traffic.
 MOVES_PER_BROKER = 2
@@ -38,7 +42,7 @@ _NO_INTERNAL_STREAMS: Mapping[str, int] = MappingProxyType({})
 
 
 @dataclass(frozen=True, slots=True)
-class Move:
+class PlannedReplicaMove:
     """The new replicas of a partition.
 
     Attributes:
@@ -54,15 +58,15 @@ class Move:
 
 
 def placed_by_hand(
-    state: ClusterState, moves: Iterable[Move], own: Mapping[str, int] = _NO_INTERNAL_STREAMS
-) -> list[tuple[Move, Reassignment]]:
+    state: ClusterState, moves: Iterable[PlannedReplicaMove], own: Mapping[str, int] = _NO_INTERNAL_STREAMS
+) -> list[tuple[PlannedReplicaMove, ReplicaReassignment]]:
     """Validate an operator's moves. Return those that change something, each with its reassignment.
 
     `own` is the desired replica count of each internal stream. Raises MetadataError: NOT_FOUND for an unknown
     stream, partition or broker, INVALID_ARGUMENT for an impossible replica list, and FAILED_PRECONDITION if a
     broker accepts no replicas, or the move would be undone or could not complete.
     """
-    found: dict[tuple[str, int], tuple[Move, Reassignment]] = {}
+    found: dict[tuple[str, int], tuple[PlannedReplicaMove, ReplicaReassignment]] = {}
     for move in moves:
         stream, partition = state.stream(move.stream), state.partition(move.stream, move.partition)
         if (stream.name, partition.id) in found:
@@ -79,7 +83,7 @@ def placed_by_hand(
 
 def resized(
     state: ClusterState, name: str, factor: int, own: Mapping[str, int] = _NO_INTERNAL_STREAMS
-) -> list[tuple[Move, Reassignment]]:
+) -> list[tuple[PlannedReplicaMove, ReplicaReassignment]]:
     """Return the moves that give each partition of a stream `factor` replicas.
 
     New replicas go to the least loaded brokers. The least needed replicas are removed, but never the leader
@@ -107,12 +111,12 @@ def resized(
 
 
 def abandoned(
-    state: ClusterState, broker: str, partitions: Iterable[tuple[Stream, Partition]]
-) -> tuple[Reassignment, ...]:
+    state: ClusterState, broker: str, partitions: Iterable[tuple[StreamRecord, PartitionRecord]]
+) -> tuple[ReplicaReassignment, ...]:
     """For partitions with no running replica, reassign `broker`'s replica to another broker, empty."""
     layout = ReplicaPlanner(state.streams.values(), state.brokers.values())
     return tuple(
-        Reassignment(
+        ReplicaReassignment(
             stream.stream_id, each.id, each.epoch, layout.replace((stream.stream_id, each.id), broker)
         )
         for stream, each in partitions
@@ -145,7 +149,11 @@ def is_anything_wanted(state: ClusterState, own: Mapping[str, int]) -> bool:
 
 
 def next_moves(
-    streams: Sequence[Stream], brokers: Sequence[Broker], *, balancing: bool, own: Mapping[str, int]
+    streams: Sequence[StreamRecord],
+    brokers: Sequence[RegisteredBroker],
+    *,
+    balancing: bool,
+    own: Mapping[str, int],
 ) -> Operation | None:
     """Return the next operation, or None if there is nothing to do until the current moves complete.
 
@@ -162,20 +170,23 @@ def next_moves(
     held = {broker for partition in partitions.values() for broker in partition.replicas}
     for broker in going:
         if broker.id not in held:
-            return UnregisterBroker(broker.id, broker.epoch)
+            return UnregisterBrokerOperation(broker.id, broker.epoch)
     layout = ReplicaPlanner(streams, brokers)
     followed = _resize_internal_streams(layout, [each for each in streams if each.name in own], going, own)
     changes = _within_move_limit(
         partitions, chain(followed, layout.steps() if balancing else layout.evacuation())
     )
     if changes:
-        return ReassignPartitions(changes)
+        return ReassignPartitionsOperation(changes)
     moving = any(partition.moving for partition in partitions.values())
-    return Balance(end=True) if balancing and not going and not moving else None
+    return RebalanceOperation(end=True) if balancing and not going and not moving else None
 
 
 def _resize_internal_streams(
-    layout: ReplicaPlanner, streams: Iterable[Stream], going: Iterable[Broker], own: Mapping[str, int]
+    layout: ReplicaPlanner,
+    streams: Iterable[StreamRecord],
+    going: Iterable[RegisteredBroker],
+    own: Mapping[str, int],
 ) -> Iterator[Step]:
     """Give the internal streams as many replicas as are wanted and possible."""
     leaving = {broker.id for broker in going}
@@ -192,8 +203,8 @@ def _resize_internal_streams(
 
 
 def _within_move_limit(
-    partitions: Mapping[PartitionKey, Partition], steps: Iterable[Step]
-) -> tuple[Reassignment, ...]:
+    partitions: Mapping[PartitionKey, PartitionRecord], steps: Iterable[Step]
+) -> tuple[ReplicaReassignment, ...]:
     """Return the first steps that stay within the limit of concurrent new replicas per broker.
 
     Later steps depend on earlier ones, so the list ends at the first step that exceeds the limit.
@@ -214,13 +225,15 @@ def _within_move_limit(
         if len(wanted) >= ORDERS_AT_ONCE:
             break
     return tuple(
-        Reassignment(*where, partitions[where].epoch, replicas)
+        ReplicaReassignment(*where, partitions[where].epoch, replicas)
         for where, replicas in wanted.items()
         if replicas != partitions[where].target
     )
 
 
-def _check(state: ClusterState, stream: Stream, partition: Partition, replicas: Sequence[str]) -> None:
+def _check(
+    state: ClusterState, stream: StreamRecord, partition: PartitionRecord, replicas: Sequence[str]
+) -> None:
     """Check the replicas that an operator wants for a partition. Raises MetadataError."""
     what = f"partition {partition.id} of stream {stream.name!r}"
     if not replicas:
@@ -233,7 +246,7 @@ def _check(state: ClusterState, stream: Stream, partition: Partition, replicas: 
             raise _failed(f"broker {broker!r} gets no replica of {what}: {_unavailable(record)}")
 
 
-def _unavailable(broker: Broker) -> str:
+def _unavailable(broker: RegisteredBroker) -> str:
     """Return why a broker takes no replicas, and the remedy."""
     if broker.state is BrokerState.REMOVED:
         return f"{broker.id} was removed"
@@ -250,7 +263,7 @@ def _more_brokers(state: ClusterState) -> str:
     return "; ".join([*(_unavailable(each) for each in members if not each.serves), "add a server"])
 
 
-def _check_internal(state: ClusterState, stream: Stream, replicas: int, own: Mapping[str, int]) -> None:
+def _check_internal(state: ClusterState, stream: StreamRecord, replicas: int, own: Mapping[str, int]) -> None:
     """Refuse to shrink an internal stream below the replica count that the controller would restore."""
     staying = sum(
         each.state is not BrokerState.REMOVED and not each.removing for each in state.brokers.values()
@@ -265,7 +278,7 @@ def _check_internal(state: ClusterState, stream: Stream, replicas: int, own: Map
 
 
 def _check_can_end(
-    state: ClusterState, stream: Stream, partition: Partition, replicas: Sequence[str]
+    state: ClusterState, stream: StreamRecord, partition: PartitionRecord, replicas: Sequence[str]
 ) -> None:
     """Refuse a move that drops a running replica and leaves too few running ones to commit messages."""
     down = [each for each in replicas if state.registry.known_dead(each)]
@@ -282,10 +295,10 @@ def _check_can_end(
 
 
 def _failed(text: str) -> MetadataError:
-    return MetadataError(MetadataCode.FAILED_PRECONDITION, text)
+    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
 
 
-def _check_commits(stream: Stream, replicas: int, what: str) -> None:
+def _check_commits(stream: StreamRecord, replicas: int, what: str) -> None:
     """Refuse fewer replicas than the stream's own minIsr setting requires.
 
     The server's default minimum ISR does not count: a partition with fewer replicas needs all of them.
@@ -299,15 +312,15 @@ def _check_commits(stream: Stream, replicas: int, what: str) -> None:
 
 
 def _move_and_reassignment(
-    stream: Stream, partition: Partition, replicas: tuple[str, ...]
-) -> tuple[Move, Reassignment]:
+    stream: StreamRecord, partition: PartitionRecord, replicas: tuple[str, ...]
+) -> tuple[PlannedReplicaMove, ReplicaReassignment]:
     return (
-        Move(stream.name, partition.id, replicas, partition.target),
-        Reassignment(stream.stream_id, partition.id, partition.epoch, replicas),
+        PlannedReplicaMove(stream.name, partition.id, replicas, partition.target),
+        ReplicaReassignment(stream.stream_id, partition.id, partition.epoch, replicas),
     )
 
 
-def _dispensable(state: ClusterState, partition: Partition) -> list[str]:
+def _dispensable(state: ClusterState, partition: PartitionRecord) -> list[str]:
     """Return the brokers that can lose their replica, the least needed first."""
     target, registry = partition.target, state.registry
     complete = [each for each in (*partition.isr, *partition.elr) if each in target]

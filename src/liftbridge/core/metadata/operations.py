@@ -28,8 +28,8 @@ from liftbridge.core.metadata.broker_operations import BrokerOperation
 from liftbridge.core.metadata.mirror_operations import MirrorOperation
 from liftbridge.core.metadata.model import (
     DEFAULT_GUARANTEES,
-    Guarantees,
-    Mirror,
+    DurabilitySettings,
+    MirrorRecord,
     StreamSettings,
     decode_guarantees,
     decode_mirror,
@@ -45,34 +45,34 @@ from liftbridge.core.metadata.operation_format import (
     decode_stream_id,
     envelope,
 )
-from liftbridge.core.metadata.placement import Placement
-from liftbridge.core.metadata.replica_operations import Balance, ReplicaOperation
+from liftbridge.core.metadata.placement import ReplicaPlacement
+from liftbridge.core.metadata.replica_operations import RebalanceOperation, ReplicaOperation
 from liftbridge.core.metadata.stream_operations import StreamOperation
 from liftbridge.proto import internal_pb2
 
 __all__ = [
-    "AddPartitions",
-    "ChangeGroupCoordinator",
+    "AddPartitionsOperation",
+    "ChangeCoordinatorOperation",
     "ClusterOperation",
-    "CreateStream",
-    "DeleteStream",
-    "FinishUpgrade",
+    "CreateStreamOperation",
+    "DeleteStreamOperation",
+    "FinishUpgradeOperation",
     "GroupOperation",
-    "JoinGroup",
-    "LeaveGroup",
+    "JoinGroupOperation",
+    "LeaveGroupOperation",
     "Operation",
     "OperationError",
     "PartitionOperation",
-    "PauseStream",
-    "ResumeStream",
-    "SetStreamReadonly",
+    "PauseStreamOperation",
+    "ResumeStreamOperation",
+    "SetStreamReadonlyOperation",
     "decode",
     "decode_stream_id",
 ]
 
 
 @dataclass(frozen=True, slots=True)
-class CreateStream:
+class CreateStreamOperation:
     """The operation that creates a stream. Fails with ALREADY_EXISTS if the name is taken.
 
     The index of the operation becomes the leader epoch and the partition epoch of every partition. The ISR
@@ -88,10 +88,10 @@ class CreateStream:
     stream_id: uuid.UUID
     creation_ns: int
     settings: StreamSettings
-    partitions: tuple[Placement, ...]
-    guarantees: Guarantees = DEFAULT_GUARANTEES
+    partitions: tuple[ReplicaPlacement, ...]
+    guarantees: DurabilitySettings = DEFAULT_GUARANTEES
     more_subjects: tuple[str, ...] = ()
-    mirror: Mirror | None = None
+    mirror: MirrorRecord | None = None
 
     def encode(self) -> bytes:
         body = internal_pb2.CreateStream(
@@ -110,17 +110,17 @@ class CreateStream:
 
 
 @dataclass(frozen=True, slots=True)
-class AddPartitions:
+class AddPartitionsOperation:
     """The operation that adds partitions to a stream, with ids from `first` on.
 
-    Fails with NOT_FOUND like `DeleteStream`, and with FAILED_PRECONDITION if the number of partitions has
-    changed since the operation was proposed.
+    Fails with NOT_FOUND like `DeleteStreamOperation`, and with FAILED_PRECONDITION if the number of
+    partitions has changed since the operation was proposed.
     """
 
     name: str
     stream_id: uuid.UUID
     first: int
-    partitions: tuple[Placement, ...]
+    partitions: tuple[ReplicaPlacement, ...]
 
     def encode(self) -> bytes:
         body = internal_pb2.AddPartitions(
@@ -133,7 +133,7 @@ class AddPartitions:
 
 
 @dataclass(frozen=True, slots=True)
-class DeleteStream:
+class DeleteStreamOperation:
     """The operation that deletes a stream. Fails with NOT_FOUND unless both name and UUID match.
 
     Attributes:
@@ -156,7 +156,7 @@ class DeleteStream:
 
 
 @dataclass(frozen=True, slots=True)
-class PauseStream:
+class PauseStreamOperation:
     """The operation that pauses partitions. Fails with NOT_FOUND for an unknown stream or partition.
 
     Attributes:
@@ -183,8 +183,9 @@ class PauseStream:
 
 
 @dataclass(frozen=True, slots=True)
-class ResumeStream:
-    """The operation that resumes paused partitions. Attributes and errors are those of `PauseStream`."""
+class ResumeStreamOperation:
+    """The operation that resumes paused partitions. Attributes and errors are those of
+    `PauseStreamOperation`."""
 
     name: str
     stream_id: uuid.UUID
@@ -202,8 +203,8 @@ class ResumeStream:
 
 
 @dataclass(frozen=True, slots=True)
-class SetStreamReadonly:
-    """The operation that makes partitions read-only or writable. It fails like `PauseStream`."""
+class SetStreamReadonlyOperation:
+    """The operation that makes partitions read-only or writable. It fails like `PauseStreamOperation`."""
 
     name: str
     stream_id: uuid.UUID
@@ -223,7 +224,7 @@ class SetStreamReadonly:
 
 
 @dataclass(frozen=True, slots=True)
-class JoinGroup:
+class JoinGroupOperation:
     """The operation by which a consumer joins a group. The first member creates the group.
 
     FAILED_PRECONDITION if it is already a member or a stream does not exist, RESOURCE_EXHAUSTED at a limit.
@@ -255,7 +256,7 @@ class JoinGroup:
 
 
 @dataclass(frozen=True, slots=True)
-class LeaveGroup:
+class LeaveGroupOperation:
     """The operation by which a consumer leaves its group.
 
     Fails with NOT_FOUND for an unknown group, and with FAILED_PRECONDITION if the consumer is not a member.
@@ -279,7 +280,7 @@ class LeaveGroup:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeGroupCoordinator:
+class ChangeCoordinatorOperation:
     """The operation that moves a consumer group to another coordinator.
 
     Fails with NOT_FOUND for an unknown group, and with FAILED_PRECONDITION if the group's epoch is no longer
@@ -298,7 +299,7 @@ class ChangeGroupCoordinator:
 
 
 @dataclass(frozen=True, slots=True)
-class FinishUpgrade:
+class FinishUpgradeOperation:
     """The operation that puts a feature level into effect, provided that every broker supports it."""
 
     level: int
@@ -307,20 +308,20 @@ class FinishUpgrade:
         return envelope(internal_pb2.FINISH_UPGRADE, internal_pb2.FinishUpgrade(level=self.level))
 
 
-GroupOperation: TypeAlias = JoinGroup | LeaveGroup | ChangeGroupCoordinator
-PartitionOperation: TypeAlias = PauseStream | ResumeStream | SetStreamReadonly
+GroupOperation: TypeAlias = JoinGroupOperation | LeaveGroupOperation | ChangeCoordinatorOperation
+PartitionOperation: TypeAlias = PauseStreamOperation | ResumeStreamOperation | SetStreamReadonlyOperation
 ClusterOperation: TypeAlias = ReplicaOperation | BrokerOperation
 Operation: TypeAlias = (
-    CreateStream
-    | AddPartitions
-    | DeleteStream
+    CreateStreamOperation
+    | AddPartitionsOperation
+    | DeleteStreamOperation
     | StreamOperation
     | MirrorOperation
     | PartitionOperation
     | GroupOperation
     | ClusterOperation
-    | Balance
-    | FinishUpgrade
+    | RebalanceOperation
+    | FinishUpgradeOperation
 )
 
 
@@ -350,9 +351,9 @@ def decode(data: bytes) -> Operation:
         ) from error
 
 
-def _decode_create_stream(body: bytes) -> CreateStream:
+def _decode_create_stream(body: bytes) -> CreateStreamOperation:
     message = internal_pb2.CreateStream.FromString(body)
-    return CreateStream(
+    return CreateStreamOperation(
         name=message.name,
         subject=message.subject,
         more_subjects=tuple(message.more_subjects),
@@ -366,17 +367,17 @@ def _decode_create_stream(body: bytes) -> CreateStream:
     )
 
 
-def _encode_placements(placements: Iterable[Placement]) -> list[internal_pb2.Placement]:
+def _encode_placements(placements: Iterable[ReplicaPlacement]) -> list[internal_pb2.Placement]:
     return [internal_pb2.Placement(replicas=each.replicas, leader=each.leader) for each in placements]
 
 
-def _decode_placements(placements: Iterable[internal_pb2.Placement]) -> tuple[Placement, ...]:
-    return tuple(Placement(replicas=tuple(each.replicas), leader=each.leader) for each in placements)
+def _decode_placements(placements: Iterable[internal_pb2.Placement]) -> tuple[ReplicaPlacement, ...]:
+    return tuple(ReplicaPlacement(replicas=tuple(each.replicas), leader=each.leader) for each in placements)
 
 
-def _decode_add_partitions(body: bytes) -> AddPartitions:
+def _decode_add_partitions(body: bytes) -> AddPartitionsOperation:
     message = internal_pb2.AddPartitions.FromString(body)
-    return AddPartitions(
+    return AddPartitionsOperation(
         name=message.name,
         stream_id=decode_stream_id(message.stream_id),
         first=message.first,
@@ -384,14 +385,16 @@ def _decode_add_partitions(body: bytes) -> AddPartitions:
     )
 
 
-def _decode_delete_stream(body: bytes) -> DeleteStream:
+def _decode_delete_stream(body: bytes) -> DeleteStreamOperation:
     message = internal_pb2.DeleteStream.FromString(body)
-    return DeleteStream(message.name, decode_stream_id(message.stream_id), message.request, message.noted)
+    return DeleteStreamOperation(
+        message.name, decode_stream_id(message.stream_id), message.request, message.noted
+    )
 
 
-def _decode_pause_stream(body: bytes) -> PauseStream:
+def _decode_pause_stream(body: bytes) -> PauseStreamOperation:
     message = internal_pb2.PauseStream.FromString(body)
-    return PauseStream(
+    return PauseStreamOperation(
         name=message.name,
         stream_id=decode_stream_id(message.stream_id),
         partitions=tuple(message.partitions),
@@ -400,9 +403,9 @@ def _decode_pause_stream(body: bytes) -> PauseStream:
     )
 
 
-def _decode_resume_stream(body: bytes) -> ResumeStream:
+def _decode_resume_stream(body: bytes) -> ResumeStreamOperation:
     message = internal_pb2.ResumeStream.FromString(body)
-    return ResumeStream(
+    return ResumeStreamOperation(
         name=message.name,
         stream_id=decode_stream_id(message.stream_id),
         partitions=tuple(message.partitions),
@@ -410,9 +413,9 @@ def _decode_resume_stream(body: bytes) -> ResumeStream:
     )
 
 
-def _decode_set_stream_readonly(body: bytes) -> SetStreamReadonly:
+def _decode_set_stream_readonly(body: bytes) -> SetStreamReadonlyOperation:
     message = internal_pb2.SetStreamReadonly.FromString(body)
-    return SetStreamReadonly(
+    return SetStreamReadonlyOperation(
         name=message.name,
         stream_id=decode_stream_id(message.stream_id),
         partitions=tuple(message.partitions),
@@ -421,9 +424,9 @@ def _decode_set_stream_readonly(body: bytes) -> SetStreamReadonly:
     )
 
 
-def _decode_join_group(body: bytes) -> JoinGroup:
+def _decode_join_group(body: bytes) -> JoinGroupOperation:
     message = internal_pb2.JoinGroup.FromString(body)
-    return JoinGroup(
+    return JoinGroupOperation(
         message.group_id,
         message.consumer_id,
         tuple(message.streams),
@@ -433,18 +436,18 @@ def _decode_join_group(body: bytes) -> JoinGroup:
     )
 
 
-def _decode_leave_group(body: bytes) -> LeaveGroup:
+def _decode_leave_group(body: bytes) -> LeaveGroupOperation:
     message = internal_pb2.LeaveGroup.FromString(body)
-    return LeaveGroup(message.group_id, message.consumer_id, message.joined, message.expired)
+    return LeaveGroupOperation(message.group_id, message.consumer_id, message.joined, message.expired)
 
 
-def _decode_change_group_coordinator(body: bytes) -> ChangeGroupCoordinator:
+def _decode_change_group_coordinator(body: bytes) -> ChangeCoordinatorOperation:
     message = internal_pb2.ChangeGroupCoordinator.FromString(body)
-    return ChangeGroupCoordinator(message.group_id, message.coordinator, message.epoch)
+    return ChangeCoordinatorOperation(message.group_id, message.coordinator, message.epoch)
 
 
-def _decode_finish_upgrade(body: bytes) -> FinishUpgrade:
-    return FinishUpgrade(internal_pb2.FinishUpgrade.FromString(body).level)
+def _decode_finish_upgrade(body: bytes) -> FinishUpgradeOperation:
+    return FinishUpgradeOperation(internal_pb2.FinishUpgrade.FromString(body).level)
 
 
 _DECODERS: dict[int, Callable[[bytes], Operation]] = {

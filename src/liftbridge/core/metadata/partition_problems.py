@@ -10,7 +10,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from enum import IntEnum
 
-from liftbridge.core.metadata.model import Partition, Stream
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 
 
 class PartitionProblem(IntEnum):
@@ -23,7 +23,7 @@ class PartitionProblem(IntEnum):
 
 
 def problems_of(
-    stream: Stream, partition: Partition, *, replicates_paused: bool = True
+    stream: StreamRecord, partition: PartitionRecord, *, replicates_paused: bool = True
 ) -> frozenset[PartitionProblem]:
     """Return all problems of a partition. An offline partition has no other one except a reassignment.
 
@@ -44,8 +44,8 @@ def problems_of(
 
 
 def with_problems(
-    streams: Iterable[Stream], *, replicates_paused: bool = True
-) -> Iterator[tuple[frozenset[PartitionProblem], Stream, Partition]]:
+    streams: Iterable[StreamRecord], *, replicates_paused: bool = True
+) -> Iterator[tuple[frozenset[PartitionProblem], StreamRecord, PartitionRecord]]:
     for stream in streams:
         for partition in stream.partitions:
             found = problems_of(stream, partition, replicates_paused=replicates_paused)
@@ -53,7 +53,9 @@ def with_problems(
                 yield found, stream, partition
 
 
-def count_problems(streams: Iterable[Stream], *, replicates_paused: bool = True) -> Counter[PartitionProblem]:
+def count_problems(
+    streams: Iterable[StreamRecord], *, replicates_paused: bool = True
+) -> Counter[PartitionProblem]:
     """Return the number of partitions with each problem."""
     every = with_problems(streams, replicates_paused=replicates_paused)
     return Counter(problem for found, _, _ in every for problem in found)

@@ -19,14 +19,18 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from liftbridge.core.metadata.elections import running
-from liftbridge.core.metadata.model import Partition, Stream
-from liftbridge.core.metadata.operations import PauseStream, ResumeStream, SetStreamReadonly
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
+from liftbridge.core.metadata.operations import (
+    PauseStreamOperation,
+    ResumeStreamOperation,
+    SetStreamReadonlyOperation,
+)
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 
-PartitionsOperation = PauseStream | ResumeStream | SetStreamReadonly
+PartitionsOperation = PauseStreamOperation | ResumeStreamOperation | SetStreamReadonlyOperation
 
 
-def chosen_partitions(stream: Stream, wanted: Sequence[int]) -> tuple[int, ...]:
+def chosen_partitions(stream: StreamRecord, wanted: Sequence[int]) -> tuple[int, ...]:
     """Return the requested partition ids, sorted and without duplicates, or all if none is requested.
 
     Raises MetadataError NOT_FOUND if the stream lacks one of them.
@@ -40,7 +44,7 @@ def chosen_partitions(stream: Stream, wanted: Sequence[int]) -> tuple[int, ...]:
     return tuple(sorted(set(wanted)))
 
 
-def named_partition(stream: Stream, partition_id: int | None) -> Partition:
+def named_partition(stream: StreamRecord, partition_id: int | None) -> PartitionRecord:
     """Return the partition that a request names. None is allowed if the stream has only one.
 
     Raises MetadataError: INVALID_ARGUMENT, NOT_FOUND.
@@ -54,29 +58,29 @@ def named_partition(stream: Stream, partition_id: int | None) -> Partition:
     return stream.partitions[chosen]
 
 
-def no_such_partition(stream: Stream, partition_id: int) -> MetadataError:
+def no_such_partition(stream: StreamRecord, partition_id: int) -> MetadataError:
     return MetadataError(
-        MetadataCode.NOT_FOUND,
+        MetadataErrorCode.NOT_FOUND,
         f"No such partition: {partition_id} of stream {stream.name!r}, which has {len(stream.partitions)}",
     )
 
 
-def changed(index: int, stream: Stream, operation: PartitionsOperation) -> Stream:
+def changed(index: int, stream: StreamRecord, operation: PartitionsOperation) -> StreamRecord:
     """Return the stream after a checked operation. `index` is that of the operation."""
     partitions = list(stream.partitions)
     for partition_id in operation.partitions or range(len(partitions)):
         partition = partitions[partition_id]
-        if isinstance(operation, SetStreamReadonly):
+        if isinstance(operation, SetStreamReadonlyOperation):
             partitions[partition_id] = _with_readonly(partition, operation)
         else:
             partitions[partition_id] = _with_pause(index, stream, partition, operation)
     resume_all = stream.resume_all
-    if not isinstance(operation, SetStreamReadonly):
-        resume_all = isinstance(operation, PauseStream) and operation.resume_all
+    if not isinstance(operation, SetStreamReadonlyOperation):
+        resume_all = isinstance(operation, PauseStreamOperation) and operation.resume_all
     return replace(stream, partitions=tuple(partitions), resume_all=resume_all)
 
 
-def _with_readonly(partition: Partition, operation: SetStreamReadonly) -> Partition:
+def _with_readonly(partition: PartitionRecord, operation: SetStreamReadonlyOperation) -> PartitionRecord:
     if partition.readonly == operation.readonly:
         return partition
     times = partition.readonly_times.noted(operation.time_ns)
@@ -84,9 +88,12 @@ def _with_readonly(partition: Partition, operation: SetStreamReadonly) -> Partit
 
 
 def _with_pause(
-    index: int, stream: Stream, partition: Partition, operation: PauseStream | ResumeStream
-) -> Partition:
-    paused = isinstance(operation, PauseStream)
+    index: int,
+    stream: StreamRecord,
+    partition: PartitionRecord,
+    operation: PauseStreamOperation | ResumeStreamOperation,
+) -> PartitionRecord:
+    paused = isinstance(operation, PauseStreamOperation)
     if paused == (partition.paused or partition.running_for_move):
         return partition
     if partition.paused:

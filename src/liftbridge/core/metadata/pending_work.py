@@ -13,15 +13,15 @@ import uuid
 from typing import TypeAlias
 
 from liftbridge.core.metadata.brokers import BrokerState
-from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.state import DELETED_IDS_KEPT, ClusterState
 
-PartitionsByKey: TypeAlias = dict[PartitionKey, tuple[Stream, Partition]]
+PartitionsByKey: TypeAlias = dict[PartitionKey, tuple[StreamRecord, PartitionRecord]]
 
 _NOTHING = -1  # lower than the index of any operation
 
 
-class PendingWork:
+class LeaderChangeBacklog:
     """The partitions that may need a controller action, maintained incrementally by `update`.
 
     Attributes:
@@ -68,7 +68,7 @@ class PendingWork:
             for found in (self.leaderless, self.unwanted, self.displaced):
                 found.pop(where, None)
 
-    def _note(self, stream: Stream) -> None:
+    def _note(self, stream: StreamRecord) -> None:
         noted = []
         for partition in stream.partitions:
             kinds = []
@@ -87,7 +87,7 @@ class PendingWork:
         if noted:
             self._noted[stream.stream_id] = noted
 
-    def _is_unwanted(self, partition: Partition) -> bool:
+    def _is_unwanted(self, partition: PartitionRecord) -> bool:
         return partition.leader in self._giving_up or (
             partition.leader in partition.removing and set(partition.adding) <= set(partition.isr)
         )

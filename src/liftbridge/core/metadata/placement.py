@@ -27,14 +27,16 @@ class BrokerLoad:
 
 
 @dataclass(frozen=True, slots=True)
-class Placement:
+class ReplicaPlacement:
     """The replicas and the first leader of a new partition. The first replica is the preferred leader."""
 
     replicas: tuple[str, ...]
     leader: str
 
 
-def place(partitions: int, replication_factor: int, brokers: Sequence[BrokerLoad]) -> tuple[Placement, ...]:
+def place(
+    partitions: int, replication_factor: int, brokers: Sequence[BrokerLoad]
+) -> tuple[ReplicaPlacement, ...]:
     """Return the placement of each partition of a new stream, on the given brokers."""
     assert partitions >= 1, partitions
     assert 1 <= replication_factor <= len(brokers), (replication_factor, len(brokers))
@@ -50,5 +52,5 @@ def place(partitions: int, replication_factor: int, brokers: Sequence[BrokerLoad
             hosted[broker] += 1
         led[leader] += 1
         followers = (broker for broker in replicas if broker != leader)
-        placements.append(Placement(replicas=(leader, *followers), leader=leader))
+        placements.append(ReplicaPlacement(replicas=(leader, *followers), leader=leader))
     return tuple(placements)

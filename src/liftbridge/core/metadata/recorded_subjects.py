@@ -8,17 +8,17 @@ from __future__ import annotations
 
 from collections.abc import Iterable
 
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import MAX_PARTITIONS
 from liftbridge.protocol.subjects import covers, has_wildcards
 
 _MAX_DIGITS = len(str(MAX_PARTITIONS))
 
 
-class RecordedSubjects:
+class RecordedSubjectSet:
     """A snapshot of the NATS subjects that a set of streams records."""
 
-    def __init__(self, streams: Iterable[Stream]) -> None:
+    def __init__(self, streams: Iterable[StreamRecord]) -> None:
         self._partitions: dict[str, int] = {}
         self._patterns: list[tuple[list[str], int]] = []
         for stream in streams:
@@ -42,7 +42,7 @@ class RecordedSubjects:
         )
 
 
-def partition_counts(stream: Stream) -> dict[str, int]:
+def partition_counts(stream: StreamRecord) -> dict[str, int]:
     """Map each base subject of a stream to the number of partitions that record it or `<subject>.<N>`."""
     return dict.fromkeys(stream.subjects, len(stream.partitions)) | dict.fromkeys(stream.zero_subjects, 1)
 

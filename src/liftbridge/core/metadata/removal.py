@@ -16,24 +16,26 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from liftbridge.core.metadata.broker_operations import MarkBroker, OperatorMark
+from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, MarkBrokerOperation
 from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
 from liftbridge.core.metadata.elections import recoverable
-from liftbridge.core.metadata.model import Partition, Stream
+from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.validation import RESERVED_NAMES
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 # From this level on, internal streams may shrink below the minimum ISR. They then need all their replicas.
 SHRINKING_LEVEL = 5
 # The maximum number of streams, and of partitions per stream, that an error message lists.
 MAX_LISTED_NAMES = 20
 
-_Replica = tuple[Stream, Partition]
+_Replica = tuple[StreamRecord, PartitionRecord]
 
 
-def check_removal(operation: MarkBroker, streams: Iterable[Stream], brokers: BrokerRegistry) -> None:
+def check_removal(
+    operation: MarkBrokerOperation, streams: Iterable[StreamRecord], brokers: BrokerRegistry
+) -> None:
     """Raise FAILED_PRECONDITION if partitions need this broker."""
-    if operation.mark is not OperatorMark.REMOVED or operation.end:
+    if operation.mark is not BrokerMaintenanceFlag.REMOVED or operation.end:
         return
     broker, streams = operation.broker, list(streams)
     if lack_of_brokers(broker, streams, brokers) or any(
@@ -43,23 +45,25 @@ def check_removal(operation: MarkBroker, streams: Iterable[Stream], brokers: Bro
 
 
 def refusal(broker: str, reason: str) -> MetadataError:
-    return MetadataError(MetadataCode.FAILED_PRECONDITION, f"broker {broker!r} cannot be removed: {reason}")
+    return MetadataError(
+        MetadataErrorCode.FAILED_PRECONDITION, f"broker {broker!r} cannot be removed: {reason}"
+    )
 
 
-def hindrance(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> str:
+def hindrance(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> str:
     """Return why the removal of a broker could not complete, or "" if nothing prevents it."""
     streams = list(streams)
     reasons = (lack_of_brokers(broker, streams, brokers), _lack_of_leaders(broker, streams, brokers))
     return ". Also, ".join(filter(None, reasons)) or _lack_of_followers(broker, streams, brokers)
 
 
-def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> str:
+def lack_of_brokers(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> str:
     """Return an error text if the remaining brokers are too few for some stream's replicas, else ""."""
     members = [each for each in brokers.by_id.values() if each.state is not BrokerState.REMOVED]
     # Checking support is enough here: a removal that shrinks an internal stream below its minimum ISR is
     # proposed only once `SHRINKING_LEVEL` is in effect (`needs_shrinking_level`).
     upgraded = all(each.feature_level >= SHRINKING_LEVEL for each in members if each.id != broker)
-    crowded: dict[str, tuple[Partition, int]] = {}
+    crowded: dict[str, tuple[PartitionRecord, int]] = {}
     for stream, partition, possible in _with_places(broker, streams, brokers):
         least = len(partition.target)
         if stream.name in RESERVED_NAMES:
@@ -88,7 +92,7 @@ def lack_of_brokers(broker: str, streams: Iterable[Stream], brokers: BrokerRegis
     )
 
 
-def needs_shrinking_level(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> bool:
+def needs_shrinking_level(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> bool:
     """Whether only releases from `SHRINKING_LEVEL` on accept the removal of a broker."""
     streams = list(streams)
     return not lack_of_brokers(broker, streams, brokers) and any(
@@ -98,8 +102,8 @@ def needs_shrinking_level(broker: str, streams: Iterable[Stream], brokers: Broke
 
 
 def _with_places(
-    broker: str, streams: Iterable[Stream], brokers: BrokerRegistry
-) -> Iterator[tuple[Stream, Partition, int]]:
+    broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry
+) -> Iterator[tuple[StreamRecord, PartitionRecord, int]]:
     """Yield a broker's partitions, each with the number of replicas possible without that broker."""
     places = {each.id for each in brokers.by_id.values() if each.serves}
     going = {each.id for each in brokers.by_id.values() if each.removing} | {broker}
@@ -107,7 +111,7 @@ def _with_places(
         yield stream, partition, len(places.union(partition.target) - going)
 
 
-def stranded(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> list[_Replica]:
+def stranded(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> list[_Replica]:
     """Return the partitions that cannot elect a leader without this broker, except by losing messages.
 
     Partitions that are only waiting for other brokers are excluded.
@@ -119,7 +123,7 @@ def stranded(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) ->
     ]
 
 
-def _lack_of_leaders(broker: str, streams: Sequence[Stream], brokers: BrokerRegistry) -> str:
+def _lack_of_leaders(broker: str, streams: Sequence[StreamRecord], brokers: BrokerRegistry) -> str:
     if found := stranded(broker, streams, brokers):
         awaited = sorted({each for _, partition in found for each in _awaited(partition, brokers)})
         start = f"start {' or '.join(awaited)}, or " if awaited else ""
@@ -137,7 +141,7 @@ def _lack_of_leaders(broker: str, streams: Sequence[Stream], brokers: BrokerRegi
     return ""
 
 
-def _lack_of_followers(broker: str, streams: Iterable[Stream], brokers: BrokerRegistry) -> str:
+def _lack_of_followers(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> str:
     for stream, partition in _held(broker, streams):
         staying = [each for each in partition.target if each != broker]
         down = [each for each in staying if brokers.known_dead(each) and not brokers.by_id[each].removing]
@@ -153,23 +157,23 @@ def _start_or_remove(broker: str) -> str:
     return f"start {broker}, or run `liftbridge cluster remove {broker}`"
 
 
-def _held(broker: str, streams: Iterable[Stream]) -> Iterator[_Replica]:
+def _held(broker: str, streams: Iterable[StreamRecord]) -> Iterator[_Replica]:
     return ((stream, each) for stream in streams for each in stream.partitions if broker in each.replicas)
 
 
-def _has_no_candidate(broker: str, partition: Partition, brokers: BrokerRegistry) -> bool:
+def _has_no_candidate(broker: str, partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
     """Whether a partition has no leader, and no other running broker is a candidate."""
     return not partition.leader and not any(
         brokers.alive(each) for each in (*partition.elr, *partition.last_known) if each != broker
     )
 
 
-def _is_stuck(partition: Partition, brokers: BrokerRegistry) -> bool:
+def _is_stuck(partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
     """Whether a partition has no leader, and the running brokers will not elect one by themselves."""
     return not (partition.leader or any(map(brokers.alive, partition.elr)) or recoverable(partition, brokers))
 
 
-def _awaited(partition: Partition, brokers: BrokerRegistry) -> Sequence[str]:
+def _awaited(partition: PartitionRecord, brokers: BrokerRegistry) -> Sequence[str]:
     """Return the brokers that are down and may have all messages of a partition."""
     return [each for each in partition.elr or partition.last_known if not brokers.alive(each)]
 

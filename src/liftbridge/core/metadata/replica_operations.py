@@ -48,7 +48,7 @@ class IsrChange:
 
 
 @dataclass(frozen=True, slots=True)
-class AlterIsr:
+class AlterIsrOperation:
     """The operation that changes the ISR of partitions."""
 
     changes: tuple[IsrChange, ...]
@@ -83,7 +83,7 @@ class LeaderChange:
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeLeaders:
+class ChangeLeadersOperation:
     """The operation that changes partition leaders, for a failover, a transfer or a rebalance."""
 
     changes: tuple[LeaderChange, ...]
@@ -103,7 +103,7 @@ class ChangeLeaders:
 
 
 @dataclass(frozen=True, slots=True)
-class Reassignment:
+class ReplicaReassignment:
     """The new replicas of a partition. Attributes are those of `IsrChange`.
 
     `replicas` has all of them, the preferred leader first. New replicas are added at once and start to fetch.
@@ -118,10 +118,10 @@ class Reassignment:
 
 
 @dataclass(frozen=True, slots=True)
-class ReassignPartitions:
+class ReassignPartitionsOperation:
     """The operation that starts moving the replicas of partitions to other brokers."""
 
-    changes: tuple[Reassignment, ...]
+    changes: tuple[ReplicaReassignment, ...]
 
     def encode(self) -> bytes:
         changes = [
@@ -137,7 +137,7 @@ class ReassignPartitions:
 
 
 @dataclass(frozen=True, slots=True)
-class Balance:
+class RebalanceOperation:
     """The idempotent operation that starts a rebalance, or with `end` stops it. `moves.py` plans it."""
 
     end: bool = False
@@ -146,12 +146,12 @@ class Balance:
         return envelope(internal_pb2.BALANCE, internal_pb2.Balance(end=self.end))
 
 
-PartitionChange: TypeAlias = IsrChange | LeaderChange | Reassignment
-ReplicaOperation: TypeAlias = AlterIsr | ChangeLeaders | ReassignPartitions
+PartitionChange: TypeAlias = IsrChange | LeaderChange | ReplicaReassignment
+ReplicaOperation: TypeAlias = AlterIsrOperation | ChangeLeadersOperation | ReassignPartitionsOperation
 
 
-def _decode_alter_isr(body: bytes) -> AlterIsr:
-    return AlterIsr(
+def _decode_alter_isr(body: bytes) -> AlterIsrOperation:
+    return AlterIsrOperation(
         tuple(
             IsrChange(
                 stream_id=decode_stream_id(change.stream_id),
@@ -167,8 +167,8 @@ def _decode_alter_isr(body: bytes) -> AlterIsr:
     )
 
 
-def _decode_change_leaders(body: bytes) -> ChangeLeaders:
-    return ChangeLeaders(
+def _decode_change_leaders(body: bytes) -> ChangeLeadersOperation:
+    return ChangeLeadersOperation(
         tuple(
             LeaderChange(
                 stream_id=decode_stream_id(change.stream_id),
@@ -191,10 +191,10 @@ def _mode(number: int) -> ElectionMode:
         ) from None
 
 
-def _decode_reassign_partitions(body: bytes) -> ReassignPartitions:
-    return ReassignPartitions(
+def _decode_reassign_partitions(body: bytes) -> ReassignPartitionsOperation:
+    return ReassignPartitionsOperation(
         tuple(
-            Reassignment(
+            ReplicaReassignment(
                 stream_id=decode_stream_id(change.stream_id),
                 partition=change.partition,
                 epoch=change.epoch,
@@ -205,11 +205,11 @@ def _decode_reassign_partitions(body: bytes) -> ReassignPartitions:
     )
 
 
-def _decode_balance(body: bytes) -> Balance:
-    return Balance(internal_pb2.Balance.FromString(body).end)
+def _decode_balance(body: bytes) -> RebalanceOperation:
+    return RebalanceOperation(internal_pb2.Balance.FromString(body).end)
 
 
-DECODERS: dict[int, Callable[[bytes], ReplicaOperation | Balance]] = {
+DECODERS: dict[int, Callable[[bytes], ReplicaOperation | RebalanceOperation]] = {
     internal_pb2.BALANCE: _decode_balance,
     internal_pb2.ALTER_ISR: _decode_alter_isr,
     internal_pb2.CHANGE_LEADERS: _decode_change_leaders,

@@ -23,20 +23,20 @@ from dataclasses import dataclass, replace
 from enum import Enum
 
 from liftbridge.core.metadata.broker_operations import (
-    AdmitBroker,
+    AdmitBrokerOperation,
     BrokerOperation,
-    DrainBroker,
-    FenceBroker,
-    MarkBroker,
-    RegisterBroker,
+    DrainBrokerOperation,
+    FenceBrokerOperation,
+    MarkBrokerOperation,
+    RegisterBrokerOperation,
     ShutdownKind,
-    UnfenceBroker,
-    UnregisterBroker,
-    WithdrawReplicas,
+    UnfenceBrokerOperation,
+    UnregisterBrokerOperation,
+    WithdrawReplicasOperation,
 )
-from liftbridge.core.metadata.brokers import Broker, BrokerRegistry, BrokerState
+from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState, RegisteredBroker
 from liftbridge.core.metadata.elections import (
-    CandidateRanking,
+    LeaderCandidateRanker,
     ReplicaDataLoss,
     elected,
     led_by,
@@ -47,14 +47,14 @@ from liftbridge.core.metadata.elections import (
     with_isr,
     without,
 )
-from liftbridge.core.metadata.model import Partition, PartitionKey, Stream
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.replica_operations import (
     ElectionMode,
     IsrChange,
     LeaderChange,
     PartitionChange,
-    Reassignment,
     ReplicaOperation,
+    ReplicaReassignment,
 )
 
 _LOSS = {
@@ -91,12 +91,12 @@ class PartitionChangeResult:
 
     stream_id: uuid.UUID
     partition_id: int
-    partition: Partition | None
+    partition: PartitionRecord | None
     refusal: PartitionChangeRefusal | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class Changed:
+class ClusterOperationResult:
     """The outcome of an operation on replicas or on a broker.
 
     Attributes:
@@ -106,7 +106,7 @@ class Changed:
     """
 
     results: tuple[PartitionChangeResult, ...]
-    broker: Broker | None = None
+    broker: RegisteredBroker | None = None
 
 
 class PartitionChangeSet:
@@ -123,7 +123,7 @@ class PartitionChangeSet:
     def __init__(
         self,
         index: int,
-        streams: Mapping[uuid.UUID, Stream],
+        streams: Mapping[uuid.UUID, StreamRecord],
         brokers: BrokerRegistry,
         led: Mapping[str, int],
         *,
@@ -134,9 +134,9 @@ class PartitionChangeSet:
         self._brokers = brokers
         self._led = Counter(led)
         self._compares = compares
-        self._changed: dict[uuid.UUID, dict[int, Partition]] = {}
+        self._changed: dict[uuid.UUID, dict[int, PartitionRecord]] = {}
 
-    def streams(self) -> Iterator[Stream]:
+    def streams(self) -> Iterator[StreamRecord]:
         for stream_id, partitions in self._changed.items():
             stream = self._streams[stream_id]
             yield replace(
@@ -146,42 +146,46 @@ class PartitionChangeSet:
 
     # -- operations on brokers
 
-    def of_broker(self, operation: BrokerOperation, before: Broker | None, broker: Broker) -> Changed:
+    def of_broker(
+        self, operation: BrokerOperation, before: RegisteredBroker | None, broker: RegisteredBroker
+    ) -> ClusterOperationResult:
         """Apply an operation on a broker to its partitions. `before` is its record before the operation."""
         # Marking a broker as drained or removed does not move its leaderships. The controller moves them in
         # later operations, because only it knows which brokers are responsive.
-        if isinstance(operation, UnregisterBroker | MarkBroker) or (
-            isinstance(operation, RegisterBroker) and before is not None and before.epoch == broker.epoch
+        if isinstance(operation, UnregisterBrokerOperation | MarkBrokerOperation) or (
+            isinstance(operation, RegisterBrokerOperation)
+            and before is not None
+            and before.epoch == broker.epoch
         ):
-            return Changed((), broker)
+            return ClusterOperationResult((), broker)
         suggested: dict[PartitionKey, str] = {}
         lost: frozenset[PartitionKey] = frozenset()
-        if isinstance(operation, FenceBroker | DrainBroker | WithdrawReplicas):
+        if isinstance(operation, FenceBrokerOperation | DrainBrokerOperation | WithdrawReplicasOperation):
             suggested = {
                 (stream_id, partition): leader for stream_id, partition, leader in operation.suggested
             }
-        if isinstance(operation, RegisterBroker):
+        if isinstance(operation, RegisterBrokerOperation):
             lost = frozenset(operation.lost)
-        elif isinstance(operation, WithdrawReplicas) and operation.lost:
+        elif isinstance(operation, WithdrawReplicasOperation) and operation.lost:
             lost = frozenset(operation.replicas)
         results = []
         for stream, partition in self._touched(operation):
             where = stream.stream_id, partition.id
             electorate = self._electorate(suggested.get(where, ""))
             changed = self._after(operation, stream, partition, electorate, lost=where in lost)
-            if isinstance(operation, AdmitBroker) and self._is_compared_on_resume(changed):
+            if isinstance(operation, AdmitBrokerOperation) and self._is_compared_on_resume(changed):
                 changed = changed._replace(compares_on_resume=True)
             if changed is not partition:
                 self._put(stream, changed)
                 results.append(PartitionChangeResult(stream.stream_id, partition.id, changed))
-        return Changed(tuple(results), broker)
+        return ClusterOperationResult(tuple(results), broker)
 
-    def _is_compared_on_resume(self, partition: Partition) -> bool:
+    def _is_compared_on_resume(self, partition: PartitionRecord) -> bool:
         """Whether a paused partition must now be flagged for a log comparison on resume."""
         return partition.paused and len(partition.replicas) > 1 and not partition.compares_on_resume
 
-    def _touched(self, operation: BrokerOperation) -> Iterator[tuple[Stream, Partition]]:
-        if isinstance(operation, WithdrawReplicas):
+    def _touched(self, operation: BrokerOperation) -> Iterator[tuple[StreamRecord, PartitionRecord]]:
+        if isinstance(operation, WithdrawReplicasOperation):
             epochs = dict(zip(operation.replicas, operation.leader_epochs, strict=False))
             for where in dict.fromkeys(operation.replicas):
                 found = self._find(*where)
@@ -196,20 +200,20 @@ class PartitionChangeSet:
     def _after(
         self,
         operation: BrokerOperation,
-        stream: Stream,
-        partition: Partition,
-        electorate: CandidateRanking,
+        stream: StreamRecord,
+        partition: PartitionRecord,
+        electorate: LeaderCandidateRanker,
         *,
         lost: bool,
-    ) -> Partition:
+    ) -> PartitionRecord:
         """Return a partition after an operation on one of its brokers, whose replica may be `lost`."""
         broker, guarantees = operation.broker, stream.guarantees
-        if isinstance(operation, UnfenceBroker | AdmitBroker):
+        if isinstance(operation, UnfenceBrokerOperation | AdmitBrokerOperation):
             if partition.leader:
                 return partition
             back = elected(partition, self._index, guarantees, electorate)
             return self._with_completed_move(stream, back) if back.leader else partition
-        if isinstance(operation, DrainBroker):
+        if isinstance(operation, DrainBrokerOperation):
             if partition.leader != broker:
                 return partition
             successor = electorate.best(partition, [each for each in partition.isr if each != broker])
@@ -218,7 +222,7 @@ class PartitionChangeSet:
                 return partition
             return led_by(partition, successor, self._index, guarantees)
         loss = ReplicaDataLoss.ANYTHING if lost else ReplicaDataLoss.NONE
-        if isinstance(operation, RegisterBroker) and not lost:
+        if isinstance(operation, RegisterBrokerOperation) and not lost:
             loss = _LOSS[operation.ended]
             if guarantees.synced and loss is ReplicaDataLoss.UNSYNCED:
                 loss = ReplicaDataLoss.NONE
@@ -230,9 +234,9 @@ class PartitionChangeSet:
 
     # -- operations on replicas
 
-    def of_replicas(self, operation: ReplicaOperation) -> Changed:
+    def of_replicas(self, operation: ReplicaOperation) -> ClusterOperationResult:
         """Apply each change of an operation, or record why it is refused."""
-        return Changed(tuple(self._result(change) for change in operation.changes))
+        return ClusterOperationResult(tuple(self._result(change) for change in operation.changes))
 
     def _result(self, change: PartitionChange) -> PartitionChangeResult:
         found = self._find(change.stream_id, change.partition)
@@ -259,7 +263,7 @@ class PartitionChangeSet:
         return PartitionChangeResult(change.stream_id, change.partition, changed)
 
     def _refusal(
-        self, change: PartitionChange, stream: Stream, partition: Partition
+        self, change: PartitionChange, stream: StreamRecord, partition: PartitionRecord
     ) -> PartitionChangeRefusal | None:
         if isinstance(change, IsrChange):
             # Check the more specific reasons first, so that a deposed leader learns that it was deposed.
@@ -281,7 +285,7 @@ class PartitionChangeSet:
             return PartitionChangeRefusal.INVALID
         return None
 
-    def _isr_refusal(self, change: IsrChange, partition: Partition) -> PartitionChangeRefusal | None:
+    def _isr_refusal(self, change: IsrChange, partition: PartitionRecord) -> PartitionChangeRefusal | None:
         for broker, broker_epoch in change.isr:
             record = self._brokers.by_id.get(broker)
             if broker not in partition.replicas:
@@ -295,7 +299,7 @@ class PartitionChangeSet:
         return None
 
     def _leader_refusal(
-        self, change: LeaderChange, stream: Stream, partition: Partition
+        self, change: LeaderChange, stream: StreamRecord, partition: PartitionRecord
     ) -> PartitionChangeRefusal | None:
         if change.leader not in partition.replicas:
             return PartitionChangeRefusal.NOT_A_REPLICA
@@ -319,7 +323,9 @@ class PartitionChangeSet:
             return PartitionChangeRefusal.NOT_ALLOWED
         return None
 
-    def _with_leader(self, change: LeaderChange, stream: Stream, partition: Partition) -> Partition:
+    def _with_leader(
+        self, change: LeaderChange, stream: StreamRecord, partition: PartitionRecord
+    ) -> PartitionRecord:
         if change.leader in partition.isr:
             return led_by(partition, change.leader, self._index, stream.guarantees)
         if change.leader in partition.elr or change.mode is ElectionMode.COMPARED:
@@ -329,7 +335,7 @@ class PartitionChangeSet:
             return led_by(partition, change.leader, self._index, stream.guarantees)
         return led_uncleanly_by(partition, change.leader, self._index)
 
-    def _moving(self, change: Reassignment, partition: Partition) -> Partition:
+    def _moving(self, change: ReplicaReassignment, partition: PartitionRecord) -> PartitionRecord:
         """Begin a reassignment, which replaces any unfinished reassignment of the partition."""
         removing = tuple(broker for broker in partition.replicas if broker not in change.replicas)
         old = {broker for broker in partition.replicas if broker not in partition.adding}
@@ -340,7 +346,7 @@ class PartitionChangeSet:
             epoch=self._index,
         )
 
-    def _with_completed_move(self, stream: Stream, partition: Partition) -> Partition:
+    def _with_completed_move(self, stream: StreamRecord, partition: PartitionRecord) -> PartitionRecord:
         """Complete the reassignment of a partition if its new replicas are in sync."""
         if not partition.moving:
             return partition
@@ -373,17 +379,17 @@ class PartitionChangeSet:
 
     # -- partitions
 
-    def _electorate(self, suggested: str) -> CandidateRanking:
-        return CandidateRanking(self._brokers, self._led, suggested, self._compares)
+    def _electorate(self, suggested: str) -> LeaderCandidateRanker:
+        return LeaderCandidateRanker(self._brokers, self._led, suggested, self._compares)
 
-    def _find(self, stream_id: uuid.UUID, partition_id: int) -> tuple[Stream, Partition] | None:
+    def _find(self, stream_id: uuid.UUID, partition_id: int) -> tuple[StreamRecord, PartitionRecord] | None:
         stream = self._streams.get(stream_id)
         if stream is None or not 0 <= partition_id < len(stream.partitions):
             return None
         changed = self._changed.get(stream_id, {})
         return stream, changed.get(partition_id, stream.partitions[partition_id])
 
-    def _put(self, stream: Stream, partition: Partition) -> None:
+    def _put(self, stream: StreamRecord, partition: PartitionRecord) -> None:
         before = self._find(stream.stream_id, partition.id)
         assert before is not None, partition
         self._led[before[1].leader] -= 1
@@ -392,7 +398,7 @@ class PartitionChangeSet:
 
 
 def preferred_leaders(
-    displaced: Iterable[tuple[Stream, Partition]], brokers: BrokerRegistry
+    displaced: Iterable[tuple[StreamRecord, PartitionRecord]], brokers: BrokerRegistry
 ) -> Iterator[LeaderChange]:
     """Yield the changes that restore the preferred leaders of partitions, where they are in sync.
 

@@ -17,9 +17,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-from liftbridge.core.metadata.broker_operations import WithdrawReplicas
-from liftbridge.core.metadata.elections import CandidateRanking
-from liftbridge.core.metadata.model import Partition, PartitionKey
+from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
+from liftbridge.core.metadata.elections import LeaderCandidateRanker
+from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
 
 PARTITIONS_AT_ONCE = 256
@@ -34,7 +34,7 @@ class _StallReport:
     stalled: Mapping[PartitionKey, int]
 
 
-class StalledLeaderReports:
+class StalledLeaderTracker:
     """Counts the followers' reports of stalled partition leaders. Each controller has its own instance.
 
     Arguments:
@@ -58,7 +58,7 @@ class StalledLeaderReports:
             self._reports.pop(broker, None)
         return bool(stalled)
 
-    def due(self, now: float) -> list[WithdrawReplicas]:
+    def due(self, now: float) -> list[WithdrawReplicasOperation]:
         """Return the operations to propose, one per stalled broker. They count as proposed."""
         if not self._reports:
             self._proposed.clear()
@@ -67,7 +67,7 @@ class StalledLeaderReports:
             if now - report.time > self._session or not self._is_run(broker, report.broker_epoch):
                 del self._reports[broker]
         led = {broker: self._state.load(broker).leaders for broker in self._state.brokers}
-        electorate = CandidateRanking(self._state.registry, led)
+        electorate = LeaderCandidateRanker(self._state.registry, led)
         found: dict[str, list[tuple[PartitionKey, int, str]]] = {}
         for where in dict.fromkeys(each for report in self._reports.values() for each in report.stalled):
             partition = self._partition(where)
@@ -80,8 +80,10 @@ class StalledLeaderReports:
                 found.setdefault(partition.leader, []).append((where, partition.leader_epoch, successor))
         return [self._operation(leader, moves[:PARTITIONS_AT_ONCE]) for leader, moves in found.items()]
 
-    def _operation(self, leader: str, moves: list[tuple[PartitionKey, int, str]]) -> WithdrawReplicas:
-        return WithdrawReplicas(
+    def _operation(
+        self, leader: str, moves: list[tuple[PartitionKey, int, str]]
+    ) -> WithdrawReplicasOperation:
+        return WithdrawReplicasOperation(
             leader,
             self._state.brokers[leader].epoch,
             tuple(where for where, _, _ in moves),
@@ -93,17 +95,17 @@ class StalledLeaderReports:
         record = self._state.brokers.get(broker)
         return record is not None and record.epoch == broker_epoch
 
-    def _partition(self, where: PartitionKey) -> Partition | None:
+    def _partition(self, where: PartitionKey) -> PartitionRecord | None:
         stream = self._state.stream_by_id(where[0])
         return None if stream is None or where[1] >= len(stream.partitions) else stream.partitions[where[1]]
 
-    def _is_due(self, where: PartitionKey, partition: Partition, now: float) -> bool:
+    def _is_due(self, where: PartitionKey, partition: PartitionRecord, now: float) -> bool:
         """Whether a partition's leader is alive, and no replacement was proposed recently."""
         epoch, when = self._proposed.get(where, (0, now))
         waits = epoch == partition.leader_epoch and now - when < self._session
         return self._state.registry.alive(partition.leader) and not waits
 
-    def _witnesses(self, where: PartitionKey, partition: Partition) -> list[str]:
+    def _witnesses(self, where: PartitionKey, partition: PartitionRecord) -> list[str]:
         """Return the followers that report the leader as stalled, if they are a majority of the live ISR."""
         followers = [
             broker

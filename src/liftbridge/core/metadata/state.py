@@ -31,8 +31,8 @@ from typing import TypeAlias
 from google.protobuf.message import DecodeError
 
 from liftbridge.core.metadata import mirrors
-from liftbridge.core.metadata.broker_operations import BrokerOperation, MarkBroker
-from liftbridge.core.metadata.brokers import Broker, BrokerRegistry
+from liftbridge.core.metadata.broker_operations import BrokerOperation, MarkBrokerOperation
+from liftbridge.core.metadata.brokers import BrokerRegistry, RegisteredBroker
 from liftbridge.core.metadata.features import (
     COMPARISON_LEVEL,
     EXPLICIT_UPGRADE_LEVEL,
@@ -41,15 +41,15 @@ from liftbridge.core.metadata.features import (
     level_of,
     supported_level,
 )
-from liftbridge.core.metadata.groups import ConsumerGroupTable, Group
+from liftbridge.core.metadata.groups import ConsumerGroupRecord, ConsumerGroupTable
 from liftbridge.core.metadata.mirror_operations import MirrorOperation
 from liftbridge.core.metadata.model import (
     NEVER,
     NO_ERASURES,
-    ChangeTimes,
-    Erasures,
-    Partition,
-    Stream,
+    ChangeTimestamps,
+    ErasedOffsetList,
+    PartitionRecord,
+    StreamRecord,
     decode_guarantees,
     decode_mirror,
     decode_settings,
@@ -58,15 +58,15 @@ from liftbridge.core.metadata.model import (
     encode_settings,
 )
 from liftbridge.core.metadata.operations import (
-    AddPartitions,
+    AddPartitionsOperation,
     ClusterOperation,
-    CreateStream,
-    DeleteStream,
-    FinishUpgrade,
+    CreateStreamOperation,
+    DeleteStreamOperation,
+    FinishUpgradeOperation,
     GroupOperation,
     Operation,
     OperationError,
-    SetStreamReadonly,
+    SetStreamReadonlyOperation,
     decode_stream_id,
 )
 from liftbridge.core.metadata.pausing import (
@@ -75,16 +75,16 @@ from liftbridge.core.metadata.pausing import (
     chosen_partitions,
     no_such_partition,
 )
-from liftbridge.core.metadata.placement import BrokerLoad, Placement
+from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement
 from liftbridge.core.metadata.removal import check_removal
-from liftbridge.core.metadata.replica_operations import Balance, ReplicaOperation
-from liftbridge.core.metadata.replicas import Changed, PartitionChangeSet
+from liftbridge.core.metadata.replica_operations import RebalanceOperation, ReplicaOperation
+from liftbridge.core.metadata.replicas import ClusterOperationResult, PartitionChangeSet
 from liftbridge.core.metadata.stream_changes import changed as changed_stream
 from liftbridge.core.metadata.stream_changes import check_change
 from liftbridge.core.metadata.stream_operations import StreamOperation
 from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 
 SNAPSHOT_VERSION = 1
 # The number of deleted streams whose UUIDs are remembered, so that a broker that was down can remove their
@@ -96,7 +96,7 @@ DELETED_IDS_KEPT = 16_384
 DELETIONS_KEPT = 16_384
 
 # The object that an operation has changed.
-Outcome: TypeAlias = Stream | Group | Changed
+Outcome: TypeAlias = StreamRecord | ConsumerGroupRecord | ClusterOperationResult
 
 
 class SnapshotError(ValueError):
@@ -108,8 +108,8 @@ class ClusterState:
 
     def __init__(self) -> None:
         self._applied_index = 0
-        self._streams: dict[str, Stream] = {}
-        self._by_id: dict[uuid.UUID, Stream] = {}
+        self._streams: dict[str, StreamRecord] = {}
+        self._by_id: dict[uuid.UUID, StreamRecord] = {}
         self._deleted: dict[uuid.UUID, None] = {}  # an ordered set, the oldest first
         self._deletions: dict[str, int] = {}  # deletion index per unused name, the newest last
         self._changed: dict[uuid.UUID, int] = {}  # index of each stream's last change, the newest last
@@ -119,7 +119,7 @@ class ClusterState:
         self._groups = ConsumerGroupTable()
         self._brokers = BrokerRegistry()
         self._feature_level = 0
-        self._inherited_level = 0  # level usable without `FinishUpgrade`; see `usable_level`
+        self._inherited_level = 0  # level usable without `FinishUpgradeOperation`; see `usable_level`
         self._upgraded_index = 0
         self._balancing = False
 
@@ -129,12 +129,12 @@ class ClusterState:
         return self._applied_index
 
     @property
-    def streams(self) -> Mapping[str, Stream]:
+    def streams(self) -> Mapping[str, StreamRecord]:
         """All streams by name, in order of creation; a live view."""
         return MappingProxyType(self._streams)
 
     @property
-    def groups(self) -> Mapping[str, Group]:
+    def groups(self) -> Mapping[str, ConsumerGroupRecord]:
         """All consumer groups by id, in order of creation; a live view."""
         return self._groups.by_id
 
@@ -144,7 +144,7 @@ class ClusterState:
         return self._groups.coordinated
 
     @property
-    def brokers(self) -> Mapping[str, Broker]:
+    def brokers(self) -> Mapping[str, RegisteredBroker]:
         """All brokers that ever registered, by id; a live view."""
         return self._brokers.by_id
 
@@ -214,18 +214,18 @@ class ClusterState:
         """Return the number of partitions in whose ISR a broker is, including paused ones."""
         return self._in_sync[broker]
 
-    def stream(self, name: str) -> Stream:
+    def stream(self, name: str) -> StreamRecord:
         """Return the stream of a name. Raises MetadataError NOT_FOUND."""
         stream = self._streams.get(name)
         if stream is None:
             raise _no_such_stream(name)
         return stream
 
-    def stream_by_id(self, stream_id: uuid.UUID) -> Stream | None:
+    def stream_by_id(self, stream_id: uuid.UUID) -> StreamRecord | None:
         """Return the stream with a UUID, or None."""
         return self._by_id.get(stream_id)
 
-    def partition(self, name: str, partition_id: int) -> Partition:
+    def partition(self, name: str, partition_id: int) -> PartitionRecord:
         """Return a partition of a stream. Raises MetadataError NOT_FOUND."""
         partitions = self.stream(name).partitions
         if not 0 <= partition_id < len(partitions):
@@ -241,11 +241,11 @@ class ClusterState:
         check_level(operation, self._feature_level, self.brokers.values())
         if isinstance(operation, GroupOperation):
             self._groups.check(operation, self._streams)
-        elif isinstance(operation, CreateStream):
+        elif isinstance(operation, CreateStreamOperation):
             self._check_create(operation)
-        elif isinstance(operation, AddPartitions):
+        elif isinstance(operation, AddPartitionsOperation):
             self._check_add_partitions(operation)
-        elif isinstance(operation, DeleteStream):
+        elif isinstance(operation, DeleteStreamOperation):
             self._same_stream(operation)
         elif isinstance(operation, StreamOperation):
             check_change(self._same_stream(operation), operation)
@@ -253,9 +253,9 @@ class ClusterState:
             mirrors.check_change(self._same_stream(operation), operation)
         elif isinstance(operation, BrokerOperation):
             self._brokers.check(operation, self._hosts(operation.broker))
-            if isinstance(operation, MarkBroker):
+            if isinstance(operation, MarkBrokerOperation):
                 check_removal(operation, self._streams.values(), self._brokers)
-        elif not isinstance(operation, ReplicaOperation | Balance | FinishUpgrade):
+        elif not isinstance(operation, ReplicaOperation | RebalanceOperation | FinishUpgradeOperation):
             self._check_partitions(operation)
 
     def apply(self, index: int, operation: Operation) -> Outcome:
@@ -270,15 +270,15 @@ class ClusterState:
         outcome: Outcome
         if isinstance(operation, GroupOperation):
             outcome = self._groups.apply(index, operation, self._streams)
-        elif isinstance(operation, CreateStream):
+        elif isinstance(operation, CreateStreamOperation):
             outcome = self._created(index, operation)
             self._add(outcome)
             self._groups.stream_changed(index, operation.name, self._streams)
-        elif isinstance(operation, AddPartitions):
+        elif isinstance(operation, AddPartitionsOperation):
             outcome = self._grown(index, operation)
             self._replace(outcome)
             self._groups.stream_changed(index, operation.name, self._streams)
-        elif isinstance(operation, DeleteStream):
+        elif isinstance(operation, DeleteStreamOperation):
             outcome = self._streams[operation.name]
             self._remove(outcome)
             self._note_deletion(outcome, index if operation.noted else outcome.after_deletion)
@@ -291,11 +291,11 @@ class ClusterState:
             self._replace(outcome)
         elif isinstance(operation, ClusterOperation):
             outcome = self._apply_to_cluster(index, operation)
-        elif isinstance(operation, Balance):
+        elif isinstance(operation, RebalanceOperation):
             self._balancing = not operation.end
-            outcome = Changed(())
-        elif isinstance(operation, FinishUpgrade):
-            outcome = Changed(())
+            outcome = ClusterOperationResult(())
+        elif isinstance(operation, FinishUpgradeOperation):
+            outcome = ClusterOperationResult(())
         else:
             outcome = changed(index, self._streams[operation.name], operation)
             self._replace(outcome)
@@ -303,7 +303,7 @@ class ClusterState:
         self._feature_level = max(self._feature_level, level_of(operation))
         return outcome
 
-    def _apply_to_cluster(self, index: int, operation: ClusterOperation) -> Changed:
+    def _apply_to_cluster(self, index: int, operation: ClusterOperation) -> ClusterOperationResult:
         compares = max(self._feature_level, level_of(operation)) >= COMPARISON_LEVEL
         changes = PartitionChangeSet(index, self._by_id, self._brokers, self._led, compares=compares)
         if isinstance(operation, BrokerOperation):
@@ -315,7 +315,7 @@ class ClusterState:
             self._replace(stream)
         return outcome
 
-    def _apply_to_brokers(self, index: int, operation: BrokerOperation) -> Broker:
+    def _apply_to_brokers(self, index: int, operation: BrokerOperation) -> RegisteredBroker:
         is_first, before = not self.brokers, supported_level(self.brokers.values())
         record = self._brokers.apply(index, operation)
         after = supported_level(self.brokers.values())
@@ -382,10 +382,10 @@ class ClusterState:
         # Assign everything at once, so that no state is half restored.
         self.__dict__.update(restored.__dict__)
 
-    def _check_create(self, operation: CreateStream) -> None:
+    def _check_create(self, operation: CreateStreamOperation) -> None:
         if operation.name in self._streams:
             raise MetadataError(
-                MetadataCode.ALREADY_EXISTS,
+                MetadataErrorCode.ALREADY_EXISTS,
                 f"stream {operation.name!r} exists already; delete it first or choose another name",
             )
         if operation.stream_id in self._by_id or operation.stream_id in self._deleted:
@@ -397,12 +397,12 @@ class ClusterState:
         check_subjects((operation.subject, *operation.more_subjects), len(operation.partitions))
         self._check_placed(operation, 0)
 
-    def _check_add_partitions(self, operation: AddPartitions) -> None:
+    def _check_add_partitions(self, operation: AddPartitionsOperation) -> None:
         stream = self._same_stream(operation)
         count = len(stream.partitions)
         if operation.first != count:
             raise MetadataError(
-                MetadataCode.FAILED_PRECONDITION,
+                MetadataErrorCode.FAILED_PRECONDITION,
                 f"stream {operation.name!r} has {count} partitions by now, not {operation.first}",
             )
         if not operation.partitions:
@@ -410,7 +410,7 @@ class ClusterState:
         check_subjects(stream.subjects, count + len(operation.partitions))
         self._check_placed(operation, count)
 
-    def _check_placed(self, operation: CreateStream | AddPartitions, first: int) -> None:
+    def _check_placed(self, operation: CreateStreamOperation | AddPartitionsOperation, first: int) -> None:
         """Check the placement of new partitions, whose ids start at `first`."""
         self._groups.check_stream(operation.name, len(operation.partitions))
         for partition_id, placement in enumerate(operation.partitions, first):
@@ -425,7 +425,7 @@ class ClusterState:
                 )
             if self._brokers.known_dead(placement.leader):
                 raise MetadataError(
-                    MetadataCode.FAILED_PRECONDITION,
+                    MetadataErrorCode.FAILED_PRECONDITION,
                     f"leader {placement.leader!r} of partition {partition_id} of stream {operation.name!r} "
                     "is fenced or was removed; place it on another broker",
                 )
@@ -433,21 +433,25 @@ class ClusterState:
     def _check_partitions(self, operation: PartitionsOperation) -> None:
         stream = self._same_stream(operation)
         chosen_partitions(stream, operation.partitions)
-        if isinstance(operation, SetStreamReadonly) and not operation.readonly:
+        if isinstance(operation, SetStreamReadonlyOperation) and not operation.readonly:
             mirrors.refuse_mirror(stream, "it cannot be made writable")
 
     def _same_stream(
         self,
-        operation: PartitionsOperation | StreamOperation | MirrorOperation | AddPartitions | DeleteStream,
-    ) -> Stream:
+        operation: PartitionsOperation
+        | StreamOperation
+        | MirrorOperation
+        | AddPartitionsOperation
+        | DeleteStreamOperation,
+    ) -> StreamRecord:
         """Return the operation's stream. Raises NOT_FOUND if it was deleted, even if it was recreated."""
         stream = self.stream(operation.name)
         if stream.stream_id != operation.stream_id:
             raise _no_such_stream(operation.name)
         return stream
 
-    def _created(self, index: int, operation: CreateStream) -> Stream:
-        stream = Stream(
+    def _created(self, index: int, operation: CreateStreamOperation) -> StreamRecord:
+        stream = StreamRecord(
             name=operation.name,
             subject=operation.subject,
             more_subjects=operation.more_subjects,
@@ -461,10 +465,12 @@ class ClusterState:
         )
         return stream if operation.mirror is None else mirrors.created(stream, operation.mirror)
 
-    def _placed(self, index: int, placements: Sequence[Placement], first: int) -> tuple[Partition, ...]:
+    def _placed(
+        self, index: int, placements: Sequence[ReplicaPlacement], first: int
+    ) -> tuple[PartitionRecord, ...]:
         """Return new partitions with ids from `first` on."""
         return tuple(
-            Partition(
+            PartitionRecord(
                 id=partition_id,
                 replicas=placement.replicas,
                 isr=tuple(each for each in placement.replicas if not self._brokers.known_dead(each)),
@@ -475,7 +481,7 @@ class ClusterState:
             for partition_id, placement in enumerate(placements, first)
         )
 
-    def _grown(self, index: int, operation: AddPartitions) -> Stream:
+    def _grown(self, index: int, operation: AddPartitionsOperation) -> StreamRecord:
         """Return the stream with its new partitions. They are readonly if all others are."""
         stream = self._streams[operation.name]
         new = self._placed(index, operation.partitions, operation.first)
@@ -492,13 +498,13 @@ class ClusterState:
             for partition in stream.partitions
         )
 
-    def _add(self, stream: Stream) -> None:
+    def _add(self, stream: StreamRecord) -> None:
         self._streams[stream.name] = stream
         self._by_id[stream.stream_id] = stream
         self._deletions.pop(stream.name, None)  # the stream's `after_deletion` now holds this index
         self._count(stream, 1)
 
-    def _remove(self, stream: Stream) -> None:
+    def _remove(self, stream: StreamRecord) -> None:
         del self._streams[stream.name]
         del self._by_id[stream.stream_id]
         self._count(stream, -1)
@@ -507,20 +513,20 @@ class ClusterState:
             oldest = next(iter(self._deleted))
             del self._deleted[oldest], self._changed[oldest]
 
-    def _note_deletion(self, stream: Stream, index: int) -> None:
+    def _note_deletion(self, stream: StreamRecord, index: int) -> None:
         if index:
             self._deletions[stream.name] = index
             if len(self._deletions) > DELETIONS_KEPT:
                 del self._deletions[next(iter(self._deletions))]
 
-    def _replace(self, stream: Stream) -> None:
+    def _replace(self, stream: StreamRecord) -> None:
         """Replace a stream by its changed version."""
         self._count(self._streams[stream.name], -1)
         self._streams[stream.name] = stream
         self._by_id[stream.stream_id] = stream
         self._count(stream, 1)
 
-    def _count(self, stream: Stream, change: int) -> None:
+    def _count(self, stream: StreamRecord, change: int) -> None:
         """Update the counts of replicas and leaders for a change of a stream."""
         self._changed.pop(stream.stream_id, None)
         self._changed[stream.stream_id] = self._applied_index + 1  # `apply` advances the index later
@@ -535,10 +541,10 @@ class ClusterState:
 
 
 def _no_such_stream(name: str) -> MetadataError:
-    return MetadataError(MetadataCode.NOT_FOUND, f"No such stream: {name!r}")
+    return MetadataError(MetadataErrorCode.NOT_FOUND, f"No such stream: {name!r}")
 
 
-def _encode_stream(stream: Stream) -> internal_pb2.StreamState:
+def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
     return internal_pb2.StreamState(
         name=stream.name,
         subject=stream.subject,
@@ -583,8 +589,8 @@ def _encode_stream(stream: Stream) -> internal_pb2.StreamState:
     )
 
 
-def _decode_stream(message: internal_pb2.StreamState) -> Stream:
-    return Stream(
+def _decode_stream(message: internal_pb2.StreamState) -> StreamRecord:
+    return StreamRecord(
         name=message.name,
         subject=message.subject,
         more_subjects=tuple(message.more_subjects),
@@ -593,7 +599,7 @@ def _decode_stream(message: internal_pb2.StreamState) -> Stream:
         creation_ns=message.creation_ns,
         settings=decode_settings(message.settings),
         partitions=tuple(
-            Partition(
+            PartitionRecord(
                 id=partition_id,
                 replicas=tuple(partition.replicas),
                 isr=tuple(partition.isr),
@@ -625,11 +631,11 @@ def _decode_stream(message: internal_pb2.StreamState) -> Stream:
     )
 
 
-def _erasures(partition: internal_pb2.PartitionState) -> Erasures:
+def _erasures(partition: internal_pb2.PartitionState) -> ErasedOffsetList:
     if not partition.erased:
         return NO_ERASURES
-    return Erasures(tuple(partition.erased), partition.erased_forgotten, partition.erased_end)
+    return ErasedOffsetList(tuple(partition.erased), partition.erased_forgotten, partition.erased_end)
 
 
-def _times(first_ns: int, latest_ns: int) -> ChangeTimes:
-    return ChangeTimes(first_ns, latest_ns) if first_ns or latest_ns else NEVER
+def _times(first_ns: int, latest_ns: int) -> ChangeTimestamps:
+    return ChangeTimestamps(first_ns, latest_ns) if first_ns or latest_ns else NEVER

@@ -12,23 +12,34 @@ from dataclasses import replace
 
 from liftbridge.core.metadata.elections import with_isr
 from liftbridge.core.metadata.erasures import check_room, with_erased
-from liftbridge.core.metadata.model import Guarantees, Mirror, Partition, Stream, StreamSettings
+from liftbridge.core.metadata.model import (
+    DurabilitySettings,
+    MirrorRecord,
+    PartitionRecord,
+    StreamRecord,
+    StreamSettings,
+)
 from liftbridge.core.metadata.pausing import no_such_partition
-from liftbridge.core.metadata.stream_operations import EditStream, EraseMessages, PurgeStream, StreamOperation
+from liftbridge.core.metadata.stream_operations import (
+    EditStreamOperation,
+    EraseMessagesOperation,
+    PurgeStreamOperation,
+    StreamOperation,
+)
 from liftbridge.core.metadata.stream_subjects import edited_subjects
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
 from liftbridge.protocol.stream_settings import FIELDS
 
 
-def check_change(stream: Stream, operation: StreamOperation) -> None:
+def check_change(stream: StreamRecord, operation: StreamOperation) -> None:
     """Raise MetadataError if the operation cannot be applied to this stream."""
-    if isinstance(operation, EditStream):
+    if isinstance(operation, EditStreamOperation):
         unknown = [name for name in operation.reset if name not in FIELDS]
         if unknown:
             raise invalid(f"there is no setting {unknown[0]!r}")
         edited_subjects(stream, operation.add_subjects, operation.remove_subjects)
         return
-    if isinstance(operation, EraseMessages):
+    if isinstance(operation, EraseMessagesOperation):
         _check_offsets_hold(stream, operation.partition, operation.leader_epoch)
         check_room(stream, operation)
         return
@@ -36,23 +47,23 @@ def check_change(stream: Stream, operation: StreamOperation) -> None:
         _check_offsets_hold(stream, purge.partition, purge.leader_epoch)
 
 
-def _check_offsets_hold(stream: Stream, partition: int, leader_epoch: int) -> None:
+def _check_offsets_hold(stream: StreamRecord, partition: int, leader_epoch: int) -> None:
     """Check that no unclean election has reused a partition's offsets since `leader_epoch`."""
     if not 0 <= partition < len(stream.partitions):
         raise no_such_partition(stream, partition)
     if stream.partitions[partition].unclean_epoch > leader_epoch:
         raise MetadataError(
-            MetadataCode.FAILED_PRECONDITION,
+            MetadataErrorCode.FAILED_PRECONDITION,
             f"partition {partition} of stream {stream.name!r} has lost messages in an unclean "
             "election since this request was made, and other messages may have their offsets now; ask again",
         )
 
 
-def changed(index: int, stream: Stream, operation: StreamOperation) -> Stream:
+def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> StreamRecord:
     """Return the stream after an operation that has passed `check_change`."""
-    if isinstance(operation, EraseMessages):
+    if isinstance(operation, EraseMessagesOperation):
         return with_erased(stream, operation)
-    if isinstance(operation, PurgeStream):
+    if isinstance(operation, PurgeStreamOperation):
         partitions = list(stream.partitions)
         for purge in operation.partitions:
             partition = partitions[purge.partition]
@@ -70,7 +81,7 @@ def changed(index: int, stream: Stream, operation: StreamOperation) -> Stream:
     )
 
 
-def _with_own_settings(mirror: Mirror | None, operation: EditStream) -> Mirror | None:
+def _with_own_settings(mirror: MirrorRecord | None, operation: EditStreamOperation) -> MirrorRecord | None:
     """Update a mirror's overrides: an edited setting stops following the source, a reset one resumes."""
     if mirror is None or mirror.followed is None:
         return mirror
@@ -83,7 +94,7 @@ def edited(settings: StreamSettings, changes: StreamSettings, reset: tuple[str, 
     return replace(settings, **{**changes.given(), **dict.fromkeys(reset)})
 
 
-def _guarantees(before: Guarantees, operation: EditStream) -> Guarantees:
+def _guarantees(before: DurabilitySettings, operation: EditStreamOperation) -> DurabilitySettings:
     """Return the guarantees after an edit.
 
     Only the guarantees whose settings this edit changes are taken from the operation. Its other values may be
@@ -100,6 +111,8 @@ def _guarantees(before: Guarantees, operation: EditStream) -> Guarantees:
     )
 
 
-def _with_guarantees(index: int, partition: Partition, guarantees: Guarantees) -> Partition:
+def _with_guarantees(
+    index: int, partition: PartitionRecord, guarantees: DurabilitySettings
+) -> PartitionRecord:
     after = with_isr(partition, partition.isr, guarantees)
     return partition if after == partition else after._replace(epoch=index)

@@ -12,7 +12,7 @@ from typing import TypeAlias
 
 from liftbridge.core.metadata.model import (
     DEFAULT_GUARANTEES,
-    Guarantees,
+    DurabilitySettings,
     StreamSettings,
     decode_guarantees,
     decode_settings,
@@ -24,7 +24,7 @@ from liftbridge.proto import internal_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class EditStream:
+class EditStreamOperation:
     """The operation that changes the settings and subjects of a stream. It fails like `DeleteStream`.
 
     Two edits of different settings do not undo each other, because an edit contains only the changed
@@ -40,7 +40,7 @@ class EditStream:
     stream_id: uuid.UUID
     settings: StreamSettings
     reset: tuple[str, ...] = ()
-    guarantees: Guarantees = DEFAULT_GUARANTEES
+    guarantees: DurabilitySettings = DEFAULT_GUARANTEES
     add_subjects: tuple[str, ...] = ()
     remove_subjects: tuple[str, ...] = ()
 
@@ -58,7 +58,7 @@ class EditStream:
 
 
 @dataclass(frozen=True, slots=True)
-class Purge:
+class PartitionPurgePoint:
     """The removal of the first messages of one partition.
 
     Attributes:
@@ -72,7 +72,7 @@ class Purge:
 
 
 @dataclass(frozen=True, slots=True)
-class PurgeStream:
+class PurgeStreamOperation:
     """The operation that removes the oldest messages of partitions.
 
     Fails with NOT_FOUND for an unknown stream or partition. Fails with FAILED_PRECONDITION if there was an
@@ -81,7 +81,7 @@ class PurgeStream:
 
     name: str
     stream_id: uuid.UUID
-    partitions: tuple[Purge, ...]
+    partitions: tuple[PartitionPurgePoint, ...]
 
     def encode(self) -> bytes:
         body = internal_pb2.PurgeStream(
@@ -98,10 +98,11 @@ class PurgeStream:
 
 
 @dataclass(frozen=True, slots=True)
-class EraseMessages:
+class EraseMessagesOperation:
     """The operation that erases messages of a partition on all replicas (`erasures.py`).
 
-    It fails like `PurgeStream`, and with RESOURCE_EXHAUSTED if too many earlier erasures are incomplete.
+    It fails like `PurgeStreamOperation`, and with RESOURCE_EXHAUSTED if too many earlier erasures are
+    incomplete.
 
     Attributes:
         leader_epoch: the epoch of the leader that found the offsets committed.
@@ -129,12 +130,12 @@ class EraseMessages:
         return envelope(internal_pb2.ERASE_MESSAGES, body)
 
 
-StreamOperation: TypeAlias = EditStream | PurgeStream | EraseMessages
+StreamOperation: TypeAlias = EditStreamOperation | PurgeStreamOperation | EraseMessagesOperation
 
 
-def _decode_edit(body: bytes) -> EditStream:
+def _decode_edit(body: bytes) -> EditStreamOperation:
     message = internal_pb2.EditStream.FromString(body)
-    return EditStream(
+    return EditStreamOperation(
         name=message.name,
         stream_id=decode_stream_id(message.stream_id),
         settings=decode_settings(message.settings),
@@ -145,20 +146,20 @@ def _decode_edit(body: bytes) -> EditStream:
     )
 
 
-def _decode_purge(body: bytes) -> PurgeStream:
+def _decode_purge(body: bytes) -> PurgeStreamOperation:
     message = internal_pb2.PurgeStream.FromString(body)
-    return PurgeStream(
+    return PurgeStreamOperation(
         name=message.name,
         stream_id=decode_stream_id(message.stream_id),
         partitions=tuple(
-            Purge(each.partition, each.before, each.leader_epoch) for each in message.partitions
+            PartitionPurgePoint(each.partition, each.before, each.leader_epoch) for each in message.partitions
         ),
     )
 
 
-def _decode_erase(body: bytes) -> EraseMessages:
+def _decode_erase(body: bytes) -> EraseMessagesOperation:
     message = internal_pb2.EraseMessages.FromString(body)
-    return EraseMessages(
+    return EraseMessagesOperation(
         name=message.name,
         stream_id=decode_stream_id(message.stream_id),
         partition=message.partition,

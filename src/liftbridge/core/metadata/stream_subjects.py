@@ -15,7 +15,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Sequence
 
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.core.metadata.validation import MAX_PARTITIONS, check_subject_count, resolve_partitions, shown
 from liftbridge.protocol.metadata_errors import invalid
@@ -50,7 +50,7 @@ def check_subjects(subjects: Sequence[str], partitions: int) -> None:
                 )
 
 
-def edited_subjects(stream: Stream, added: Sequence[str], removed: Collection[str]) -> tuple[str, ...]:
+def edited_subjects(stream: StreamRecord, added: Sequence[str], removed: Collection[str]) -> tuple[str, ...]:
     """Return the subjects of a stream after an edit. A repeated edit changes nothing.
 
     Raises MetadataError INVALID_ARGUMENT.

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
-from liftbridge.core.metadata.model import Stream
+from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.recorded_subjects import partition_counts, partition_of_token
 
 
@@ -39,7 +39,7 @@ class SubjectIndex:
         """Add or replace a stream, whose subjects must be distinct."""
         self._put(stream, dict.fromkeys(subjects, partitions))
 
-    def put_stream(self, stream: Stream) -> None:
+    def put_stream(self, stream: StreamRecord) -> None:
         """Add or replace a stream with everything that it records."""
         self._put(stream.name, partition_counts(stream))
 

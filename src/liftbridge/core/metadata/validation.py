@@ -18,7 +18,7 @@ import unicodedata
 import uuid
 from collections.abc import Collection, Sequence
 
-from liftbridge.core.metadata.model import Stream, StreamSettings
+from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.protocol.metadata_errors import invalid
 from liftbridge.protocol.stream_settings import FIELDS
 from liftbridge.util.words import ACTIVITY_STREAM as ACTIVITY_STREAM
@@ -144,7 +144,7 @@ def check_delete_stream(name: str) -> None:
 
 
 def check_edit_stream(
-    stream: Stream,
+    stream: StreamRecord,
     settings: StreamSettings,
     reset: Collection[str],
     added: Collection[str] = (),

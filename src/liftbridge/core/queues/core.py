@@ -23,7 +23,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from liftbridge.core.queues.jobs import NO_LETTER, between
-from liftbridge.core.queues.leases import JobLeases
+from liftbridge.core.queues.leases import JobLeaseTracker
 from liftbridge.core.queues.spans import LEAD_TIME, DelayedJobSpan
 from liftbridge.core.queues.state import ClockReading, QueueState, WorkerCall
 
@@ -46,7 +46,7 @@ class JobAssignment(NamedTuple):
     deliveries: Sequence[int]
 
 
-class QueueStateMachine(JobLeases):
+class QueueStateMachine(JobLeaseTracker):
     """The state machine of a work queue in one partition.
 
     The caller keeps `use_spans` current: it is true if all servers can read spans of delayed jobs.
@@ -158,7 +158,7 @@ class QueueStateMachine(JobLeases):
         until: int,
         now: ClockReading,
     ) -> None:
-        """Move jobs from a freshly read span into memory. See `DelayedJobSpans.take`."""
+        """Move jobs from a freshly read span into memory. See `DelayedJobSpanIndex.take`."""
         taken, missing = self.state.spans.take(span, following, dues, until)
         self._count_removed(missing, lost=missing if self._purged <= span.first < self._begin else 0)
         due_now = {offset for offset, due in taken.items() if due <= now.wall}

@@ -14,7 +14,7 @@ _LATEST = 9_000_000_000 * SECOND
 _MAX_LONGEST = 16
 
 
-class LongestDelays:
+class LongestJobDelayTracker:
     """The longest delays among the jobs that are not due yet, for comparison with the retention.
 
     `pairs` holds (delay, due time) in ns, with decreasing delays and increasing due times. A job is left out

@@ -58,7 +58,7 @@ def page_of(offset: int) -> int:
     return offset // PAGE_OFFSETS % PAGES
 
 
-class OpenJobs:
+class OpenJobTable:
     """The open jobs of a queue in one partition, indexed by what they are waiting for.
 
     Attributes:

@@ -21,12 +21,12 @@ import math
 from collections.abc import Iterable
 
 from liftbridge.core.metadata.validation import shown
-from liftbridge.core.queues.isolation import BATCHES, CrashIsolation
+from liftbridge.core.queues.isolation import BATCHES, PoisonJobIsolator
 from liftbridge.core.queues.jobs import DEFERRING_RELEASES
 from liftbridge.core.queues.state import MILLISECOND, ClockReading, QueueState, WorkerCall, WorkerState
 from liftbridge.core.queues.stored import encode
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.protocol.metadata_errors import MetadataCode, MetadataError
+from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 DEFAULT_LEASE_MS = 10_000
 MAX_WORKERS = 2000
@@ -39,7 +39,7 @@ LOST_REPORT_TIME = 86_400_000 * MILLISECOND
 FREEZE_THRESHOLD = 1500 * MILLISECOND
 
 
-class JobLeases:
+class JobLeaseTracker:
     """The bookkeeping of which worker holds which job. Methods raise MetadataError for refused requests.
 
     Arguments:
@@ -58,7 +58,7 @@ class JobLeases:
         self.state = state
         self.max_open = max_open
         self.end = end
-        self.isolation = CrashIsolation(state, self._note_room, now.steady)
+        self.isolation = PoisonJobIsolator(state, self._note_room, now.steady)
         self.news: dict[WorkerCall, None] = {}
         self.changed = self.urgent = False
         self.begun = self.written = 0
@@ -189,7 +189,7 @@ class JobLeases:
                 text = (
                     f"the group has {MAX_WORKERS} workers in this partition; let each worker take more jobs"
                 )
-                raise MetadataError(MetadataCode.RESOURCE_EXHAUSTED, text)
+                raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, text)
             worker = self._workers[name] = WorkerState(name, lease_ms, now.steady, now.steady)
             self._workers_changed = self.changed = True
         elif lease_ms > worker.lease_ms:  # shortening the lease would expire a reserve too early

@@ -45,7 +45,7 @@ class DelayedJobSpan:
     latest: int
 
 
-class DelayedJobSpans:
+class DelayedJobSpanIndex:
     """All spans of delayed jobs of a queue in one partition.
 
     Attributes:

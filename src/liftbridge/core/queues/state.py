@@ -8,9 +8,9 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from liftbridge.core.queues.delays import LongestDelays
-from liftbridge.core.queues.jobs import OpenJobs
-from liftbridge.core.queues.spans import DelayedJobSpans
+from liftbridge.core.queues.delays import LongestJobDelayTracker
+from liftbridge.core.queues.jobs import OpenJobTable
+from liftbridge.core.queues.spans import DelayedJobSpanIndex
 
 MILLISECOND = 1_000_000
 MAX_RESERVE_MS = 3000
@@ -157,9 +157,9 @@ class QueueState:
     paused: bool = False
     lost_at: int = 0
     ahead: set[int] = field(default_factory=set)
-    jobs: OpenJobs = field(default_factory=OpenJobs)
-    spans: DelayedJobSpans = field(default_factory=DelayedJobSpans)
-    longest_delays: LongestDelays = field(default_factory=LongestDelays)
+    jobs: OpenJobTable = field(default_factory=OpenJobTable)
+    spans: DelayedJobSpanIndex = field(default_factory=DelayedJobSpanIndex)
+    longest_delays: LongestJobDelayTracker = field(default_factory=LongestJobDelayTracker)
     workers: dict[str, WorkerState] = field(default_factory=dict)
     settings: RetrySettings = field(default_factory=RetrySettings)
     counts: QueueCounters = field(default_factory=QueueCounters)

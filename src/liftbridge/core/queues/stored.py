@@ -13,8 +13,8 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import asdict, fields
 from itertools import chain
 
-from liftbridge.core.queues.delays import LongestDelays
-from liftbridge.core.queues.jobs import DEFERRING_RELEASES, OpenJobs
+from liftbridge.core.queues.delays import LongestJobDelayTracker
+from liftbridge.core.queues.jobs import DEFERRING_RELEASES, OpenJobTable
 from liftbridge.core.queues.spans import DelayedJobSpan
 from liftbridge.core.queues.state import (
     ClockReading,
@@ -104,7 +104,7 @@ def encode(state: QueueState, *, workers: bool, dead: bool) -> dict[str, bytes]:
     return parts
 
 
-def _page(jobs: OpenJobs, offsets: list[int]) -> bytes:
+def _page(jobs: OpenJobTable, offsets: list[int]) -> bytes:
     tracked = [jobs.tracked[offset] for offset in offsets]
     page = pb.Page(
         offsets=offsets,
@@ -134,7 +134,9 @@ def decode(parts: Mapping[str, bytes], now: ClockReading, overlap: int = 0) -> Q
         log_epoch=head.log_epoch,
         paused=head.paused,
         lost_at=head.lost_at,
-        longest_delays=LongestDelays(zip(head.longest_delays[::2], head.longest_delays[1::2], strict=True)),
+        longest_delays=LongestJobDelayTracker(
+            zip(head.longest_delays[::2], head.longest_delays[1::2], strict=True)
+        ),
         ahead=offsets_of(head.ahead),
         settings=RetrySettings(*(getattr(head, each.name) for each in fields(RetrySettings))),
         counts=QueueCounters(*(getattr(head, each.name) for each in fields(QueueCounters))),
@@ -176,7 +178,7 @@ def decode(parts: Mapping[str, bytes], now: ClockReading, overlap: int = 0) -> Q
     return state
 
 
-def _add_page(jobs: OpenJobs, page: pb.Page, started: set[int], now: ClockReading) -> None:
+def _add_page(jobs: OpenJobTable, page: pb.Page, started: set[int], now: ClockReading) -> None:
     for dying in page.dying:
         job = jobs.change(dying.offset)
         job.reason, job.since = dying.reason, dying.since

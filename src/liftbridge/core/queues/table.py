@@ -29,7 +29,7 @@ Request = pb.StoreRequest
 Answer = pb.StoreAnswer
 
 
-class QueueTable:
+class QueueStateTable:
     """The in-memory table of all queue state that is stored in one partition of `__cursors`."""
 
     def __init__(self) -> None:

@@ -3,20 +3,20 @@
 from __future__ import annotations
 
 from liftbridge.core.raft.codec import CodecError, decode_message, encode_message
-from liftbridge.core.raft.core import Raft
+from liftbridge.core.raft.core import RaftStateMachine
 from liftbridge.core.raft.invariant import InvariantError
-from liftbridge.core.raft.members_codec import MembersError, decode_members, encode_members
+from liftbridge.core.raft.members_codec import MembershipDecodeError, decode_members, encode_members
 from liftbridge.core.raft.messages import (
-    Append,
-    AppendReply,
-    Entry,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     EntryKind,
-    HardState,
-    Members,
-    Message,
     NodeId,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMembership,
+    RaftMessageBase,
+    RaftStateSnapshot,
     RemovalNotice,
-    Snapshot,
     SnapshotChunk,
     SnapshotMeta,
     SnapshotReply,
@@ -24,28 +24,28 @@ from liftbridge.core.raft.messages import (
     VoteReply,
     VoteRequest,
 )
-from liftbridge.core.raft.options import Options
-from liftbridge.core.raft.ready import MembershipRefusal, Ready, Role, StoredRaftState
+from liftbridge.core.raft.options import RaftNodeOptions
+from liftbridge.core.raft.ready import MembershipRefusal, RaftNodeRole, RaftReadyBatch, StoredRaftState
 
 __all__ = [
-    "Append",
-    "AppendReply",
+    "AppendEntriesRequest",
+    "AppendEntriesReply",
     "CodecError",
-    "Entry",
+    "RaftLogEntry",
     "EntryKind",
-    "HardState",
+    "RaftHardState",
     "InvariantError",
-    "Members",
-    "MembersError",
-    "Message",
+    "RaftMembership",
+    "MembershipDecodeError",
+    "RaftMessageBase",
     "NodeId",
-    "Options",
-    "Raft",
-    "Ready",
+    "RaftNodeOptions",
+    "RaftStateMachine",
+    "RaftReadyBatch",
     "MembershipRefusal",
     "RemovalNotice",
-    "Role",
-    "Snapshot",
+    "RaftNodeRole",
+    "RaftStateSnapshot",
     "SnapshotChunk",
     "SnapshotMeta",
     "SnapshotReply",

@@ -10,13 +10,13 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
-from liftbridge.core.raft.members_codec import MembersError, decode_members, encode_members
+from liftbridge.core.raft.members_codec import MembershipDecodeError, decode_members, encode_members
 from liftbridge.core.raft.messages import (
-    Append,
-    AppendReply,
-    Entry,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     EntryKind,
-    Message,
+    RaftLogEntry,
+    RaftMessageBase,
     RemovalNotice,
     SnapshotChunk,
     SnapshotMeta,
@@ -28,12 +28,12 @@ from liftbridge.core.raft.messages import (
 from liftbridge.proto import internal_pb2
 
 # For each body type of a `RaftMessage`: the message class, and the fields that need no conversion.
-_PLAIN: dict[str, tuple[type[Message], tuple[str, ...]]] = {
+_PLAIN: dict[str, tuple[type[RaftMessageBase], tuple[str, ...]]] = {
     "vote_request": (VoteRequest, ("pre", "last_index", "last_term", "ballot", "forced")),
     "vote_reply": (VoteReply, ("pre", "granted", "to_incarnation", "ballot")),
-    "append": (Append, ("sequence", "prev_index", "prev_term", "commit")),
+    "append": (AppendEntriesRequest, ("sequence", "prev_index", "prev_term", "commit")),
     "append_reply": (
-        AppendReply,
+        AppendEntriesReply,
         (
             "to_incarnation",
             "sequence",
@@ -64,14 +64,14 @@ class CodecError(ValueError):
     """The bytes are not a valid Raft message."""
 
 
-def encode_message(message: Message) -> bytes:
+def encode_message(message: RaftMessageBase) -> bytes:
     name = _NAMES[type(message)]
     written = internal_pb2.RaftMessage(**{field: getattr(message, field) for field in _HEADER})
     body = getattr(written, name)
     body.SetInParent()
     for field in _PLAIN[name][1]:
         setattr(body, field, getattr(message, field))
-    if isinstance(message, Append):
+    if isinstance(message, AppendEntriesRequest):
         for entry in message.entries:
             body.entries.add(index=entry.index, term=entry.term, kind=entry.kind, data=entry.data)
     elif isinstance(message, SnapshotChunk):
@@ -80,7 +80,7 @@ def encode_message(message: Message) -> bytes:
     return written.SerializeToString(deterministic=True)
 
 
-def decode_message(data: bytes) -> Message:
+def decode_message(data: bytes) -> RaftMessageBase:
     """Decode a message from `encode_message`. Raises CodecError."""
     if len(data) > MAX_MESSAGE_BYTES:
         raise CodecError(f"a Raft message has {len(data)} bytes, more than {MAX_MESSAGE_BYTES}")
@@ -102,7 +102,7 @@ def decode_message(data: bytes) -> Message:
     for field, value in fields.items():
         if field not in _RANDOM_IDS and isinstance(value, int):
             _check_number(field, value)
-    if kind is Append:
+    if kind is AppendEntriesRequest:
         fields["entries"] = _entries(body, read.term)
     elif kind is SnapshotChunk:
         fields["meta"] = _meta(body.meta, read.term)
@@ -124,8 +124,8 @@ def _check_term(term: int, of_message: int) -> None:
         raise CodecError(f"a message of term {of_message} refers to an entry of term {term}")
 
 
-def _entries(body: internal_pb2.RaftAppend, of_message: int) -> tuple[Entry, ...]:
-    entries: list[Entry] = []
+def _entries(body: internal_pb2.RaftAppend, of_message: int) -> tuple[RaftLogEntry, ...]:
+    entries: list[RaftLogEntry] = []
     index, term = body.prev_index, body.prev_term
     _check_number("index", index + len(body.entries))
     for read in body.entries:
@@ -139,13 +139,13 @@ def _entries(body: internal_pb2.RaftAppend, of_message: int) -> tuple[Entry, ...
             kind = EntryKind(read.kind)
             if kind is EntryKind.MEMBERS:
                 decode_members(read.data)
-        except MembersError as error:
+        except MembershipDecodeError as error:
             raise CodecError(f"entry {index}: {error}") from error
         except ValueError as error:
             raise CodecError(
                 f"entry {index} is of kind {read.kind}, which this version does not know"
             ) from error
-        entries.append(Entry(index, term, kind, read.data))
+        entries.append(RaftLogEntry(index, term, kind, read.data))
     _check_term(term, of_message)
     return tuple(entries)
 
@@ -155,6 +155,6 @@ def _meta(read: internal_pb2.RaftSnapshotMeta, of_message: int) -> SnapshotMeta:
     _check_term(read.term, of_message)
     try:
         members = decode_members(read.members.SerializeToString())
-    except MembersError as error:
+    except MembershipDecodeError as error:
         raise CodecError(f"a snapshot: {error}") from error
     return SnapshotMeta(read.index, read.term, members)

@@ -2,9 +2,9 @@
 
 It follows Raft (Ongaro and Ousterhout, "In Search of an Understandable Consensus Algorithm", 2014, and
 Ongaro's thesis), with the interface of etcd's implementation. The core does no I/O. The caller feeds `tick`,
-`step` and `propose`, takes a `Ready` and carries it out, and reports with `persisted` what is on the disk. It
-may take further `Ready` batches while a write is in progress, so a leader replicates entries while it stores
-them.
+`step` and `propose`, takes a `RaftReadyBatch` and carries it out, and reports with `persisted` what is on the
+disk. It may take further `RaftReadyBatch` batches while a write is in progress, so a leader replicates
+entries while it stores them.
 
 The core has no clock and no randomness: time is counted in ticks, and `jitter` is an argument.
 
@@ -29,32 +29,38 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from liftbridge.core.raft import quorum
-from liftbridge.core.raft.entries import Log
+from liftbridge.core.raft.entries import InMemoryRaftLog
 from liftbridge.core.raft.invariant import InvariantError
 from liftbridge.core.raft.leader import Change, RaftLeaderState
 from liftbridge.core.raft.messages import (
-    Append,
-    AppendReply,
-    Entry,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     EntryKind,
-    HardState,
-    Members,
-    Message,
     NodeId,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMembership,
+    RaftMessageBase,
+    RaftStateSnapshot,
     RemovalNotice,
-    Snapshot,
     SnapshotChunk,
     SnapshotReply,
     TimeoutNow,
     VoteReply,
     VoteRequest,
 )
-from liftbridge.core.raft.options import Options
-from liftbridge.core.raft.ready import MembershipRefusal, PendingWrite, Ready, Role, StoredRaftState
+from liftbridge.core.raft.options import RaftNodeOptions
+from liftbridge.core.raft.ready import (
+    MembershipRefusal,
+    PendingWrite,
+    RaftNodeRole,
+    RaftReadyBatch,
+    StoredRaftState,
+)
 from liftbridge.core.raft.snapshot_receiver import SnapshotReceiver
 
 
-class Raft:
+class RaftStateMachine:
     """The Raft state machine of one node.
 
     Attributes:
@@ -71,7 +77,7 @@ class Raft:
         node_id: NodeId,
         incarnation: int,
         stored: StoredRaftState,
-        options: Options,
+        options: RaftNodeOptions,
         jitter: int,
         applied: int = 0,
     ) -> None:
@@ -84,12 +90,12 @@ class Raft:
         self.node_id = node_id
         self.incarnation = incarnation
         self.options = options
-        self.role = Role.FOLLOWER
+        self.role = RaftNodeRole.FOLLOWER
         self.leader: NodeId | None = None
         self.snapshot_too_large = 0
         self._removed_at = -1
         snapshot = stored.snapshot
-        self.log = Log(None if snapshot is None else snapshot.meta, stored.entries)
+        self.log = InMemoryRaftLog(None if snapshot is None else snapshot.meta, stored.entries)
         self._snapshot = snapshot
         self._hard = stored.hard_state
         if self._hard.term < self.log.last_term:
@@ -104,11 +110,11 @@ class Raft:
         if self.log.members.voters == {node_id}:
             # A sole voter is a majority by itself, so every entry on its disk is committed.
             self.log.commit = self.log.last_index
-        self._installing: Snapshot | None = None
+        self._installing: RaftStateSnapshot | None = None
         self._install_handed = True
         self._incoming = SnapshotReceiver()
-        self._messages: list[Message] = []
-        self._after_write: list[Message] = []
+        self._messages: list[RaftMessageBase] = []
+        self._after_write: list[RaftMessageBase] = []
         self._reads: list[tuple[object, int]] = []
         self._unanswered: list[object] = []
         self._elapsed = 0
@@ -138,7 +144,7 @@ class Raft:
         return self.log.commit
 
     @property
-    def members(self) -> Members:
+    def members(self) -> RaftMembership:
         """The members, according to the newest entry that changes them."""
         return self.log.members
 
@@ -149,7 +155,7 @@ class Raft:
 
     @property
     def is_leader(self) -> bool:
-        return self.role is Role.LEADER
+        return self.role is RaftNodeRole.LEADER
 
     @property
     def leads_durably(self) -> bool:
@@ -162,7 +168,7 @@ class Raft:
         return self._lead
 
     @property
-    def snapshot(self) -> Snapshot | None:
+    def snapshot(self) -> RaftStateSnapshot | None:
         """The newest snapshot that followers can get."""
         return self._snapshot
 
@@ -187,7 +193,7 @@ class Raft:
         if self._lead is None and self._may_campaign:
             self._campaign(pre=True)
 
-    def step(self, message: Message) -> None:
+    def step(self, message: RaftMessageBase) -> None:
         """Handle a message from another node. Messages for other nodes are ignored."""
         if message.target != self.node_id or message.source == self.node_id:
             return
@@ -196,7 +202,7 @@ class Raft:
             return
         if message.term > self.term:
             self._follow(message.term, None)
-        if isinstance(message, Append | SnapshotChunk):
+        if isinstance(message, AppendEntriesRequest | SnapshotChunk):
             self._on_leader(message)
         elif isinstance(message, RemovalNotice):
             self._on_removed(message)
@@ -204,7 +210,7 @@ class Raft:
             return
         elif isinstance(message, VoteReply):
             self._on_vote_reply(message)
-        elif isinstance(message, AppendReply | SnapshotReply):
+        elif isinstance(message, AppendEntriesReply | SnapshotReply):
             if self._lead is not None and message.to_incarnation == self.incarnation:
                 self._lead.on_reply(message)
                 self._step_down_if_removed()
@@ -251,18 +257,18 @@ class Raft:
         return self._lead is not None and self._lead.transfer(node)
 
     def read_index(self, context: object) -> bool:
-        """Request a linearizable read, whose index will appear in `Ready.reads`.
+        """Request a linearizable read, whose index will appear in `RaftReadyBatch.reads`.
 
         Return whether the request was accepted. That requires a leader that has committed an entry of its
-        term and has fewer than `Options.max_reads` pending reads. If the node stops leading, the context
-        appears in `Ready.unanswered` instead.
+        term and has fewer than `RaftNodeOptions.max_reads` pending reads. If the node stops leading, the
+        context appears in `RaftReadyBatch.unanswered` instead.
         """
         if self._lead is None or not self._lead.read(context):
             return False
         self._step_down_if_removed()
         return True
 
-    def compact(self, snapshot: Snapshot) -> None:
+    def compact(self, snapshot: RaftStateSnapshot) -> None:
         """Drop the entries covered by a snapshot that the state machine has stored.
 
         A snapshot older than one installed by the leader in the meantime is ignored. Raises InvariantError if
@@ -292,7 +298,7 @@ class Raft:
             or self._applied < self._applicable
         )
 
-    def ready(self) -> Ready:
+    def ready(self) -> RaftReadyBatch:
         """Return what has to be done now. Each token must be passed to `persisted`, in order."""
         self._token += 1
         hard = None if self._hard == self._hard_handed else self._hard
@@ -300,11 +306,11 @@ class Raft:
         entries = self.log.after(max(self._entries_handed, self.log.base_index))
         self._pending.append(PendingWrite(self._token, self._hard, self.log.last_index, snapshot))
         self._hard_handed, self._entries_handed, self._install_handed = self._hard, self.log.last_index, True
-        committed: Sequence[Entry] = ()
+        committed: Sequence[RaftLogEntry] = ()
         if self._applied < self._applicable:
             committed = self.log.after(self._applied, self._applicable - self._applied)
             self._applied = self._applicable
-        ready = Ready(
+        ready = RaftReadyBatch(
             token=self._token,
             messages=self._messages,
             snapshot=snapshot,
@@ -319,7 +325,7 @@ class Raft:
         return ready
 
     def persisted(self, token: int) -> None:
-        """Record that everything that the `Ready` with this token asked to store is on disk.
+        """Record that everything that the `RaftReadyBatch` with this token asked to store is on disk.
 
         Raises InvariantError for a token out of order.
         """
@@ -335,7 +341,7 @@ class Raft:
             self.log.persisted = max(self.log.persisted, snapshot.meta.index)
         if self._installing is None:
             self.log.persisted = max(self.log.persisted, pending.last)
-        if self.role is Role.CANDIDATE and hard == self._hard:
+        if self.role is RaftNodeRole.CANDIDATE and hard == self._hard:
             self._count_vote(self.node_id, granted=True)
         if self._lead is not None:
             self._lead.own_progress()
@@ -363,10 +369,10 @@ class Raft:
         self._granted, self._refused = set(), set()
         self.leader = None
         if pre:
-            self.role = Role.PRE_CANDIDATE
+            self.role = RaftNodeRole.PRE_CANDIDATE
         else:
-            self.role = Role.CANDIDATE
-            self._hard = HardState(self.term + 1, self.node_id)
+            self.role = RaftNodeRole.CANDIDATE
+            self._hard = RaftHardState(self.term + 1, self.node_id)
         for node in sorted(self.log.members.voters - {self.node_id}):
             self._after_write.append(
                 VoteRequest(
@@ -400,7 +406,7 @@ class Raft:
             self._refuse_vote(request)
             return
         if not request.pre:
-            self._hard = HardState(self.term, request.source)
+            self._hard = RaftHardState(self.term, request.source)
             self._reset_timer()
         self._after_write.append(self._vote_reply(request, granted=True))
 
@@ -425,23 +431,23 @@ class Raft:
     def _on_vote_reply(self, reply: VoteReply) -> None:
         if (reply.to_incarnation, reply.ballot) != (self.incarnation, self._ballot):
             return
-        if self.role is (Role.PRE_CANDIDATE if reply.pre else Role.CANDIDATE):
+        if self.role is (RaftNodeRole.PRE_CANDIDATE if reply.pre else RaftNodeRole.CANDIDATE):
             self._count_vote(reply.source, granted=reply.granted)
 
     def _count_vote(self, node: NodeId, *, granted: bool) -> None:
         (self._granted if granted else self._refused).add(node)
         voters = self.log.members.voters
         if quorum.decided(voters, self._granted):
-            if self.role is Role.PRE_CANDIDATE:
+            if self.role is RaftNodeRole.PRE_CANDIDATE:
                 self._campaign(pre=False)
             elif self._hard_persisted == self._hard:
                 self._become_leader()
         elif quorum.lost(voters, self._refused):
-            self.role = Role.FOLLOWER
+            self.role = RaftNodeRole.FOLLOWER
 
     def _become_leader(self) -> None:
-        assert self.role is Role.CANDIDATE
-        self.role, self.leader = Role.LEADER, self.node_id
+        assert self.role is RaftNodeRole.CANDIDATE
+        self.role, self.leader = RaftNodeRole.LEADER, self.node_id
         self._lead = RaftLeaderState(self)
         self._lead.begin()
         self._step_down_if_removed()
@@ -450,12 +456,12 @@ class Raft:
         """Become a follower. The term must not be older than the current one."""
         assert term >= self.term
         if term > self.term:
-            self._hard = HardState(term, None)
+            self._hard = RaftHardState(term, None)
         if self._lead is not None:
             self._unanswered += self._lead.reads
             self._lead = None
             self._reset_timer()
-        self.role, self.leader = Role.FOLLOWER, leader
+        self.role, self.leader = RaftNodeRole.FOLLOWER, leader
 
     def _step_down_if_removed(self) -> None:
         """Step down once this node's removal from the voters is committed."""
@@ -470,7 +476,7 @@ class Raft:
 
     # -- followers -------------------------------------------------------------------------------------
 
-    def _on_leader(self, message: Append | SnapshotChunk) -> None:
+    def _on_leader(self, message: AppendEntriesRequest | SnapshotChunk) -> None:
         """Handle a message that only the leader of a term sends."""
         if message.term < self.term:
             # The rejection carries the newer term, which makes the outdated leader step down.
@@ -480,12 +486,12 @@ class Raft:
             raise InvariantError(f"two leaders in term {self.term}: {self.node_id} and {message.source}")
         self._follow(message.term, message.source)
         self._reset_timer()
-        if isinstance(message, Append):
+        if isinstance(message, AppendEntriesRequest):
             self._on_append(message)
         else:
             self._on_chunk(message)
 
-    def _on_append(self, message: Append) -> None:
+    def _on_append(self, message: AppendEntriesRequest) -> None:
         log = self.log
         prev, entries = message.prev_index, message.entries
         if prev < log.base_index:
@@ -504,7 +510,7 @@ class Raft:
         reply = self._append_reply(message, accepted=True, match=match)
         self._reply_when_stored(reply, match)
 
-    def _replace_from(self, index: int, entries: Sequence[Entry]) -> None:
+    def _replace_from(self, index: int, entries: Sequence[RaftLogEntry]) -> None:
         if index <= self.log.last_index:
             self.log.truncate(index)
             self._entries_handed = min(self._entries_handed, index - 1)
@@ -512,21 +518,23 @@ class Raft:
                 pending.last = min(pending.last, index - 1)
         self.log.append(entries)
 
-    def _reply_when_stored(self, reply: AppendReply | SnapshotReply, match: int) -> None:
+    def _reply_when_stored(self, reply: AppendEntriesReply | SnapshotReply, match: int) -> None:
         stored = match <= self.log.persisted and self._hard == self._hard_persisted
         if stored and self._installing is None:
             self._messages.append(reply)
         else:
             self._after_write.append(reply)
 
-    def _refuse_append(self, message: Append | SnapshotChunk) -> None:
+    def _refuse_append(self, message: AppendEntriesRequest | SnapshotChunk) -> None:
         self._after_write.append(self._append_reply(message, accepted=False, match=0))
 
-    def _append_reply(self, message: Append | SnapshotChunk, *, accepted: bool, match: int) -> AppendReply:
+    def _append_reply(
+        self, message: AppendEntriesRequest | SnapshotChunk, *, accepted: bool, match: int
+    ) -> AppendEntriesReply:
         log = self.log
-        prev = message.prev_index if isinstance(message, Append) else 0
+        prev = message.prev_index if isinstance(message, AppendEntriesRequest) else 0
         hint_index, hint_term = (0, 0) if accepted else log.hint_at(prev)
-        return AppendReply(
+        return AppendEntriesReply(
             *self.header(message.source),
             to_incarnation=message.incarnation,
             sequence=message.sequence,
@@ -552,13 +560,13 @@ class Raft:
             self._after_write.append(self._chunk_reply(chunk, self._incoming.received, installed=False))
             return
         self.snapshot_too_large = 0
-        self._install(Snapshot(meta, state))
+        self._install(RaftStateSnapshot(meta, state))
         self._after_write.append(self._chunk_reply(chunk, chunk.total, installed=True))
 
-    def _install(self, snapshot: Snapshot) -> None:
+    def _install(self, snapshot: RaftStateSnapshot) -> None:
         self.log.restore(snapshot.meta)
         self._installing, self._install_handed = snapshot, False
-        # Entries after the snapshot need no rewrite: they are on disk or will be in a later `Ready`.
+        # Entries after the snapshot need no rewrite: they are on disk or will be in a later `RaftReadyBatch`.
         self._entries_handed = max(min(self._entries_handed, self.log.last_index), snapshot.meta.index)
 
     def _chunk_reply(self, chunk: SnapshotChunk, received: int, *, installed: bool) -> SnapshotReply:
@@ -591,7 +599,7 @@ class Raft:
         self.sequence += 1
         return self.sequence
 
-    def send(self, message: Message) -> None:
+    def send(self, message: RaftMessageBase) -> None:
         """Send a message that does not have to wait for the disk."""
         if self._hard_persisted.term != self.term:
             raise InvariantError(f"a leader sends in term {self.term} before that term is on its disk")

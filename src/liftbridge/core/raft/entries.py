@@ -13,10 +13,10 @@ from collections.abc import Sequence
 
 from liftbridge.core.raft.invariant import InvariantError
 from liftbridge.core.raft.members_codec import decode_members
-from liftbridge.core.raft.messages import Entry, EntryKind, Members, SnapshotMeta
+from liftbridge.core.raft.messages import EntryKind, RaftLogEntry, RaftMembership, SnapshotMeta
 
 
-class Log:
+class InMemoryRaftLog:
     """The log entries of one node.
 
     Attributes:
@@ -25,12 +25,12 @@ class Log:
         persisted: the entries up to this index are on disk in their current form.
     """
 
-    def __init__(self, base: SnapshotMeta | None, entries: Sequence[Entry]) -> None:
+    def __init__(self, base: SnapshotMeta | None, entries: Sequence[RaftLogEntry]) -> None:
         self.base_index = 0 if base is None else base.index
         self.base_term = 0 if base is None else base.term
-        self._entries: list[Entry] = []
+        self._entries: list[RaftLogEntry] = []
         # The membership history as (index, members from that entry on), starting at `base_index`.
-        self._members = [(self.base_index, Members() if base is None else base.members)]
+        self._members = [(self.base_index, RaftMembership() if base is None else base.members)]
         self.commit = self.persisted = self.base_index
         self.append(entries)
         self.persisted = self.last_index
@@ -46,7 +46,7 @@ class Log:
         return self._entries[-1].term if self._entries else self.base_term
 
     @property
-    def members(self) -> Members:
+    def members(self) -> RaftMembership:
         """The members, according to the newest entry that changes them."""
         return self._members[-1][1]
 
@@ -56,12 +56,12 @@ class Log:
         return self._members[-1][0]
 
     @property
-    def members_before(self) -> Members:
+    def members_before(self) -> RaftMembership:
         """The committed membership, which differs from `members` while a change is uncommitted."""
         committed = self.members_index <= self.commit or len(self._members) == 1
         return self._members[-1 if committed else -2][1]
 
-    def members_at(self, index: int) -> Members:
+    def members_at(self, index: int) -> RaftMembership:
         """Return the membership in effect once the entry at `index` is appended."""
         return next(members for at, members in reversed(self._members) if at <= index)
 
@@ -98,15 +98,15 @@ class Log:
             index = self.first_of_term_at(index) - 1
         return self.base_index
 
-    def after(self, index: int, count: int | None = None) -> Sequence[Entry]:
+    def after(self, index: int, count: int | None = None) -> Sequence[RaftLogEntry]:
         """Return at most `count` entries after an index."""
         assert index >= self.base_index, (index, self.base_index)
         start = index - self.base_index
         return self._entries[start : None if count is None else start + count]
 
-    def batch_after(self, index: int, count: int, size: int) -> tuple[Entry, ...]:
+    def batch_after(self, index: int, count: int, size: int) -> tuple[RaftLogEntry, ...]:
         """Return up to `count` entries and `size` bytes after `index`, but at least one entry."""
-        taken: list[Entry] = []
+        taken: list[RaftLogEntry] = []
         start = index - self.base_index
         for entry in self._entries[start : start + count]:
             size -= len(entry.data)
@@ -115,10 +115,11 @@ class Log:
             taken.append(entry)
         return tuple(taken)
 
-    def append(self, entries: Sequence[Entry]) -> None:
+    def append(self, entries: Sequence[RaftLogEntry]) -> None:
         """Append entries.
 
-        Raises InvariantError if an entry cannot follow the last one, MembersError if its members are invalid.
+        Raises InvariantError if an entry cannot follow the last one, MembershipDecodeError if its members are
+        invalid.
         """
         for entry in entries:
             if entry.index != self.last_index + 1 or entry.term < self.last_term:

@@ -16,43 +16,43 @@ from dataclasses import dataclass, field
 from typing import Protocol, TypeAlias
 
 from liftbridge.core.raft import quorum
-from liftbridge.core.raft.entries import Log
+from liftbridge.core.raft.entries import InMemoryRaftLog
 from liftbridge.core.raft.invariant import InvariantError
 from liftbridge.core.raft.members_codec import encode_members
 from liftbridge.core.raft.messages import (
-    Append,
-    AppendReply,
-    Entry,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     EntryKind,
-    Members,
-    Message,
     NodeId,
+    RaftLogEntry,
+    RaftMembership,
+    RaftMessageBase,
+    RaftStateSnapshot,
     RemovalNotice,
-    Snapshot,
     SnapshotChunk,
     SnapshotReply,
     TimeoutNow,
 )
-from liftbridge.core.raft.options import Options
-from liftbridge.core.raft.progress import Progress, ReplicationMode
+from liftbridge.core.raft.options import RaftNodeOptions
+from liftbridge.core.raft.progress import RaftFollowerProgress, ReplicationMode
 from liftbridge.core.raft.ready import MembershipRefusal
 
 
-class Node(Protocol):
+class RaftNodeInterface(Protocol):
     """The interface of a Raft node that its leader state uses."""
 
     node_id: NodeId
-    options: Options
-    log: Log
+    options: RaftNodeOptions
+    log: InMemoryRaftLog
     sequence: int
 
     @property
     def term(self) -> int: ...
     @property
-    def snapshot(self) -> Snapshot | None: ...
+    def snapshot(self) -> RaftStateSnapshot | None: ...
     def header(self, node: NodeId) -> tuple[NodeId, NodeId, int, int]: ...
     def next_sequence(self) -> int: ...
-    def send(self, message: Message) -> None: ...
+    def send(self, message: RaftMessageBase) -> None: ...
     def answer_read(self, context: object, index: int) -> None: ...
 
 
@@ -76,12 +76,12 @@ class RaftLeaderState:
         lost: whether a majority has not answered for too long.
     """
 
-    def __init__(self, core: Node) -> None:
+    def __init__(self, core: RaftNodeInterface) -> None:
         self._core = core
         self._log = core.log
         self._options = core.options
         self.start = core.log.last_index + 1
-        self.progress: dict[NodeId, Progress] = {}
+        self.progress: dict[NodeId, RaftFollowerProgress] = {}
         self.successor: NodeId | None = None
         self.lost = False
         self._transfer_ticks = 0
@@ -101,7 +101,7 @@ class RaftLeaderState:
         """Append entries of the current term and send them."""
         self._log.append(
             [
-                Entry(index, self._core.term, kind, data)
+                RaftLogEntry(index, self._core.term, kind, data)
                 for index, (kind, data) in enumerate(items, self._log.last_index + 1)
             ]
         )
@@ -130,7 +130,7 @@ class RaftLeaderState:
             if self._transfer_ticks >= self._options.election_ticks:
                 self.successor = None
 
-    def _heartbeat(self, node: NodeId, progress: Progress) -> None:
+    def _heartbeat(self, node: NodeId, progress: RaftFollowerProgress) -> None:
         if progress.mode is ReplicationMode.PROBE:
             if self._log.term_at(progress.next - 1) is None:
                 self._send(node, progress)
@@ -143,7 +143,7 @@ class RaftLeaderState:
             progress.waiting = False
             self._send(node, progress)
 
-    def _proven(self, progress: Progress) -> int:
+    def _proven(self, progress: RaftFollowerProgress) -> int:
         """Return the follower's match index, or 0 if that entry has been compacted from the leader's log."""
         return progress.match if self._log.term_at(progress.match) is not None else 0
 
@@ -153,7 +153,7 @@ class RaftLeaderState:
         for node, progress in self.progress.items():
             self._send(node, progress)
 
-    def _send(self, node: NodeId, progress: Progress) -> None:
+    def _send(self, node: NodeId, progress: RaftFollowerProgress) -> None:
         """Send missing entries to a follower, as far as its mode and the limits allow."""
         log, options = self._log, self._options
         if progress.mode is not ReplicationMode.SNAPSHOT and log.term_at(progress.next - 1) is None:
@@ -176,21 +176,23 @@ class RaftLeaderState:
             size = sum(len(entry.data) for entry in entries)
             progress.sent(self._send_append(node, progress, prev, entries), prev + len(entries), size)
 
-    def _has_room(self, progress: Progress) -> bool:
+    def _has_room(self, progress: RaftFollowerProgress) -> bool:
         few = len(progress.in_flight) < self._options.max_in_flight
         return few and progress.in_flight_bytes < self._options.max_in_flight_bytes
 
-    def _send_commit(self, node: NodeId, progress: Progress) -> None:
+    def _send_commit(self, node: NodeId, progress: RaftFollowerProgress) -> None:
         """Send a heartbeat with the commit index, limited to entries that the follower is known to have."""
         self._send_append(node, progress, self._proven(progress), ())
 
-    def _send_append(self, node: NodeId, progress: Progress, prev: int, entries: tuple[Entry, ...]) -> int:
+    def _send_append(
+        self, node: NodeId, progress: RaftFollowerProgress, prev: int, entries: tuple[RaftLogEntry, ...]
+    ) -> int:
         prev_term = self._log.term_at(prev) if prev else 0
         assert prev_term is not None
         sequence = self._core.next_sequence()
         progress.commit_sent = min(self._log.commit, prev + len(entries))
         self._core.send(
-            Append(
+            AppendEntriesRequest(
                 *self._core.header(node),
                 sequence=sequence,
                 prev_index=prev,
@@ -201,7 +203,7 @@ class RaftLeaderState:
         )
         return sequence
 
-    def _send_chunk(self, node: NodeId, progress: Progress) -> None:
+    def _send_chunk(self, node: NodeId, progress: RaftFollowerProgress) -> None:
         if progress.waiting:
             return
         assert progress.snapshot is not None
@@ -237,7 +239,7 @@ class RaftLeaderState:
 
     # -- answers ---------------------------------------------------------------------------------------
 
-    def on_reply(self, reply: AppendReply | SnapshotReply) -> None:
+    def on_reply(self, reply: AppendEntriesReply | SnapshotReply) -> None:
         """Handle a follower's reply that is addressed to this incarnation and term."""
         progress = self.progress.get(reply.source)
         if progress is None:
@@ -255,7 +257,7 @@ class RaftLeaderState:
         self._send(reply.source, progress)
         self._maybe_transfer()
 
-    def _on_accepted(self, progress: Progress, reply: AppendReply) -> None:
+    def _on_accepted(self, progress: RaftFollowerProgress, reply: AppendEntriesReply) -> None:
         advanced = self._matched(progress, reply.source, reply.match)
         if reply.sequence >= progress.since:
             found = progress.mode is ReplicationMode.PROBE
@@ -268,7 +270,7 @@ class RaftLeaderState:
             if not progress.in_flight and progress.commit_sent < min(self._log.commit, progress.match):
                 self._send_commit(reply.source, progress)  # no later message would carry the commit index
 
-    def _matched(self, progress: Progress, node: NodeId, index: int) -> bool:
+    def _matched(self, progress: RaftFollowerProgress, node: NodeId, index: int) -> bool:
         if index > self._log.last_index:
             raise InvariantError(f"{node} has entry {index} of a log that ends at {self._log.last_index}")
         advanced = progress.matched(index)
@@ -276,7 +278,7 @@ class RaftLeaderState:
             progress.known = self._core.sequence
         return advanced
 
-    def _ask_again(self, node: NodeId, progress: Progress) -> None:
+    def _ask_again(self, node: NodeId, progress: RaftFollowerProgress) -> None:
         """Ask a follower to acknowledge entries again, because its reply was lost."""
         last = progress.in_flight[0][1]
         if self._log.term_at(last) is None:
@@ -284,7 +286,7 @@ class RaftLeaderState:
         else:
             self._send_append(node, progress, last, ())
 
-    def _on_refused(self, progress: Progress, reply: AppendReply) -> None:
+    def _on_refused(self, progress: RaftFollowerProgress, reply: AppendEntriesReply) -> None:
         if reply.prev_index <= progress.match and reply.sequence > progress.known:
             # The follower rejects an entry that it had acked. Its journal must have been restored from a
             # backup.
@@ -297,7 +299,7 @@ class RaftLeaderState:
             return
         progress.probe(self._core.sequence + 1, self._probe_index(reply) + 1)
 
-    def _probe_index(self, reply: AppendReply) -> int:
+    def _probe_index(self, reply: AppendEntriesReply) -> int:
         """Return the greatest index below the refused one at which the logs may match."""
         place = self._log.last_at_most(reply.hint_term, min(reply.last_index, reply.prev_index - 1))
         if self._log.term_at(place) != reply.hint_term:
@@ -306,7 +308,7 @@ class RaftLeaderState:
         # Stay below the refused index. If the result is before this log's start, a snapshot is sent.
         return min(place, reply.prev_index - 1, reply.last_index)
 
-    def _on_chunk_reply(self, progress: Progress, reply: SnapshotReply) -> None:
+    def _on_chunk_reply(self, progress: RaftFollowerProgress, reply: SnapshotReply) -> None:
         if progress.snapshot is not None and reply.sequence == progress.chunk:
             progress.waiting = False
             progress.offset = min(reply.received, len(progress.snapshot.state))
@@ -355,13 +357,13 @@ class RaftLeaderState:
             if progress.answered is not None and progress.answered >= since
         }
 
-    def with_learner(self, node: NodeId) -> Members | MembershipRefusal:
+    def with_learner(self, node: NodeId) -> RaftMembership | MembershipRefusal:
         members = self._log.members
         if node in members.all:
             return MembershipRefusal.SAME
-        return Members(members.voters, members.learners | {node})
+        return RaftMembership(members.voters, members.learners | {node})
 
-    def with_voter(self, node: NodeId) -> Members | MembershipRefusal:
+    def with_voter(self, node: NodeId) -> RaftMembership | MembershipRefusal:
         """Return the members with a learner made a voter."""
         members = self._log.members
         if node in members.voters:
@@ -370,30 +372,30 @@ class RaftLeaderState:
             return MembershipRefusal.UNKNOWN
         if self.progress[node].match + self._options.promotion_lag < self._log.last_index:
             return MembershipRefusal.BEHIND
-        return Members(members.voters | {node}, members.learners - {node})
+        return RaftMembership(members.voters | {node}, members.learners - {node})
 
-    def demoted(self, node: NodeId) -> Members | MembershipRefusal:
+    def demoted(self, node: NodeId) -> RaftMembership | MembershipRefusal:
         """Return the members with a voter made a learner."""
         members = self._log.members
         if node not in members.voters:
             return MembershipRefusal.SAME
         if len(members.voters) == 1:
             return MembershipRefusal.LAST_VOTER
-        return Members(members.voters - {node}, members.learners | {node})
+        return RaftMembership(members.voters - {node}, members.learners | {node})
 
-    def without(self, node: NodeId) -> Members | MembershipRefusal:
+    def without(self, node: NodeId) -> RaftMembership | MembershipRefusal:
         """Return the members without one of them."""
         members = self._log.members
         if node not in members.all:
             return MembershipRefusal.SAME
         if members.voters == {node}:
             return MembershipRefusal.LAST_VOTER
-        return Members(members.voters - {node}, members.learners - {node})
+        return RaftMembership(members.voters - {node}, members.learners - {node})
 
     def _track_members(self) -> None:
         for node in sorted(self._log.members.all - {self._core.node_id}):
             if node not in self.progress:
-                self.progress[node] = Progress(next=self._log.last_index)
+                self.progress[node] = RaftFollowerProgress(next=self._log.last_index)
 
     def _forget_removed(self) -> None:
         """Notify removed members after their removal is committed."""
@@ -444,7 +446,7 @@ class RaftLeaderState:
         """The contexts of the waiting reads."""
         return [read.context for read in self._reads]
 
-    def _answer_reads(self, reply: AppendReply | SnapshotReply) -> None:
+    def _answer_reads(self, reply: AppendEntriesReply | SnapshotReply) -> None:
         for read in self._reads:
             if reply.sequence >= read.sequence:
                 read.answered.add(reply.source)
@@ -461,4 +463,4 @@ class RaftLeaderState:
         self._reads = waiting
 
 
-Change: TypeAlias = Callable[[RaftLeaderState], "Members | MembershipRefusal"]
+Change: TypeAlias = Callable[[RaftLeaderState], "RaftMembership | MembershipRefusal"]

@@ -4,31 +4,31 @@ from __future__ import annotations
 
 from google.protobuf.message import DecodeError
 
-from liftbridge.core.raft.messages import Members
+from liftbridge.core.raft.messages import RaftMembership
 from liftbridge.proto import internal_pb2
 
 
-class MembersError(ValueError):
+class MembershipDecodeError(ValueError):
     """The bytes are not a valid Raft membership."""
 
 
-def encode_members(members: Members) -> bytes:
+def encode_members(members: RaftMembership) -> bytes:
     """Encode members. Equal members have equal encodings."""
     return internal_pb2.RaftMembers(
         voters=sorted(members.voters), learners=sorted(members.learners)
     ).SerializeToString(deterministic=True)
 
 
-def decode_members(data: bytes) -> Members:
-    """Decode members. Raises MembersError."""
+def decode_members(data: bytes) -> RaftMembership:
+    """Decode members. Raises MembershipDecodeError."""
     message = internal_pb2.RaftMembers()
     try:
         message.ParseFromString(data)
     except DecodeError as error:
-        raise MembersError("the members of the cluster cannot be decoded") from error
+        raise MembershipDecodeError("the members of the cluster cannot be decoded") from error
     voters, learners = frozenset(message.voters), frozenset(message.learners)
     if voters & learners or 0 in voters | learners:
-        raise MembersError(
+        raise MembershipDecodeError(
             "the members of the cluster contradict each other: id 0, or a voter that is a learner"
         )
-    return Members(voters, learners)
+    return RaftMembership(voters, learners)

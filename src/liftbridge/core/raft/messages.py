@@ -5,8 +5,9 @@ each start of a process draws. A reply names the incarnation and the sequence nu
 answers. So messages may be lost, delayed, duplicated or reordered: the receiver knows which message a reply
 belongs to, and whether it still matters.
 
-There is no separate heartbeat. A leader sends an `Append` without entries, at a position that the follower is
-known to have. So a follower adopts a commit index only from a message that proves what it has.
+There is no separate heartbeat. A leader sends an `AppendEntriesRequest` without entries, at a position that
+the follower is known to have. So a follower adopts a commit index only from a message that proves what it
+has.
 """
 
 from __future__ import annotations
@@ -25,11 +26,11 @@ class EntryKind(IntEnum):
     COMMAND = 2
     """A command for the state machine."""
     MEMBERS = 3
-    """The members from this entry on; the data is encoded `Members`."""
+    """The members from this entry on; the data is encoded `RaftMembership`."""
 
 
 @dataclass(frozen=True, slots=True)
-class Entry:
+class RaftLogEntry:
     index: int
     term: int
     kind: EntryKind
@@ -37,7 +38,7 @@ class Entry:
 
 
 @dataclass(frozen=True, slots=True)
-class HardState:
+class RaftHardState:
     """The term and this node's vote in it. They must be on disk before any message depends on them."""
 
     term: int = 0
@@ -45,7 +46,7 @@ class HardState:
 
 
 @dataclass(frozen=True, slots=True)
-class Members:
+class RaftMembership:
     """The membership of a Raft cluster. Learners receive the log but do not vote."""
 
     voters: frozenset[NodeId] = frozenset()
@@ -65,11 +66,11 @@ class SnapshotMeta:
 
     index: int
     term: int
-    members: Members
+    members: RaftMembership
 
 
 @dataclass(frozen=True, slots=True)
-class Snapshot:
+class RaftStateSnapshot:
     """The complete state of the state machine after an entry."""
 
     meta: SnapshotMeta
@@ -77,7 +78,7 @@ class Snapshot:
 
 
 @dataclass(frozen=True, slots=True)
-class Message:
+class RaftMessageBase:
     """The common fields of all messages."""
 
     source: NodeId
@@ -87,7 +88,7 @@ class Message:
 
 
 @dataclass(frozen=True, slots=True)
-class VoteRequest(Message):
+class VoteRequest(RaftMessageBase):
     """A request for a vote. With `pre`, it only asks how the node would vote in the next term.
 
     `last_index` and `last_term` describe the candidate's newest entry, and `ballot` counts its elections.
@@ -102,7 +103,7 @@ class VoteRequest(Message):
 
 
 @dataclass(frozen=True, slots=True)
-class VoteReply(Message):
+class VoteReply(RaftMessageBase):
     """The reply to a `VoteRequest`. `to_incarnation` and `ballot` identify the request."""
 
     pre: bool
@@ -112,19 +113,19 @@ class VoteReply(Message):
 
 
 @dataclass(frozen=True, slots=True)
-class Append(Message):
+class AppendEntriesRequest(RaftMessageBase):
     """A leader's request to append entries after the one at `prev_index`, which must have `prev_term`."""
 
     sequence: int
     prev_index: int
     prev_term: int
-    entries: tuple[Entry, ...]
+    entries: tuple[RaftLogEntry, ...]
     commit: int
 
 
 @dataclass(frozen=True, slots=True)
-class AppendReply(Message):
-    """The reply to an `Append`. `to_incarnation` and `sequence` identify the request.
+class AppendEntriesReply(RaftMessageBase):
+    """The reply to an `AppendEntriesRequest`. `to_incarnation` and `sequence` identify the request.
 
     If `accepted`, the follower has the leader's log up to `match` on disk. Otherwise its entry at
     `prev_index` is missing or has the term `hint_term`, which starts at `hint_index`. `last_index` is the
@@ -142,7 +143,7 @@ class AppendReply(Message):
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotChunk(Message):
+class SnapshotChunk(RaftMessageBase):
     """A part of a snapshot, starting at `offset`. `checksum` is the CRC-32 of all `total` bytes."""
 
     sequence: int
@@ -154,7 +155,7 @@ class SnapshotChunk(Message):
 
 
 @dataclass(frozen=True, slots=True)
-class SnapshotReply(Message):
+class SnapshotReply(RaftMessageBase):
     """The reply to a `SnapshotChunk`, with the number of bytes received of the snapshot at `index`.
 
     With `installed`, the transfer is over: the follower has the leader's log up to `index` on disk.
@@ -168,12 +169,12 @@ class SnapshotReply(Message):
 
 
 @dataclass(frozen=True, slots=True)
-class TimeoutNow(Message):
+class TimeoutNow(RaftMessageBase):
     """A leader's request that its chosen successor start an election at once."""
 
 
 @dataclass(frozen=True, slots=True)
-class RemovalNotice(Message):
+class RemovalNotice(RaftMessageBase):
     """A leader's notice that the committed entry at `index` has removed the receiver from the cluster."""
 
     index: int

@@ -16,7 +16,7 @@ _POSITIVE = (
 
 
 @dataclass(frozen=True, slots=True)
-class Options:
+class RaftNodeOptions:
     """The limits and timeouts of a Raft node.
 
     Attributes:

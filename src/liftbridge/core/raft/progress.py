@@ -15,7 +15,7 @@ from collections import deque
 from dataclasses import dataclass, field
 from enum import Enum
 
-from liftbridge.core.raft.messages import Snapshot
+from liftbridge.core.raft.messages import RaftStateSnapshot
 
 
 class ReplicationMode(Enum):
@@ -27,7 +27,7 @@ class ReplicationMode(Enum):
 
 
 @dataclass(slots=True)
-class Progress:
+class RaftFollowerProgress:
     """The state of a follower, as the leader knows it.
 
     Attributes:
@@ -59,7 +59,7 @@ class Progress:
     commit_sent: int = 0
     in_flight: deque[tuple[int, int, int]] = field(default_factory=deque)
     in_flight_bytes: int = 0
-    snapshot: Snapshot | None = None
+    snapshot: RaftStateSnapshot | None = None
     offset: int = 0
     chunk: int = 0
     responsive: bool = False
@@ -80,7 +80,7 @@ class Progress:
         self._enter(ReplicationMode.REPLICATE, sequence)
         self.next = self.match + 1
 
-    def send_snapshot(self, sequence: int, snapshot: Snapshot) -> None:
+    def send_snapshot(self, sequence: int, snapshot: RaftStateSnapshot) -> None:
         self._enter(ReplicationMode.SNAPSHOT, sequence)
         self.snapshot = snapshot
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Mapping
 
-from liftbridge.core.raft.messages import Members, NodeId
+from liftbridge.core.raft.messages import NodeId, RaftMembership
 
 
 def majority(voters: Collection[NodeId]) -> int:
@@ -30,7 +30,7 @@ def committed_index(voters: Collection[NodeId], match: Mapping[NodeId, int]) -> 
     return known[majority(voters) - 1]
 
 
-def overlap(old: Members, new: Members) -> bool:
+def overlap(old: RaftMembership, new: RaftMembership) -> bool:
     """Whether every majority of the old members has a voter in common with every majority of the new ones.
 
     That holds if the two sets differ by at most one voter, which is why members change one at a time.

@@ -6,10 +6,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from enum import Enum
 
-from liftbridge.core.raft.messages import Entry, HardState, Message, Snapshot
+from liftbridge.core.raft.messages import RaftHardState, RaftLogEntry, RaftMessageBase, RaftStateSnapshot
 
 
-class Role(Enum):
+class RaftNodeRole(Enum):
     """The role of a node in its term."""
 
     FOLLOWER = "follower"
@@ -31,34 +31,34 @@ class MembershipRefusal(Enum):
     LAST_VOTER = "the last voter cannot be removed"
 
 
-_NEW = HardState()
+_NEW = RaftHardState()
 
 
 @dataclass(frozen=True, slots=True)
 class StoredRaftState:
     """The stored state at a start: term and vote, a snapshot, and the entries after it."""
 
-    hard_state: HardState = _NEW
-    snapshot: Snapshot | None = None
-    entries: Sequence[Entry] = ()
+    hard_state: RaftHardState = _NEW
+    snapshot: RaftStateSnapshot | None = None
+    entries: Sequence[RaftLogEntry] = ()
 
 
 @dataclass(slots=True)
 class PendingWrite:
-    """A write that a `Ready` has requested and that is not confirmed yet.
+    """A write that a `RaftReadyBatch` has requested and that is not confirmed yet.
 
     Once it is confirmed, the entries up to `last` are on disk in their current form. A later truncation
     lowers `last`, because the written entries beyond that point are obsolete.
     """
 
     token: int
-    hard: HardState
+    hard: RaftHardState
     last: int
-    snapshot: Snapshot | None
+    snapshot: RaftStateSnapshot | None
 
 
 @dataclass(frozen=True, slots=True)
-class Ready:
+class RaftReadyBatch:
     """A batch of work that the Raft core asks its caller to execute, in this order.
 
     Attributes:
@@ -75,12 +75,12 @@ class Ready:
     """
 
     token: int
-    messages: Sequence[Message]
-    snapshot: Snapshot | None
-    hard_state: HardState | None
-    entries: Sequence[Entry]
-    later: Sequence[Message]
-    committed: Sequence[Entry]
+    messages: Sequence[RaftMessageBase]
+    snapshot: RaftStateSnapshot | None
+    hard_state: RaftHardState | None
+    entries: Sequence[RaftLogEntry]
+    later: Sequence[RaftMessageBase]
+    committed: Sequence[RaftLogEntry]
     reads: Sequence[tuple[object, int]]
     unanswered: Sequence[object] = ()
 

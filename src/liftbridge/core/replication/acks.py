@@ -21,14 +21,14 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True, unsafe_hash=True)
-class AckLimits:
+class AckOffsetLimits:
     """The offsets up to which acks may be sent, by ack policy; -1 for none."""
 
     leader: int = -1
     all: int = -1
 
 
-class AckGate:
+class AckLimitTracker:
     """Tracks up to which offsets a leader may send acks during one leader epoch.
 
     Arguments:
@@ -39,7 +39,7 @@ class AckGate:
     def __init__(self, durable: bool, unclean: bool) -> None:
         self._durable = durable
         self._unclean = unclean
-        self._limits = AckLimits()
+        self._limits = AckOffsetLimits()
         self._closed = False
 
     def require(self, *, durable: bool) -> None:
@@ -48,7 +48,7 @@ class AckGate:
 
     def limits(
         self, written: int, synced: int, high_watermark: int, *, leased: bool, confirmed: bool
-    ) -> AckLimits:
+    ) -> AckOffsetLimits:
         """Return the current limits.
 
         Arguments:
@@ -66,10 +66,10 @@ class AckGate:
         own = (synced if self._durable else written) - 1
         if leased and own > leader:
             leader = own
-        self._limits = limits = AckLimits(max(committed, leader), committed)
+        self._limits = limits = AckOffsetLimits(max(committed, leader), committed)
         return limits
 
     def close(self) -> None:
         """Allow no further acks, because the leader is stepping down."""
         self._closed = True
-        self._limits = AckLimits()
+        self._limits = AckOffsetLimits()

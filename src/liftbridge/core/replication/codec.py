@@ -6,13 +6,13 @@ the last values. Everything that was encoded must therefore be sent, in the same
 both ends start over with new codecs.
 
 A message is a sequence of records. Each starts with a byte for its kind, followed by fields of fixed size,
-little endian. Batches are not part of a message: a `Data` record says how many bytes follow the message, and
-both ends pass these on unchanged.
+little endian. Batches are not part of a message: a `ReplicationDataMessage` record says how many bytes follow
+the message, and both ends pass these on unchanged.
 
-`Data.sent` and `FetchPosition.leader_time` are the same for all partitions of a link and must be sent even
-when it is idle, so they have separate records. The leader sends its clock, and the follower echoes it after
-all pending reports. The echo proves that the follower still followed this leader in every declared partition
-at that time (`Leader.followed`).
+`ReplicationDataMessage.sent` and `FetchPosition.leader_time` are the same for all partitions of a link and
+must be sent even when it is idle, so they have separate records. The leader sends its clock, and the follower
+echoes it after all pending reports. The echo proves that the follower still followed this leader in every
+declared partition at that time (`Leader.followed`).
 
 Invariants:
 - A link never reuses an alias, so a delayed message for a forgotten partition is recognized and dropped.
@@ -29,21 +29,21 @@ from dataclasses import dataclass, field
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.replication.messages import (
     BatchInfo,
-    Data,
     FenceReason,
-    FetchAccepted,
-    FetchFenced,
+    FetchAcceptedResponse,
+    FetchFencedResponse,
     FetchPosition,
     FetchResponse,
-    LogDiverged,
-    LogStartAhead,
+    LogDivergedResponse,
+    LogStartAheadResponse,
+    ReplicationDataMessage,
     ToFollower,
 )
 
 MAX_ALIASES = 1 << 20
 """Maximum number of partitions on one link."""
 MAX_BATCHES = (1 << 16) - 1
-"""Maximum number of batches in one `Data`."""
+"""Maximum number of batches in one `ReplicationDataMessage`."""
 MAX_NUMBER = (1 << 63) - 1
 """Maximum value of an offset, epoch or session number."""
 
@@ -77,7 +77,7 @@ _ACCEPTS, _DIVERGES, _BEGINS_AT, _FENCES, _HAS_DATA, _SENDS_CLOCK = 1, 2, 3, 4, 
 # Flags of a fetch position record, one per changed field. The new values follow in this order.
 _NEXT, _LAST_EPOCH, _SYNCED, _LOG_START = 1, 2, 4, 8
 _CHANGED = [struct.Struct(f"<{flags.bit_count()}Q") for flags in range(16)]
-# Flags of a `Data` record.
+# Flags of a `ReplicationDataMessage` record.
 _NEW_SESSION, _NEW_HIGH_WATERMARK, _NEW_START = 1, 2, 4
 # Flags of a batch description.
 _FIRST, _EPOCH, _WIDE = 1, 2, 4
@@ -105,8 +105,9 @@ def _checked(number: int, what: str) -> int:
 
 
 @dataclass(slots=True)
-class _DataState:
-    """The values last sent in a partition's `Data` records. Both ends keep them, so only changes are sent."""
+class _DeltaEncodingState:
+    """The values last sent in a partition's `ReplicationDataMessage` records. Both ends keep them, so only
+    changes are sent."""
 
     leader_epoch: int
     session: int
@@ -140,7 +141,8 @@ class LeaderUpdate:
     Attributes:
         messages: by partition, in order, without those for forgotten partitions.
         payload: number of bytes of batches after the message.
-        payload_for: index in `messages` of the `Data` that describes the payload; None to drop the payload.
+        payload_for: index in `messages` of the `ReplicationDataMessage` that describes the payload; None to
+            drop the payload.
         clock: the leader's clock; None if the message does not contain it.
     """
 
@@ -150,7 +152,7 @@ class LeaderUpdate:
     clock: float | None = None
 
 
-class _Codec:
+class _ReplicationCodecBase:
     """The state that both ends of a link keep about its partitions. `broker` is the follower's broker id."""
 
     def __init__(self, broker: str) -> None:
@@ -159,14 +161,14 @@ class _Codec:
         self._aliases: dict[PartitionKey, int] = {}
         self._keys: dict[int, PartitionKey] = {}
         self._positions: dict[int, FetchPosition] = {}
-        self._data_states: dict[int, _DataState] = {}
+        self._data_states: dict[int, _DeltaEncodingState] = {}
 
     def knows(self, key: PartitionKey) -> bool:
         """Whether the partition was declared and not forgotten."""
         return key in self._aliases
 
 
-class FollowerCodec(_Codec):
+class FollowerCodec(_ReplicationCodecBase):
     """The codec at the follower's end of a link: encodes fetch positions and decodes the leader's data."""
 
     def fetch(self, key: PartitionKey, fetch: FetchPosition) -> bytes:
@@ -242,7 +244,7 @@ class FollowerCodec(_Codec):
             raise CodecError("a message of a leader is incomplete") from None
         return update
 
-    def decode_batch(self, message: bytes, size: int) -> tuple[PartitionKey, Data] | None:
+    def decode_batch(self, message: bytes, size: int) -> tuple[PartitionKey, ReplicationDataMessage] | None:
         """Decode the most common message quickly: one batch of `size` bytes that continues the previous one.
 
         Returns None for any other message, without changing state; pass that message to `decode`.
@@ -268,7 +270,9 @@ class FollowerCodec(_Codec):
         if flags:
             state.high_watermark = committed
         batches = (BatchInfo(first, following, state.epoch, size),)
-        data = Data(state.leader_epoch, state.session, batches, state.high_watermark, state.log_start)
+        data = ReplicationDataMessage(
+            state.leader_epoch, state.session, batches, state.high_watermark, state.log_start
+        )
         return self._keys[alias], data
 
     def _key(self, alias: int) -> PartitionKey | None:
@@ -290,17 +294,17 @@ class FollowerCodec(_Codec):
 
     def _accepted(self, message: bytes, position: int, update: LeaderUpdate) -> int:
         _, alias, epoch, session, high_watermark = _ACCEPTED.unpack_from(message, position)
-        self._add(update, alias, FetchAccepted(epoch, session, _offset(high_watermark)))
+        self._add(update, alias, FetchAcceptedResponse(epoch, session, _offset(high_watermark)))
         return position + _ACCEPTED.size
 
     def _diverging(self, message: bytes, position: int, update: LeaderUpdate) -> int:
         _, alias, epoch, session, of, end = _DIVERGING.unpack_from(message, position)
-        self._add(update, alias, LogDiverged(epoch, session, of, _checked(end, "offset")))
+        self._add(update, alias, LogDivergedResponse(epoch, session, of, _checked(end, "offset")))
         return position + _DIVERGING.size
 
     def _begin_at(self, message: bytes, position: int, update: LeaderUpdate) -> int:
         _, alias, epoch, session, start = _BEGIN_AT.unpack_from(message, position)
-        self._add(update, alias, LogStartAhead(epoch, session, _checked(start, "offset")))
+        self._add(update, alias, LogStartAheadResponse(epoch, session, _checked(start, "offset")))
         return position + _BEGIN_AT.size
 
     def _fenced(self, message: bytes, position: int, update: LeaderUpdate) -> int:
@@ -310,7 +314,7 @@ class FollowerCodec(_Codec):
             raise CodecError(
                 f"a leader rejects a fetch for reason {number}, which this version does not know"
             )
-        self._add(update, alias, FetchFenced(epoch, session, reason))
+        self._add(update, alias, FetchFencedResponse(epoch, session, reason))
         return position + _FENCED.size
 
     def _data(self, message: bytes, position: int, update: LeaderUpdate) -> int:
@@ -321,7 +325,7 @@ class FollowerCodec(_Codec):
         if flags == _NEW_SESSION:
             epoch, session, high_watermark, start = _SESSION.unpack_from(message, position)
             position += _SESSION.size
-            state = _DataState(
+            state = _DeltaEncodingState(
                 _checked(epoch, "leader epoch"),
                 _checked(session, "session"),
                 _offset(high_watermark),
@@ -334,7 +338,7 @@ class FollowerCodec(_Codec):
                 raise CodecError(
                     "a leader sends data for a fetch session that it has not named in any record"
                 )
-            state = _DataState(0, 0, -1, 0, 0, 0)  # for a forgotten partition, whose data is skipped
+            state = _DeltaEncodingState(0, 0, -1, 0, 0, 0)  # for a forgotten partition, whose data is skipped
         if flags & _NEW_HIGH_WATERMARK:
             state.high_watermark = _offset(_SIGNED.unpack_from(message, position)[0])
             position += _SIGNED.size
@@ -345,7 +349,9 @@ class FollowerCodec(_Codec):
         if key is not None:
             self._data_states[alias] = state
             update.payload_for = len(update.messages) if size else None
-            data = Data(state.leader_epoch, state.session, batches, state.high_watermark, state.log_start)
+            data = ReplicationDataMessage(
+                state.leader_epoch, state.session, batches, state.high_watermark, state.log_start
+            )
             update.messages.append((key, data))
         update.payload = size
         return position
@@ -377,7 +383,7 @@ def _offset(number: int) -> int:
 
 
 def _batches(
-    message: bytes, position: int, count: int, state: _DataState
+    message: bytes, position: int, count: int, state: _DeltaEncodingState
 ) -> tuple[tuple[BatchInfo, ...], int, int]:
     """Decode batch descriptions. Returns the batches, the position after them, and their total size."""
     batches: list[BatchInfo] = []
@@ -417,7 +423,7 @@ _LEADER_DECODERS: dict[int, Callable[[FollowerCodec, bytes, int, LeaderUpdate], 
 }
 
 
-class LeaderCodec(_Codec):
+class LeaderCodec(_ReplicationCodecBase):
     """The codec at the leader's end of a link. Decoded fetch positions get the authenticated `broker` id."""
 
     def decode(self, message: bytes) -> FollowerUpdate:
@@ -554,16 +560,17 @@ class LeaderCodec(_Codec):
         if alias is None:
             return b""
         epoch, session = answer.leader_epoch, answer.session
-        if isinstance(answer, FetchAccepted):
+        if isinstance(answer, FetchAcceptedResponse):
             return _ACCEPTED.pack(_ACCEPTS, alias, epoch, session, answer.high_watermark)
-        if isinstance(answer, LogDiverged):
+        if isinstance(answer, LogDivergedResponse):
             return _DIVERGING.pack(_DIVERGES, alias, epoch, session, answer.epoch, answer.end_offset)
-        if isinstance(answer, LogStartAhead):
+        if isinstance(answer, LogStartAheadResponse):
             return _BEGIN_AT.pack(_BEGINS_AT, alias, epoch, session, answer.log_start)
         return _FENCED.pack(_FENCES, alias, epoch, session, _FENCE_NUMBERS[answer.reason])
 
-    def data(self, key: PartitionKey, data: Data) -> bytes:
-        """Encode a `Data` header, which the caller must follow with the bytes of its batches.
+    def data(self, key: PartitionKey, data: ReplicationDataMessage) -> bytes:
+        """Encode a `ReplicationDataMessage` header, which the caller must follow with the bytes of its
+        batches.
 
         Returns b"" if the follower has dropped the partition, in which case the batches must not be sent.
         """
@@ -588,7 +595,7 @@ class LeaderCodec(_Codec):
         parts = [b""]
         flags = 0
         if state is None:
-            state = _DataState(data.leader_epoch, data.session, data.high_watermark, data.log_start)
+            state = _DeltaEncodingState(data.leader_epoch, data.session, data.high_watermark, data.log_start)
             self._data_states[alias] = state
             flags = _NEW_SESSION
             parts.append(_SESSION.pack(data.leader_epoch, data.session, data.high_watermark, data.log_start))
@@ -607,7 +614,7 @@ class LeaderCodec(_Codec):
         return b"".join(parts)
 
 
-def _describe(batch: BatchInfo, state: _DataState, parts: list[bytes]) -> None:
+def _describe(batch: BatchInfo, state: _DeltaEncodingState, parts: list[bytes]) -> None:
     flags = 0
     span = batch.next_offset - batch.first
     explicit: list[bytes] = []

@@ -118,7 +118,7 @@ class CreditScheduler(Generic[Key]):
             del self._balance[key]
 
 
-class CreditReturner:
+class FlowCreditReturner:
     """The follower's side of flow control: returns credit to the leader a quarter of `window` at a time."""
 
     def __init__(self, window: int) -> None:

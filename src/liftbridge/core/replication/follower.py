@@ -5,7 +5,8 @@ data it starts a new session from its current position, so lost, repeated and de
 
 Its high watermark is the leader's, capped at the end of its own log. It never truncates below the high
 watermark, because clients may have read those messages; a request to do so means that one of the two logs has
-lost committed messages. The exception is an unclean election (`Partition.unclean_epoch`), which is allowed to
+lost committed messages. The exception is an unclean election (`PartitionRecord.unclean_epoch`), which is
+allowed to
 lose messages: if the log has no batch of that epoch or a later one, its high watermark predates the election.
 
 The follower's synced offset comes from its own log only, never from the leader's synced offset.
@@ -14,7 +15,7 @@ Invariants:
 - A batch is appended only if it follows the end of the log, belongs to the current session and leader epoch,
   and has an epoch that neither decreases nor exceeds the leader's.
 - The high watermark is below the end of the local log, and decreases only after an unclean election.
-- No data is accepted between a `TruncateLog` action and the next session.
+- No data is accepted between a `TruncateLogAction` action and the next session.
 """
 
 from __future__ import annotations
@@ -27,45 +28,48 @@ from itertools import count
 from typing import TypeAlias
 
 from liftbridge.core.epochs import end_of_epoch
-from liftbridge.core.metadata.model import Partition
+from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.messages import (
     NEVER,
     NO_EPOCH,
     BatchInfo,
-    Data,
     FenceReason,
-    FetchAccepted,
-    FetchFenced,
+    FetchAcceptedResponse,
+    FetchFencedResponse,
     FetchPosition,
-    LogDiverged,
-    LogStartAhead,
+    LogDivergedResponse,
+    LogStartAheadResponse,
     LogView,
+    ReplicationDataMessage,
     ToFollower,
 )
 
 
 @dataclass(frozen=True, slots=True)
-class AppendBatches:
-    """Action: append the last `count` received batches unchanged, then call `Follower.appended`."""
+class AppendBatchesAction:
+    """Action: append the last `count` received batches unchanged, then call
+    `FollowerStateMachine.appended`."""
 
     count: int
 
 
 @dataclass(frozen=True, slots=True)
-class TruncateLog:
-    """Action: truncate the log at `offset`, including empty batches there, then call `Follower.begin`."""
+class TruncateLogAction:
+    """Action: truncate the log at `offset`, including empty batches there, then call
+    `FollowerStateMachine.begin`."""
 
     offset: int
 
 
 @dataclass(frozen=True, slots=True)
-class ResetLog:
-    """Action: replace the log with an empty one that starts at `offset`, then call `Follower.begin`."""
+class ResetLogAction:
+    """Action: replace the log with an empty one that starts at `offset`, then call
+    `FollowerStateMachine.begin`."""
 
     offset: int
 
 
-class RejectReason(Enum):
+class BatchRejectReason(Enum):
     """The reason why data was not appended."""
 
     GAP = "it does not begin where the log ends"
@@ -76,14 +80,15 @@ class RejectReason(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class RestartSession:
-    """Action: start a new session with `Follower.begin`. A `reason` indicates a bug and must be logged."""
+class RestartSessionAction:
+    """Action: start a new session with `FollowerStateMachine.begin`. A `reason` indicates a bug and must be
+    logged."""
 
-    reason: RejectReason | None = None
+    reason: BatchRejectReason | None = None
 
 
 @dataclass(frozen=True, slots=True)
-class WaitForMetadata:
+class WaitForMetadataAction:
     """Action: wait for a metadata change. With `retry`, also start a new session after a short delay."""
 
     reason: FenceReason
@@ -91,7 +96,7 @@ class WaitForMetadata:
 
 
 @dataclass(frozen=True, slots=True)
-class CommittedDataLost:
+class FailReplicaAction:
     """Action: fail the replica. The leader's log ends at `offset`, below the committed `high_watermark`."""
 
     offset: int
@@ -104,10 +109,16 @@ class NoAction:
 
 
 Action: TypeAlias = (
-    AppendBatches | TruncateLog | ResetLog | RestartSession | WaitForMetadata | CommittedDataLost | NoAction
+    AppendBatchesAction
+    | TruncateLogAction
+    | ResetLogAction
+    | RestartSessionAction
+    | WaitForMetadataAction
+    | FailReplicaAction
+    | NoAction
 )
 NOTHING = NoAction()
-APPEND_ONE = AppendBatches(1)
+APPEND_ONE = AppendBatchesAction(1)
 
 
 def sessions_of(broker_epoch: int) -> Iterator[int]:
@@ -118,7 +129,7 @@ def sessions_of(broker_epoch: int) -> Iterator[int]:
     return count(broker_epoch << 24)
 
 
-class Follower:
+class FollowerStateMachine:
     """The replication state machine of a partition's follower.
 
     Arguments:
@@ -131,7 +142,7 @@ class Follower:
         self,
         broker: str,
         broker_epoch: int,
-        partition: Partition,
+        partition: PartitionRecord,
         log: LogView,
         *,
         high_watermark: int,
@@ -181,7 +192,7 @@ class Follower:
         log = self._log
         return self.answered and log.last_epoch == self.epoch and log.next_offset > self._leader_committed
 
-    def metadata(self, partition: Partition) -> bool:
+    def metadata(self, partition: PartitionRecord) -> bool:
         """Handle a change of the metadata. Returns whether the leader epoch is the same."""
         self._unclean_epoch = max(self._unclean_epoch, partition.unclean_epoch)
         return partition.leader_epoch == self.epoch
@@ -232,27 +243,28 @@ class Follower:
     def receive(self, message: ToFollower) -> Action:
         if self.damaged:
             return NOTHING
-        if isinstance(message, FetchFenced):
+        if isinstance(message, FetchFencedResponse):
             return self._fenced(message)
         if message.leader_epoch != self.epoch or message.session != self._session:
             return NOTHING  # the session has ended
         self._answered = True
-        if isinstance(message, Data):
+        if isinstance(message, ReplicationDataMessage):
             if message.sent > self._leader_time:
                 self._leader_time = message.sent
             return self._data(message)
-        if isinstance(message, FetchAccepted):
+        if isinstance(message, FetchAcceptedResponse):
             self._accepted = True
             self._committed(message.high_watermark)
             return NOTHING
-        if isinstance(message, LogStartAhead):
+        if isinstance(message, LogStartAheadResponse):
             if self._log.next_offset >= message.log_start:
                 return self._refetch()  # data that was in flight has extended the log in the meantime
             return self._begin_at(message.log_start)
         return self._diverging(message)
 
     def appended(self) -> int:
-        """Advance the high watermark after the caller has carried out an `AppendBatches`, and return it."""
+        """Advance the high watermark after the caller has carried out an `AppendBatchesAction`, and return
+        it."""
         self._committed(self._leader_committed)
         return self._high_watermark
 
@@ -264,7 +276,7 @@ class Follower:
             if last > self._high_watermark:
                 self._high_watermark = min(last, self._leader_committed)
 
-    def _fenced(self, message: FetchFenced) -> Action:
+    def _fenced(self, message: FetchFencedResponse) -> Action:
         if message.session != self._session and message.reason is not FenceReason.OLD_SESSION:
             return NOTHING
         if message.reason is FenceReason.OLD_SESSION:
@@ -274,13 +286,13 @@ class Follower:
         # The leader may not know its own epoch or a new replica yet. For all other reasons, this broker's
         # metadata is outdated.
         retry = message.reason in (FenceReason.UNKNOWN_LEADER_EPOCH, FenceReason.NOT_A_REPLICA)
-        return WaitForMetadata(message.reason, retry)
+        return WaitForMetadataAction(message.reason, retry)
 
-    def _refetch(self, reason: RejectReason | None = None) -> RestartSession:
+    def _refetch(self, reason: BatchRejectReason | None = None) -> RestartSessionAction:
         self._session = None
-        return RestartSession(reason)
+        return RestartSessionAction(reason)
 
-    def _data(self, data: Data) -> Action:
+    def _data(self, data: ReplicationDataMessage) -> Action:
         self.leader_start = data.log_start
         end, epoch = self._log.next_offset, self._log.last_epoch
         fresh = 0
@@ -289,7 +301,7 @@ class Follower:
             if not (batch.first == end < batch.next_offset and epoch <= batch.epoch == self.epoch):
                 if not fresh and self._is_duplicate(batch, end, epoch):
                     if self._epoch_at(batch) != batch.epoch:
-                        return self._refetch(RejectReason.CONFLICT)
+                        return self._refetch(BatchRejectReason.CONFLICT)
                     continue
                 reason = self._reject_reason(batch, end, epoch)
                 if reason is not None:
@@ -299,19 +311,19 @@ class Follower:
         if data.high_watermark > self._leader_committed:
             self._leader_committed = data.high_watermark
         if fresh:
-            return APPEND_ONE if fresh == 1 else AppendBatches(fresh)
+            return APPEND_ONE if fresh == 1 else AppendBatchesAction(fresh)
         self._committed(data.high_watermark)
         return NOTHING
 
-    def _reject_reason(self, batch: BatchInfo, end: int, epoch: int) -> RejectReason | None:
+    def _reject_reason(self, batch: BatchInfo, end: int, epoch: int) -> BatchRejectReason | None:
         if batch.epoch > self.epoch:
-            return RejectReason.FUTURE_EPOCH
+            return BatchRejectReason.FUTURE_EPOCH
         if batch.first > end:
-            return RejectReason.GAP
+            return BatchRejectReason.GAP
         if batch.first < end or batch.next_offset < batch.first:
-            return RejectReason.CONFLICT
+            return BatchRejectReason.CONFLICT
         if batch.epoch < epoch:
-            return RejectReason.FALLING_EPOCH
+            return BatchRejectReason.FALLING_EPOCH
         return None
 
     @staticmethod
@@ -329,7 +341,7 @@ class Follower:
         at = bisect_right(epochs, batch.first, key=lambda entry: entry[1])
         return epochs[at - 1][0] if at else batch.epoch
 
-    def _diverging(self, message: LogDiverged) -> Action:
+    def _diverging(self, message: LogDivergedResponse) -> Action:
         log = self._log
         if message.epoch < 0:
             return self._begin_at(message.end_offset)
@@ -338,13 +350,13 @@ class Follower:
         if target <= log.start_offset:
             return self._begin_at(target)
         if message.epoch >= log.last_epoch and target >= log.next_offset:
-            return self._refetch(RejectReason.NO_PROGRESS)
+            return self._refetch(BatchRejectReason.NO_PROGRESS)
         if target <= self._high_watermark:
             if not self._may_lose:
                 return self._damage(target)
             self._high_watermark = self._leader_committed = target - 1
         self._session = None
-        return TruncateLog(target)
+        return TruncateLogAction(target)
 
     def _begin_at(self, offset: int) -> Action:
         """Discard the whole log, which has nothing in common with the leader's, and continue at `offset`.
@@ -355,16 +367,16 @@ class Follower:
             return self._damage(offset)
         log = self._log
         if log.start_offset == log.next_offset == offset and log.last_epoch == NO_EPOCH:
-            return self._refetch(RejectReason.NO_PROGRESS)
+            return self._refetch(BatchRejectReason.NO_PROGRESS)
         self._high_watermark = self._leader_committed = min(self._high_watermark, offset - 1)
         self._session = None
-        return ResetLog(offset)
+        return ResetLogAction(offset)
 
     @property
     def _may_lose(self) -> bool:
         return self._unclean_epoch > self._log.last_epoch
 
-    def _damage(self, offset: int) -> CommittedDataLost:
+    def _damage(self, offset: int) -> FailReplicaAction:
         self.damaged = True
         self._session = None
-        return CommittedDataLost(offset, self._high_watermark)
+        return FailReplicaAction(offset, self._high_watermark)

@@ -16,8 +16,9 @@ it must have caught up since then. Older reports do not count, because a replica
 just before that log fails.
 
 A replica is removed if it has not caught up within the maximum lag. Followers rely on this: a leader that
-commits nothing for longer counts as stalled (`Fetcher.stalled_for` in `broker/replication`). A replica is
-removed at once if its log ends below the high watermark, because it has lost data and must not become leader.
+commits nothing for longer counts as stalled (`ReplicaFetcher.stalled_for` in `broker/replication`). A replica
+is removed at once if its log ends below the high watermark, because it has lost data and must not become
+leader.
 
 Invariants:
 - The leader is in the committed ISR, in the maximal ISR and in every proposal.
@@ -31,13 +32,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from enum import Enum
 
-from liftbridge.core.metadata.model import Guarantees, Partition
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.replica_operations import IsrChange
 from liftbridge.core.metadata.replicas import PartitionChangeResult
 from liftbridge.core.replication.progress import FollowerProgress
 
 
-class UnknownOutcome(Enum):
+class UnknownProposalOutcome(Enum):
     """The outcome of an ISR proposal that timed out."""
 
     UNKNOWN = "it is unknown whether it was applied"
@@ -73,7 +74,7 @@ class IsrTracker:
         self,
         broker: str,
         stream_id: uuid.UUID,
-        partition: Partition,
+        partition: PartitionRecord,
         broker_epochs: Mapping[str, int],
         max_lag: float,
     ) -> None:
@@ -92,7 +93,7 @@ class IsrTracker:
         """The ISR in the metadata."""
         return self._partition.isr
 
-    def required(self, guarantees: Guarantees) -> int:
+    def required(self, guarantees: DurabilitySettings) -> int:
         """Return how many members the ISR in the metadata must have to commit messages."""
         return self._partition.required_isr(guarantees)
 
@@ -120,7 +121,7 @@ class IsrTracker:
         eligible replicas in case all members are declared dead."""
         return self.maximal.union(self._partition.elr) - {self._broker}
 
-    def metadata(self, partition: Partition, broker_epochs: Mapping[str, int]) -> None:
+    def metadata(self, partition: PartitionRecord, broker_epochs: Mapping[str, int]) -> None:
         """Handle a change of the metadata: the partition and the active brokers."""
         self._broker_epochs = broker_epochs
         self._not_before = float("-inf")
@@ -174,14 +175,16 @@ class IsrTracker:
         )
         return self._pending
 
-    def resolve(self, change: IsrChange, outcome: PartitionChangeResult | UnknownOutcome, now: float) -> None:
+    def resolve(
+        self, change: IsrChange, outcome: PartitionChangeResult | UnknownProposalOutcome, now: float
+    ) -> None:
         """Handle the outcome of a proposal.
 
         For an accepted one, call `metadata` with the resulting partition as well.
         """
         if change != self._pending:
             return
-        if isinstance(outcome, UnknownOutcome):
+        if isinstance(outcome, UnknownProposalOutcome):
             self._possible.update(broker for broker, _ in change.isr)
         elif outcome.refusal is None:
             return

@@ -19,7 +19,7 @@ offsets from earlier leaders that this leader does not yet know to be committed.
 Invariants:
 - The high watermark never decreases, and is below the end of the leader's log.
 - A fetch position from another leader epoch, an earlier run of a broker, an earlier session or an unknown
-  broker changes nothing and is answered with `FetchFenced`.
+  broker changes nothing and is answered with `FetchFencedResponse`.
 - With fewer committed in-sync replicas than the partition requires, nothing is committed.
 - After `retire`, nothing is committed, acked, accepted or proposed.
 """
@@ -31,24 +31,24 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 
 from liftbridge.core.epochs import end_of_epoch
-from liftbridge.core.metadata.model import Guarantees, Partition
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.replica_operations import IsrChange
 from liftbridge.core.metadata.replicas import PartitionChangeResult
-from liftbridge.core.replication.acks import AckGate, AckLimits
-from liftbridge.core.replication.isr import IsrTracker, LeaderLogState, UnknownOutcome
-from liftbridge.core.replication.lease import Lease
+from liftbridge.core.replication.acks import AckLimitTracker, AckOffsetLimits
+from liftbridge.core.replication.isr import IsrTracker, LeaderLogState, UnknownProposalOutcome
+from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.core.replication.messages import (
     NEVER,
     BatchInfo,
-    Data,
     FenceReason,
-    FetchAccepted,
-    FetchFenced,
+    FetchAcceptedResponse,
+    FetchFencedResponse,
     FetchPosition,
     FetchResponse,
-    LogDiverged,
-    LogStartAhead,
+    LogDivergedResponse,
+    LogStartAheadResponse,
     LogView,
+    ReplicationDataMessage,
 )
 from liftbridge.core.replication.progress import FollowerProgress
 
@@ -67,7 +67,7 @@ class SendPosition:
     last_epoch: int
 
 
-class Leader:
+class LeaderStateMachine:
     """The replication state machine of a partition's leader.
 
     Arguments:
@@ -88,8 +88,8 @@ class Leader:
         self,
         broker: str,
         stream_id: uuid.UUID,
-        partition: Partition,
-        guarantees: Guarantees,
+        partition: PartitionRecord,
+        guarantees: DurabilitySettings,
         log: LogView,
         *,
         high_watermark: int,
@@ -108,7 +108,7 @@ class Leader:
         self.high_watermark = min(high_watermark, log.next_offset - 1)
         self.isr = IsrTracker(broker, stream_id, partition, broker_epochs, max_lag)
         self._broker_epochs = broker_epochs
-        self._acks = AckGate(guarantees.synced, guarantees.unclean_election)
+        self._acks = AckLimitTracker(guarantees.synced, guarantees.unclean_election)
         self.retired = False
         self._count_isr()
         # Give each in-sync replica the full maximum lag to report its first position.
@@ -140,23 +140,23 @@ class Leader:
     def handle_fetch(self, fetch: FetchPosition, now: float) -> FetchResponse:
         """Handle a fetch position and return the answer. May move the high watermark.
 
-        Within a session, only answers other than `FetchAccepted` have to be sent.
+        Within a session, only answers other than `FetchAcceptedResponse` have to be sent.
         """
         fence = self._fence(fetch)
         if fence is not None:
-            return FetchFenced(self.epoch, fetch.session, fence)
+            return FetchFencedResponse(self.epoch, fetch.session, fence)
         progress = self.followers.get(fetch.broker)
         if progress is None:
             progress = self.followers[fetch.broker] = FollowerProgress()
         if progress.outdated(fetch):
-            return FetchFenced(self.epoch, fetch.session, FenceReason.OLD_SESSION)
+            return FetchFencedResponse(self.epoch, fetch.session, FenceReason.OLD_SESSION)
         refused = self._compare(fetch)
         if refused is not None and not self._removed_by_retention(fetch, refused, progress):
             progress.record_divergence(fetch, now)
             return refused
         progress.stated(fetch, self._end, self._guarantees.synced, now)
         self.commit()
-        return FetchAccepted(self.epoch, fetch.session, self.high_watermark)
+        return FetchAcceptedResponse(self.epoch, fetch.session, self.high_watermark)
 
     def _fence(self, fetch: FetchPosition) -> FenceReason | None:
         if fetch.leader_epoch > self.epoch:
@@ -172,29 +172,34 @@ class Leader:
             return FenceReason.OLD_BROKER_EPOCH
         return None
 
-    def _compare(self, fetch: FetchPosition) -> LogDiverged | LogStartAhead | None:
+    def _compare(self, fetch: FetchPosition) -> LogDivergedResponse | LogStartAheadResponse | None:
         """Return how a follower's log diverges; None if it is a prefix of the leader's."""
         log, end = self._log, fetch.next_offset
         start = log.start_offset
         if end < start:
-            return LogStartAhead(self.epoch, fetch.session, start)
+            return LogStartAheadResponse(self.epoch, fetch.session, start)
         if fetch.last_epoch == self.epoch and self.epoch_start <= end <= log.next_offset:
             return None  # the common case
         epochs = log.epochs
         epoch, epoch_end = end_of_epoch(epochs, fetch.last_epoch, log.next_offset)
         if epoch < 0 and fetch.log_start == end:
             # The follower has no records to compare, but its log must not start after the leader's ends.
-            return None if end <= log.next_offset else LogDiverged(self.epoch, fetch.session, -1, start)
+            return (
+                None if end <= log.next_offset else LogDivergedResponse(self.epoch, fetch.session, -1, start)
+            )
         if epoch == fetch.last_epoch:
             if dict(epochs)[epoch] <= end <= epoch_end:
                 return None
             if end <= epoch_end:
                 # The epoch starts after this position, so the follower's records of that epoch differ.
                 epoch, epoch_end = end_of_epoch(epochs, epoch - 1, log.next_offset)
-        return LogDiverged(self.epoch, fetch.session, epoch, epoch_end)
+        return LogDivergedResponse(self.epoch, fetch.session, epoch, epoch_end)
 
     def _removed_by_retention(
-        self, fetch: FetchPosition, refused: LogDiverged | LogStartAhead, progress: FollowerProgress
+        self,
+        fetch: FetchPosition,
+        refused: LogDivergedResponse | LogStartAheadResponse,
+        progress: FollowerProgress,
     ) -> bool:
         """Whether a fetch position mismatches only because retention has removed records already sent.
 
@@ -205,7 +210,7 @@ class Leader:
             and not progress.renewed(fetch)
             and fetch.next_offset <= progress.sent_offset
             and progress.sent_offset >= self._log.start_offset
-            and (isinstance(refused, LogStartAhead) or refused.epoch < 0)
+            and (isinstance(refused, LogStartAheadResponse) or refused.epoch < 0)
         )
 
     # -- sending
@@ -226,8 +231,9 @@ class Leader:
 
     def data(
         self, broker: str, session: int, batches: Iterable[BatchInfo] = (), now: float = NEVER
-    ) -> Data | None:
-        """Return the `Data` message for the batches that start at `send_from`, and count them as sent.
+    ) -> ReplicationDataMessage | None:
+        """Return the `ReplicationDataMessage` message for the batches that start at `send_from`, and count
+        them as sent.
 
         Without batches the message is a heartbeat. Without `now`, the follower's echo does not extend the
         lease. Returns None if the session has ended.
@@ -239,7 +245,9 @@ class Leader:
         if sent:
             assert sent[0].first == progress.sent_offset, (sent[0], progress)
             progress.sent_offset, progress.sent_epoch = sent[-1].next_offset, sent[-1].epoch
-        return Data(self.epoch, session, sent, self.high_watermark, self._log.start_offset, now)
+        return ReplicationDataMessage(
+            self.epoch, session, sent, self.high_watermark, self._log.start_offset, now
+        )
 
     # -- committing
 
@@ -269,7 +277,7 @@ class Leader:
         self.high_watermark = least - 1
         return self.high_watermark
 
-    def acks(self, lease: Lease, now: float) -> AckLimits:
+    def acks(self, lease: PartitionLeaderLease, now: float) -> AckOffsetLimits:
         """Return the offsets up to which acks may be sent."""
         log = self._log
         return self._acks.limits(
@@ -280,7 +288,7 @@ class Leader:
             confirmed=now < lease.until,
         )
 
-    def leased(self, lease: Lease, now: float) -> bool:
+    def leased(self, lease: PartitionLeaderLease, now: float) -> bool:
         """Whether the lease is valid, so that the leader may send acks without consulting other brokers."""
         if self.retired:
             return False
@@ -309,7 +317,9 @@ class Leader:
         basis = LeaderLogState(self.high_watermark, self.epoch_start, self._guarantees.synced)
         return self.isr.propose(self.followers, basis, now)
 
-    def resolve(self, change: IsrChange, outcome: PartitionChangeResult | UnknownOutcome, now: float) -> None:
+    def resolve(
+        self, change: IsrChange, outcome: PartitionChangeResult | UnknownProposalOutcome, now: float
+    ) -> None:
         """Handle the outcome of a proposal. May move the high watermark."""
         self.isr.resolve(change, outcome, now)
         partition = outcome.partition if isinstance(outcome, PartitionChangeResult) else None
@@ -319,13 +329,15 @@ class Leader:
             self.metadata(partition, self._broker_epochs, now)
         self.commit()
 
-    def guarantee(self, guarantees: Guarantees) -> None:
+    def guarantee(self, guarantees: DurabilitySettings) -> None:
         """Apply changed guarantees of the stream. Call `commit` afterwards."""
         self._guarantees = guarantees
         self._count_isr()
         self._acks.require(durable=guarantees.synced)
 
-    def metadata(self, partition: Partition | None, broker_epochs: Mapping[str, int], now: float) -> bool:
+    def metadata(
+        self, partition: PartitionRecord | None, broker_epochs: Mapping[str, int], now: float
+    ) -> bool:
         """Apply a metadata change, which may move the high watermark. Returns whether the broker still leads.
 
         `partition` is None if it was deleted. `broker_epochs` has the epochs of the active brokers.

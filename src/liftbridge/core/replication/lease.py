@@ -28,7 +28,7 @@ from collections.abc import Iterable
 from liftbridge.core.replication.messages import NEVER
 
 
-class Lease:
+class PartitionLeaderLease:
     """The lease of a broker for all partitions that it leads.
 
     Arguments:

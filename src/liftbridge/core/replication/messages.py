@@ -51,7 +51,7 @@ class FetchPosition:
         session: a higher number than before starts a new session. The follower appends no more data from
             earlier sessions.
         next_offset, last_epoch, synced_offset, log_start: as in `LogView`.
-        leader_time: the latest `Data.sent` received in this leader epoch; NEVER for none.
+        leader_time: the latest `ReplicationDataMessage.sent` received in this leader epoch; NEVER for none.
     """
 
     broker: str
@@ -66,7 +66,7 @@ class FetchPosition:
 
 
 @dataclass(slots=True, unsafe_hash=True)
-class FetchAccepted:
+class FetchAcceptedResponse:
     """The follower's log is a prefix of the leader's. Data follows."""
 
     leader_epoch: int
@@ -75,7 +75,7 @@ class FetchAccepted:
 
 
 @dataclass(frozen=True, slots=True)
-class LogDiverged:
+class LogDivergedResponse:
     """The follower's log diverges from the leader's.
 
     Attributes:
@@ -91,7 +91,7 @@ class LogDiverged:
 
 
 @dataclass(frozen=True, slots=True)
-class LogStartAhead:
+class LogStartAheadResponse:
     """The leader's log starts after the follower's end. The follower has to drop its log and start there."""
 
     leader_epoch: int
@@ -111,7 +111,7 @@ class FenceReason(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class FetchFenced:
+class FetchFencedResponse:
     """The leader's rejection of a fetch position. `leader_epoch` is the epoch known to the responder."""
 
     leader_epoch: int
@@ -137,7 +137,7 @@ class BatchInfo:
 
 
 @dataclass(slots=True, unsafe_hash=True)
-class Data:
+class ReplicationDataMessage:
     """Batches in the order of the leader's log. Without batches it is a heartbeat.
 
     Attributes:
@@ -154,5 +154,7 @@ class Data:
     sent: float = NEVER
 
 
-FetchResponse: TypeAlias = FetchAccepted | LogDiverged | LogStartAhead | FetchFenced
-ToFollower: TypeAlias = FetchResponse | Data
+FetchResponse: TypeAlias = (
+    FetchAcceptedResponse | LogDivergedResponse | LogStartAheadResponse | FetchFencedResponse
+)
+ToFollower: TypeAlias = FetchResponse | ReplicationDataMessage

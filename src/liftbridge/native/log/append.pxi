@@ -5,7 +5,7 @@
 # cases: new segments, closed files and errors.
 
 
-cdef class LogTail:
+cdef class LogAppendState:
     """The state of a log that an append needs: its active segment, size limits and failure flags."""
 
     cdef readonly object lock
@@ -13,7 +13,7 @@ cdef class LogTail:
     cdef public object read_only
     cdef public bint closed
     cdef object _segments
-    cdef Segment active           # `segments.active`
+    cdef LogSegment active           # `segments.active`
     cdef object _options
     cdef uint64_t segment_bytes   # this and the next three attributes are derived from `options`
     cdef uint64_t limited_bytes
@@ -54,7 +54,7 @@ cdef class LogTail:
 
     cpdef bint is_full(self, size_t size, int64_t timestamp) noexcept:
         """Return whether the log must roll before it appends a batch of `size` bytes that starts at `timestamp`."""
-        cdef Segment active = self.active
+        cdef LogSegment active = self.active
         cdef uint64_t max_bytes = self.limited_bytes if active.count >= self.segment_messages else self.segment_bytes
         return (
             active.next_offset - active.base_offset > INT32_MAX  # the index has 32 bits for offsets; gaps may use many
@@ -69,13 +69,13 @@ cdef class LogAppender:
     The subclass defines `_make_room`, `_appendable`, `_roll_full`, `_note_failed_write` and `_fail`.
     """
 
-    def __init__(self, LogTail state not None):
+    def __init__(self, LogAppendState state not None):
         self._state = state
         self.sync_lock = threading.Lock()
         self.unsynced = []
 
     cdef int64_t next_offset(self) noexcept:
-        return (<LogTail> self._state).active.next_offset
+        return (<LogAppendState> self._state).active.next_offset
 
     @property
     def unsynced_bytes(self):
@@ -89,8 +89,8 @@ cdef class LogAppender:
         usable. Raises LogFailedError if the log has failed, and ValueError if the batch is empty, or if the epoch is
         older than the last one.
         """
-        cdef LogTail state = <LogTail> self._state
-        cdef Segment active
+        cdef LogAppendState state = <LogAppendState> self._state
+        cdef LogSegment active
         cdef int64_t offset
         if builder is None:
             raise TypeError("the builder is None")
@@ -119,7 +119,7 @@ cdef class LogAppender:
         Returns the descriptor, which stays open until the caller has synced it and called `end_sync`. Returns None if
         the caller has to use `sync` instead, because more work is needed or another sync is in progress.
         """
-        cdef LogTail state = <LogTail> self._state
+        cdef LogAppendState state = <LogAppendState> self._state
         if not self.sync_lock.acquire(False):
             return None
         with state.lock:
@@ -136,7 +136,7 @@ cdef class LogAppender:
 
     def end_sync(self, int error):
         """End a sync with the errno of the fdatasync, or 0. Returns the synced offset; raises like `sync`."""
-        cdef LogTail state = <LogTail> self._state
+        cdef LogAppendState state = <LogAppendState> self._state
         assert self.syncing is not None, "end_sync was called without begin_sync"
         self.syncing = None
         try:
@@ -149,6 +149,6 @@ cdef class LogAppender:
             self.sync_lock.release()
 
     cpdef int _note_synced(self, int64_t offset, uint64_t written_bytes) except -1:
-        self.synced_offset = (<LogTail> self._state).active.synced_offset = offset
+        self.synced_offset = (<LogAppendState> self._state).active.synced_offset = offset
         self._synced_bytes = written_bytes
         return 0

@@ -55,7 +55,7 @@ def siphash13(const uint8_t[::1] data not None, uint64_t secret_low, uint64_t se
     return c_siphash13(secret, &data[0] if length else &nothing, length)
 
 
-cdef class CompactionKeys:
+cdef class CompactionKeyMap:
     """The last offset of each key in the uncompacted part of a log, and the rules for which records survive.
 
     Arguments:
@@ -68,7 +68,7 @@ cdef class CompactionKeys:
 
     cdef key_map keys
     cdef compaction_rules rules
-    cdef ClockErrors clock
+    cdef ClockErrorTable clock
     cdef int64_t* erased
 
     def __cinit__(self, uint64_t memory_bytes, uint64_t records, const uint8_t[::1] secret not None):
@@ -126,13 +126,13 @@ cdef class CompactionKeys:
         self.rules.erased_count = len(ascending)
 
 
-cdef class CompactionOutput:
+cdef class CompactedSegmentWriter:
     """The writer of a compacted segment, which appends batches after the header block of a new file.
 
     Arguments:
         fd: open for writing. The caller closes it.
         path: the path to show in error messages.
-        codec: as in `Segment`.
+        codec: as in `LogSegment`.
         last_timestamp: the largest timestamp of the log before the segment.
     """
 
@@ -229,8 +229,8 @@ cdef class CompactionPass:
     Each step returns the number of bytes that it has read. Raises CorruptBatchError, OSError, MemoryError.
     """
 
-    cdef Segment segment
-    cdef _ReadContext bodies
+    cdef LogSegment segment
+    cdef _SegmentReadContext bodies
     cdef window w
     cdef uint64_t position
     cdef uint64_t epoch
@@ -239,10 +239,10 @@ cdef class CompactionPass:
     cdef readonly uint64_t kept_bytes, kept_tombstones
     cdef readonly uint64_t removed
 
-    def __cinit__(self, Segment segment not None, uint64_t epoch, int64_t start=-1):
+    def __cinit__(self, LogSegment segment not None, uint64_t epoch, int64_t start=-1):
         self.segment = segment
         self.epoch = epoch
-        self.bodies = _ReadContext(segment.codec)
+        self.bodies = _SegmentReadContext(segment.codec)
         segment._open_window(&self.w, segment.end, WINDOW_AHEAD, False, self.bodies)
         self.position = segment.end
         if segment.index_count:
@@ -283,7 +283,7 @@ cdef class CompactionPass:
             _raise_for(&self.w, self.segment.path)
         return self.position - start
 
-    def note(self, CompactionKeys keys not None, int64_t first, int64_t limit):
+    def note(self, CompactionKeyMap keys not None, int64_t first, int64_t limit):
         """Add the keys of the next records with first <= offset < limit."""
         cdef uint64_t start = self.position
         cdef batch_info info
@@ -312,7 +312,7 @@ cdef class CompactionPass:
             self.position = self.w.end
         return size
 
-    def measure(self, CompactionKeys keys not None):
+    def measure(self, CompactionKeyMap keys not None):
         """Count the surviving records of the next batches."""
         cdef uint64_t start = self.position
         cdef batch_info info
@@ -345,7 +345,7 @@ cdef class CompactionPass:
             return True
         return False
 
-    def copy(self, CompactionKeys keys not None, CompactionOutput output not None):
+    def copy(self, CompactionKeyMap keys not None, CompactedSegmentWriter output not None):
         """Copy the surviving records of the next batches to `output`."""
         cdef uint64_t start = self.position
         cdef batch_info info, header

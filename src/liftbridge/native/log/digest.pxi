@@ -39,7 +39,7 @@ cdef int digests_add(digest_list* digests, const record_list* found) noexcept no
     return 0
 
 
-def message_digests(Segment segment not None, int64_t first, int64_t limit, size_t max_bytes):
+def message_digests(LogSegment segment not None, int64_t first, int64_t limit, size_t max_bytes):
     """Return the digests of the messages from `first` on and below `limit`, and the offset at which to continue.
 
     Reads about `max_bytes` of the file. A digest has 16 bytes: the offset and a hash. Expired messages are included.
@@ -54,7 +54,7 @@ def message_digests(Segment segment not None, int64_t first, int64_t limit, size
     cdef uint64_t position
     cdef size_t taken = 0
     cdef int64_t following = first
-    cdef _ReadContext bodies = _ReadContext(segment.codec)
+    cdef _SegmentReadContext bodies = _SegmentReadContext(segment.codec)
     if limit > segment.next_offset:
         limit = segment.next_offset
     if segment.holes:

@@ -69,7 +69,7 @@ cdef const uint8_t* _original_field(const uint8_t* p, const uint8_t* end, origin
     return p + length
 
 
-cdef class OriginalLogParser:
+cdef class GoServerLogParser:
     """A parser that converts one partition's log files of the original Go server into batches.
 
     Arguments:

@@ -1,9 +1,9 @@
-# Batches from another server, for `Segment.append_received`.
+# Batches from another server, for `LogSegment.append_received`.
 #
 # Invariant: the constructor of `ReceivedBatches` validates all batches and their order, so later code need not.
 
 cdef class ReceivedBatches:
-    """The validated batches that `Segment.read_batches` returned on another server.
+    """The validated batches that `LogSegment.read_batches` returned on another server.
 
     Arguments:
         first: the first offset of the range. Offsets between the batches belong to removed messages.
@@ -141,7 +141,7 @@ cdef class ReceivedBatches:
 
 
 def gap_batches(int64_t first, int64_t next_offset, uint64_t epoch, int64_t timestamp):
-    """Return the control batches for a gap between two offsets, as in `Segment.append_gap`."""
+    """Return the control batches for a gap between two offsets, as in `LogSegment.append_gap`."""
     cdef batch_info info
     cdef uint8_t batch[80]
     cdef list written = []

@@ -15,7 +15,7 @@ cdef extern from "native/log/summary.h" nogil:
     bint block_admits(const block_ref* block, const filter_rules* rules)
 
 
-cdef size_t first_entry_from(Segment segment, uint64_t position) noexcept:
+cdef size_t first_entry_from(LogSegment segment, uint64_t position) noexcept:
     """Return the first index entry at or after a position, or the number of entries."""
     cdef size_t low = 0, high = segment.index_count, middle
     while low < high:
@@ -27,7 +27,7 @@ cdef size_t first_entry_from(Segment segment, uint64_t position) noexcept:
     return low
 
 
-def chunk_at(Segment segment not None, int64_t offset, uint64_t size):
+def chunk_at(LogSegment segment not None, int64_t offset, uint64_t size):
     """Return the chunk that contains `offset`: (number, first offset, position, next offset, next position).
 
     The segment is divided into chunks of about `size` bytes: chunk n begins at the first index entry at or after byte n
@@ -47,14 +47,14 @@ def chunk_at(Segment segment not None, int64_t offset, uint64_t size):
     )
 
 
-def summarise(Segment segment not None, uint64_t position, uint64_t stop):
+def summarise(LogSegment segment not None, uint64_t position, uint64_t stop):
     """Return the summary of the batches between two file positions. Raises CorruptBatchError, OSError."""
     cdef window w
     cdef batch_info info
     cdef const uint8_t* batch
     cdef const uint8_t* records
     cdef size_t entry = first_entry_from(segment, position), size
-    cdef _ReadContext bodies = _ReadContext(segment.codec)
+    cdef _SegmentReadContext bodies = _SegmentReadContext(segment.codec)
     cdef list blocks = []
     if entry == segment.index_count or stop > segment.end:
         raise ValueError(f"{segment.path} has no batches from byte {position} to {stop}")

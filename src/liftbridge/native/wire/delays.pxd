@@ -18,7 +18,7 @@ cdef JobDelay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, 
 cdef bytes refusal_of_delay(JobDelay found, bytes stream, int64_t retention)
 
 
-cdef class StoredDelays:
+cdef class JobDelayTracker:
     cdef readonly int64_t longest  # the delay and the offset of the message with the longest delay
     cdef readonly int64_t offset
     cdef readonly int64_t until  # when that message is due, but at most a day after it was stored

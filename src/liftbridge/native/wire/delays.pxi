@@ -217,7 +217,7 @@ def delay_refusal(bytes message not None, bytes stream not None, int64_t retenti
 
 
 @cython.final
-cdef class StoredDelays:
+cdef class JobDelayTracker:
     """The longest delay that a partition has stored recently, for the health report. Times are in ns."""
 
     cdef void note(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil:

@@ -40,7 +40,7 @@ cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept no
     numbered.unacked = min(numbered.unacked, MAX_UNACKED) + min(unconfirmed, MAX_UNACKED)
 
 
-cdef class CopyQueue:
+cdef class NatsCopyBuffer:
     """The NATS copies of directly stored messages, kept as PUB commands until NATS confirms them.
 
     They are sent together when the poller is idle.
@@ -142,7 +142,7 @@ cdef class CopyQueue:
 
 
 @cython.final
-cdef class DirectPath:
+cdef class DirectPublishState:
     """The state that decides whether a partition leader may store a message without routing it through NATS.
 
     Each message that goes through NATS closes the path. The path opens when the last such message, recognised by its
@@ -155,7 +155,7 @@ cdef class DirectPath:
         producer: a random number other than 0, for the marks.
     """
 
-    def __init__(self, CopyQueue copies not None, uint64_t producer):
+    def __init__(self, NatsCopyBuffer copies not None, uint64_t producer):
         self.copies = copies
         self.producer = producer
 

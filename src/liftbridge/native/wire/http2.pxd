@@ -11,7 +11,7 @@ cdef bytes window_update(uint32_t stream_id, int64_t increment)
 cdef bytes cut_into_frames(uint32_t stream_id, const uint8_t* data, size_t size, size_t max_frame_size)
 
 
-cdef class InboundStream:
+cdef class InboundHttp2Stream:
     cdef public bint ended  # whether the client has ended its side of the stream
     cdef public bint finished  # whether the handler has stopped reading
     cdef public int64_t receive_window  # how many bytes the client may send
@@ -28,7 +28,7 @@ cdef class InboundStream:
 
 cdef class Http2FrameReader:
     cdef dict streams
-    cdef ConnectionFlow flow
+    cdef ConnectionFlowControl flow
     cdef size_t max_frame_size
     cdef object too_long
     cdef ByteBuffer rest  # the incomplete frame at the end of the previous read
@@ -45,15 +45,15 @@ cdef class Http2FrameReader:
     # Internal to this part:
     cdef int fill_rest(self, size_t wanted) except -1
     cdef inline bint has_header(self) noexcept
-    cdef int put_data(self, InboundStream stream, uint8_t flags, const uint8_t* data, size_t length) except -1
+    cdef int put_data(self, InboundHttp2Stream stream, uint8_t flags, const uint8_t* data, size_t length) except -1
     cdef int notify_streams(self) except -1
     cdef int keep_rest(self) except -1
 
 
-cdef class ConnectionFlow:
+cdef class ConnectionFlowControl:
     cdef readonly SendBuffer writer
     cdef Http2FrameReader reader
-    cdef readonly BufferAccount account
+    cdef readonly SharedBufferBudget account
     cdef public int64_t send_window  # how many bytes the client accepts
     cdef public size_t frame_size  # the maximum size of a frame for the client
     cdef readonly int64_t held  # bytes of requests that no handler has read

@@ -3,7 +3,7 @@
 # gRPC libraries send each message in its own DATA frame, which would cost several function calls in Python. This part
 # handles the common frames: nonempty DATA for an open stream, within both windows, that does not end the stream. All
 # other frames go to net/rpc/connection.py, which also rejects invalid ones.
-# `ConnectionFlow` handles the control frames that follow each response.
+# `ConnectionFlowControl` handles the control frames that follow each response.
 #
 # The GIL is not released: 64 KiB take a few microseconds, and reacquiring the GIL may take longer.
 #
@@ -90,7 +90,7 @@ def data_frames(uint32_t stream_id, data, size_t max_frame_size) -> bytes:
         PyBuffer_Release(&view)
 
 
-cdef class InboundStream:
+cdef class InboundHttp2Stream:
     """The receive buffer and receive window of one HTTP/2 stream.
 
     Subclasses define `on_data`. `Http2FrameReader` calls it for each stream that got data, before it handles later
@@ -192,7 +192,7 @@ cdef class Http2FrameReader:
     """The HTTP/2 frame parser of one client connection. It handles most DATA frames itself.
 
     Arguments:
-        streams: the open `InboundStream` objects by id, maintained by the caller.
+        streams: the open `InboundHttp2Stream` objects by id, maintained by the caller.
         too_long: called with the length of a frame that exceeds `max_frame_size`. It must raise.
     """
 
@@ -254,7 +254,7 @@ cdef class Http2FrameReader:
         cdef const uint8_t* p
         cdef size_t length
         cdef uint32_t stream_id, known = 0
-        cdef InboundStream stream = None
+        cdef InboundHttp2Stream stream = None
         while self.received is not None and self.has_header():
             p = self.p + self.position
             length = frame_length(p)
@@ -282,7 +282,7 @@ cdef class Http2FrameReader:
         self.notify_streams()
         raise StopIteration
 
-    cdef int put_data(self, InboundStream stream, uint8_t flags, const uint8_t* data, size_t length) except -1:
+    cdef int put_data(self, InboundHttp2Stream stream, uint8_t flags, const uint8_t* data, size_t length) except -1:
         """Append a DATA frame's payload to a stream. Returns 0, with no effect, if Python must handle the frame."""
         cdef size_t size = length
         if flags & FLAG_PADDED:
@@ -304,7 +304,7 @@ cdef class Http2FrameReader:
 
     cdef int notify_streams(self) except -1:
         """Call `on_data` of each stream that received data."""
-        cdef InboundStream stream
+        cdef InboundHttp2Stream stream
         cdef list touched
         if self.touched:
             touched, self.touched = self.touched, []
@@ -327,11 +327,11 @@ cdef class Http2FrameReader:
         return 0
 
 
-cdef class ConnectionFlow:
+cdef class ConnectionFlowControl:
     """The flow-control windows of one connection."""
 
     def __init__(
-        self, SendBuffer writer not None, Http2FrameReader reader not None, BufferAccount account not None, *,
+        self, SendBuffer writer not None, Http2FrameReader reader not None, SharedBufferBudget account not None, *,
         int64_t send_window, size_t frame_size, int64_t max_partial_bytes,
     ):
         self.writer = writer
@@ -356,7 +356,7 @@ cdef class ConnectionFlow:
         self.account.held += change
         return change > 0 and self.account.exceeds_share(self.held)
 
-    def move_to(self, BufferAccount account not None) -> None:
+    def move_to(self, SharedBufferBudget account not None) -> None:
         """Transfer the buffered bytes of this connection to another account."""
         self.account.held -= self.held
         account.held += self.held

@@ -92,7 +92,7 @@ cdef class SubscriptionSink:
         """Handle the messages of a socket read. The parser calls this on `owner`, which may be the sink itself."""
 
 
-cdef class CollectingSink(SubscriptionSink):
+cdef class MessageCollectingSink(SubscriptionSink):
     """A sink that keeps messages as Python objects, for subscriptions with little traffic."""
 
     cdef readonly list messages

@@ -43,7 +43,7 @@ cdef class ReceiveCounters:
     cdef readonly uint64_t duplicates  # resent messages that were not stored a second time
     cdef readonly uint64_t copies_dropped  # copies of messages that a leader had stored directly
     cdef readonly ReceiveCounters total
-    cdef readonly StoredDelays delays
+    cdef readonly JobDelayTracker delays
     cdef readonly bint has_delays  # whether any counted partition has stored a delayed message
 
     # Internal to this part:
@@ -61,7 +61,7 @@ cdef class PartitionSink(SubscriptionSink):
     cdef readonly AckQueue commit_acks
     cdef SubscriptionSink router
     cdef DeduplicationState known
-    cdef public DirectPath path
+    cdef public DirectPublishState path
     cdef bytes marked  # owns `mark`
     cdef bytes named
     cdef const uint8_t* json_data  # `json_name`

@@ -191,7 +191,7 @@ cdef class ReceiveCounters:
 
     def __init__(self, ReceiveCounters total=None):
         self.total = total
-        self.delays = StoredDelays()
+        self.delays = JobDelayTracker()
 
     cdef void delayed(self, JobDelay found, int64_t offset, int64_t now) noexcept nogil:
         self.delays.note(found, offset, now)

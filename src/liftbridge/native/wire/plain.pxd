@@ -1,7 +1,7 @@
 cdef bytes INVALID_PLAIN_HEADER
 
 
-cdef class PlainRoute:
+cdef class PlainNatsRoute:
     cdef readonly bytes prefix
     cdef readonly bytes mark
 

@@ -26,7 +26,7 @@ INVALID_PLAIN_HEADER = (
 
 
 @cython.final
-cdef class PlainRoute:
+cdef class PlainNatsRoute:
     """The private subject prefix and the copy header of a stream with `nats-plain`.
 
     Arguments:

@@ -32,7 +32,7 @@ cdef class TrafficMeter:
     cdef void rotate(self, double now) noexcept
 
 
-cdef class EventTimes:
+cdef class FirstAndLastEventTime:
     cdef public int64_t first
     cdef public int64_t latest
 
@@ -53,7 +53,7 @@ cdef class ReplicaProgress:
     cdef public object role
     cdef public int64_t high_watermark
     cdef public double active_at
-    cdef EventTimes _received
+    cdef FirstAndLastEventTime _received
     cdef readonly TrafficMeter stored, sent
     cdef readonly OffsetTimeline sync_times, commit_times
     cdef readonly object waiters

@@ -112,7 +112,7 @@ cdef class TrafficMeter:
 
 
 @cython.final
-cdef class EventTimes:
+cdef class FirstAndLastEventTime:
     """The first and the latest time of an event since the start of the server, in ns. 0 means never."""
 
     cpdef void note(self, int64_t now) noexcept:
@@ -146,7 +146,7 @@ cdef class ReplicaProgress:
 
     def __cinit__(self):
         self.high_watermark = -1
-        self._received = EventTimes()
+        self._received = FirstAndLastEventTime()
         self.stored, self.sent = TrafficMeter(), TrafficMeter()
         self.sync_times, self.commit_times = OffsetTimeline(), OffsetTimeline()
 
@@ -160,7 +160,7 @@ cdef class ReplicaProgress:
         return self._received
 
     @received.setter
-    def received(self, EventTimes received not None):
+    def received(self, FirstAndLastEventTime received not None):
         self._received = received
 
     @property

@@ -1,4 +1,4 @@
-cpdef enum PublishObstacle:
+cpdef enum PublishWaitReason:
     NO_OBSTACLE
     PARTITION_NOT_READY  # the partition is paused, opening, or without a leader
     ACK_INBOX_UNCHECKED  # the request names an inbox, which has to be checked and subscribed to
@@ -38,7 +38,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef readonly uint64_t generation
     cdef readonly SendBuffer upstream
     cdef public object owner
-    cdef public CallStream outlet
+    cdef public GrpcCallStream outlet
     cdef public bint awaited
     cdef readonly bint unary
     cdef public bint silent  # whether the caller of a unary call does not wait for an ack
@@ -47,7 +47,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef public object permit
     cdef readonly uint64_t denied  # how many messages `permit` has refused
     cdef public QuotaMeter meter  # charges the messages to quotas; None without quotas
-    cdef readonly PublishObstacle obstacle  # why the call has stopped at a request
+    cdef readonly PublishWaitReason obstacle  # why the call has stopped at a request
     cdef readonly tuple blocked  # the stream, partition and correlation id of that request
     cdef public bint limit_checked, inbox_checked  # set after handling PAYLOAD_LIMIT and ACK_INBOX_UNCHECKED
     cdef readonly bint failed  # whether any response was an error

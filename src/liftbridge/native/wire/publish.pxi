@@ -32,7 +32,8 @@ cdef class PublishCall(InlineRequestHandler):
     numbers its streams and its messages, and message M to stream N has the inbox `<inbox>-N-M`. Several streams may
     record the same subject, but only the ack of stream N counts, and each message is answered once.
 
-    A message whose partition has an open `DirectPath` goes to its sink instead of `upstream`, the connection to NATS.
+    A message whose partition has an open `DirectPublishState` goes to its sink instead of `upstream`, the connection to
+    NATS.
 
     As an `InlineRequestHandler`, the call publishes requests inline, within the limits on outstanding messages.
     Responses are written straight to the HTTP/2 stream `outlet` if it is set and has room, unless `awaited` is true.
@@ -87,7 +88,8 @@ cdef class PublishCall(InlineRequestHandler):
     def use_subject(self, bytes subject, plain_recorders=()) -> None:
         """Publish to a subject instead of a stream. The first ack of any stream is the response, even a negative one.
 
-        `plain_recorders` has the `PlainRoute` and the id of each partition with `nats-plain` that records the subject.
+        `plain_recorders` has the `PlainNatsRoute` and the id of each partition with `nats-plain` that records the
+        subject.
         """
         self.subject_route = StreamRoute(b"", subject, 1, False)
         self.subject_route.acked = True  # assume earlier acks, so that a NATS error reports the outcome as unknown
@@ -164,7 +166,7 @@ cdef class PublishCall(InlineRequestHandler):
                 if decode_request(p + GRPC_PREFIX, p + GRPC_PREFIX + length, &request) < 0:
                     problem[0] = "not a PublishRequest"
                     break
-                self.obstacle = <PublishObstacle> self.publish(&request, failure)
+                self.obstacle = <PublishWaitReason> self.publish(&request, failure)
                 if self.obstacle != NO_OBSTACLE:
                     self.blocked = (
                         request.stream[:request.stream_length].decode(), request.partition,
@@ -180,7 +182,7 @@ cdef class PublishCall(InlineRequestHandler):
     # -- the steps
 
     cdef int publish(self, DecodedRequest* request, bytes failure) except -1:
-        """Publish a request, or answer it with an error. Returns the `PublishObstacle` if neither is possible yet."""
+        """Publish a request, or answer it with an error. Returns the `PublishWaitReason` if neither is possible yet."""
         cdef object found = self.find(request)
         cdef StreamRoute route
         cdef uint8_t flags
@@ -325,7 +327,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int send(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1:
         """Encode the request as a NATS PUB command. On the direct path, store it and queue the command as a copy."""
         cdef PartitionSink sink = route.sinks.get(request.partition) if route.sinks else None
-        # `DirectPath` recognizes a message by its inbox, but an inbox that the client chose may not be unique.
+        # `DirectPublishState` recognizes a message by its inbox, but an inbox that the client chose may not be unique.
         cdef bint traceable = layout.waits and not request.inbox_length
         cdef bint direct = (
             sink is not None and sink.path.is_open and not request.inbox_length
@@ -407,7 +409,7 @@ cdef class PublishCall(InlineRequestHandler):
 
     cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1:
         """Return whether a message of this size may take the sink's open direct path. If so, call `store` later."""
-        cdef DirectPath path = sink.path
+        cdef DirectPublishState path = sink.path
         if self.publishes.length:
             return False  # this message's NATS copy would overtake the unsent ones in `publishes`
         if self.filled is None:

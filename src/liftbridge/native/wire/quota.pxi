@@ -16,7 +16,7 @@ cdef class QuotaBucket:
     cdef public int waiting
 
 
-cdef class QuotaBuckets:
+cdef class QuotaRateLimiter:
     """A rate limit per second, with a separate token bucket for each owner (a client or a stream)."""
 
     cdef readonly int64_t rate
@@ -67,7 +67,7 @@ cdef class QuotaMeter:
         self.paid |= 1 << self.quotas.index(self.due[0])
 
     cdef bint charge(self, str stream, int64_t size) except -1:
-        cdef QuotaBuckets quota
+        cdef QuotaRateLimiter quota
         cdef int64_t amount
         cdef str owner
         cdef Py_ssize_t i

@@ -18,8 +18,8 @@ cdef class ReadCycle:
 
 cdef class SendBuffer:
     cdef ReadCycle read_cycle
-    cdef SocketCore connection
-    cdef BufferAccount account  # the account to which the `queued` bytes are charged, or None
+    cdef NonBlockingSocket connection
+    cdef SharedBufferBudget account  # the account to which the `queued` bytes are charged, or None
     cdef ByteBuffer data
     cdef bint due  # whether the end of the read cycle will flush this buffer
     cdef dict waiters
@@ -39,10 +39,10 @@ cdef class SendBuffer:
     cdef int notify(self) except -1
     cdef inline void count(self, int64_t change) noexcept
     # Count the queued bytes in `account` from now on.
-    cdef void charge(self, BufferAccount account) noexcept
+    cdef void charge(self, SharedBufferBudget account) noexcept
 
 
-cdef class BufferAccount:
+cdef class SharedBufferBudget:
     cdef public int64_t connections
     cdef public int64_t held  # bytes of requests
     cdef public int64_t unsent  # bytes of responses

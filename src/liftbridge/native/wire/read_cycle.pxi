@@ -11,7 +11,7 @@
 cdef enum:
     # At this size and above, a system call is cheaper than a copy into the send buffer.
     DIRECT_WRITE_BYTES = 32768
-    MIN_SHARE_BYTES = 65536  # the bytes that a connection may always hold; see `BufferAccount`
+    MIN_SHARE_BYTES = 65536  # the bytes that a connection may always hold; see `SharedBufferBudget`
 
 
 cdef class ReadCycle:
@@ -187,14 +187,14 @@ cdef class SendBuffer:
         if self.account is not None:
             self.account.unsent += change
 
-    cdef void charge(self, BufferAccount account) noexcept:
+    cdef void charge(self, SharedBufferBudget account) noexcept:
         cdef int64_t queued = self.queued
         self.count(-queued)
         self.account = account
         self.count(queued)
 
 
-cdef class BufferAccount:
+cdef class SharedBufferBudget:
     """The request and response bytes that all connections of a server buffer, and the limits on them.
 
     While the total is below its limit, any connection may buffer more. Above the limit, only connections that hold more

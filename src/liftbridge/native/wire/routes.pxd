@@ -11,7 +11,7 @@ cdef class StreamRoute:
     cdef readonly bint check_offsets  # optimistic concurrency control, which requires publishes to request an ack
     cdef readonly bint internal  # whether clients are refused, because only servers publish to the stream
     cdef readonly dict sinks  # of the partitions that this server leads, for the direct path
-    cdef readonly PlainRoute plain  # if set, subscribers get plain copies and envelopes go to private subjects
+    cdef readonly PlainNatsRoute plain  # if set, subscribers get plain copies and envelopes go to private subjects
     cdef bytes marks  # for plain copies; None if subscribers get envelopes
     cdef list prefixes  # for a subject route with `marks`: the prefixes of the private subjects
     cdef str quota_owner
@@ -25,5 +25,5 @@ cdef class StreamRoute:
 cdef class RouteTable:
     cdef public object retentions
     cdef dict routes
-    cdef CopyQueue copies
+    cdef NatsCopyBuffer copies
     cdef readonly uint64_t version

@@ -9,7 +9,8 @@ cdef class StreamRoute:
     """
 
     def __init__(
-        self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False, PlainRoute plain=None,
+        self, bytes name, bytes subject, int partitions, bint check_offsets, bint internal=False, PlainNatsRoute
+        plain=None,
     ):
         self.plain = plain
         self.marks = None if plain is None else plain.mark
@@ -60,7 +61,7 @@ cdef class RouteTable:
     maps a stream name to its retention in ns; if it is None, retention is unlimited.
     """
 
-    def __init__(self, CopyQueue copies=None):
+    def __init__(self, NatsCopyBuffer copies=None):
         self.routes = {}
         self.copies = copies
         self.version = 1

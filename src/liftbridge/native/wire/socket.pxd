@@ -1,4 +1,4 @@
-cdef class SocketCore:
+cdef class NonBlockingSocket:
     cdef readonly int fd
     cdef readonly ReadCycle read_cycle
     cdef readonly SendBuffer output

@@ -19,7 +19,7 @@ cdef enum:
     PLAINTEXT_BYTES = MAX_READ_BYTES + 2 * TLS_RECORD_BYTES
 
 
-cdef class SocketCore:
+cdef class NonBlockingSocket:
     """The synchronous reading and writing of a non-blocking socket, with optional TLS.
 
     Subclasses define three methods. `wait_writable` arranges a call of `on_writable` when the socket has room,

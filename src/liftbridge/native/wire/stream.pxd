@@ -3,8 +3,8 @@ cdef class InlineRequestHandler:
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1
 
 
-cdef class CallStream(InboundStream):
-    cdef readonly ConnectionFlow flow
+cdef class GrpcCallStream(InboundHttp2Stream):
+    cdef readonly ConnectionFlowControl flow
     cdef readonly uint32_t id
     cdef public int64_t send_window  # how many bytes the client accepts
     cdef public size_t max_message  # the maximum size of a request in bytes

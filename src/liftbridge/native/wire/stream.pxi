@@ -23,7 +23,7 @@ cdef class InlineRequestHandler:
         return 0
 
 
-cdef class CallStream(InboundStream):
+cdef class GrpcCallStream(InboundHttp2Stream):
     """The server side of an HTTP/2 stream, limited to the operations that do not wait.
 
     Subclasses define `wake`, which wakes the waiting handler; `refuse_held` and `refuse_partial`, which end the
@@ -31,7 +31,7 @@ cdef class CallStream(InboundStream):
     precedes the first response.
     """
 
-    def __cinit__(self, ConnectionFlow flow not None, uint32_t stream_id, *args, **kwargs):
+    def __cinit__(self, ConnectionFlowControl flow not None, uint32_t stream_id, *args, **kwargs):
         self.flow = flow
         self.id = stream_id
 

@@ -55,7 +55,7 @@ class TrioAsyncioBridge:
         await trio_asyncio.trio_as_aio(function)()
 
 
-class ThreadBridge:
+class ThreadedAsyncioBridge:
     """A bridge that runs each call in a new asyncio loop in a worker thread."""
 
     @asynccontextmanager
@@ -83,4 +83,4 @@ def _run(function: Callable[[], Coroutine[Any, Any, Result]]) -> Result:
         loop.close()
 
 
-BRIDGE: AsyncioBridge = ThreadBridge() if sys.version_info >= (3, 14) else TrioAsyncioBridge()
+BRIDGE: AsyncioBridge = ThreadedAsyncioBridge() if sys.version_info >= (3, 14) else TrioAsyncioBridge()

@@ -45,7 +45,7 @@ from contextlib import suppress
 
 import trio
 
-from liftbridge.native._wire import CollectingSink, NatsParser, SubscriptionSink
+from liftbridge.native._wire import MessageCollectingSink, NatsParser, SubscriptionSink
 from liftbridge.net.nats.gaps import DeliveryGap
 from liftbridge.net.nats.link import FLUSH_TIMEOUT, NatsLink
 from liftbridge.net.nats.outage import OutageLogger
@@ -60,7 +60,7 @@ from liftbridge.net.nats.transport import (
     open_connection,
 )
 from liftbridge.net.sockets import ReadCycle, SendBuffer, wait_sent
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 
 CONNECT_TIMEOUT = 5.0
 FIRST_RECONNECT_DELAY = 0.05
@@ -383,7 +383,7 @@ class NatsConnection:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Keep the connection open until cancelled. `started` is reported at once, not after connecting."""
         task_status.started()
-        backoff = Backoff(FIRST_RECONNECT_DELAY, MAX_RECONNECT_DELAY)
+        backoff = ExponentialBackoff(FIRST_RECONNECT_DELAY, MAX_RECONNECT_DELAY)
         lost = ""
         async with trio.open_nursery() as links:
             while True:
@@ -552,7 +552,7 @@ class NatsConnection:
         Returns the link to use from now on, which is `link` if its server has recovered, or None if the
         connection was lost first.
         """
-        backoff = Backoff(FIRST_RECONNECT_DELAY, MAX_MIGRATION_DELAY)
+        backoff = ExponentialBackoff(FIRST_RECONNECT_DELAY, MAX_MIGRATION_DELAY)
         logged = False
         while link.is_open:
             if not link.stops and not link.silent:
@@ -628,7 +628,7 @@ class NatsConnection:
 
     async def _hand_over(self, old: NatsLink, new: NatsLink) -> None:
         """Subscribe on the new link, and switch the send buffer once the subscriptions have propagated."""
-        arrival = _ProbeReceiver()
+        arrival = _RoutingProbeReceiver()
         subject = f"{self.inboxes}.{secrets.token_hex(11)}"
         passage = self._subscriptions.add(subject, "", arrival.sink, lambda _: None)
 
@@ -684,7 +684,7 @@ class NatsConnection:
         """Retry refused subscriptions until NATS accepts them."""
         await link.ping().answered.wait()  # the PONG follows the responses to all subscriptions
         self._end_gap()
-        backoff = Backoff(FIRST_RESUBSCRIBE_DELAY, MAX_RESUBSCRIBE_DELAY)
+        backoff = ExponentialBackoff(FIRST_RESUBSCRIBE_DELAY, MAX_RESUBSCRIBE_DELAY)
         delay = backoff.next_delay()
         while True:
             with trio.move_on_after(delay) as waiting:
@@ -723,13 +723,13 @@ class NatsConnection:
             self.on_gap(DeliveryGap(since, until, reason))
 
 
-class _ProbeReceiver:
+class _RoutingProbeReceiver:
     """The receiver of the probe message that tests routing during a move to another NATS server. It sets
     `event` when the probe arrives."""
 
     def __init__(self) -> None:
         self.event = trio.Event()
-        self.sink = CollectingSink(self)
+        self.sink = MessageCollectingSink(self)
 
     def on_messages(self) -> None:
         self.event.set()

@@ -14,7 +14,7 @@ import nkeys
 from nats.aio.client import RawCredentials
 
 from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextError, decode
+from liftbridge.util.user_text import TextDecodingError, decode
 
 MAX_FILE_BYTES = 1 << 20
 _BLOCK = re.compile(r"-{3,}\s*BEGIN ([A-Z ]+?)\s*-{3,}\s*([A-Za-z0-9._=+/\-]+?)\s*-{3,}\s*END \1\s*-{3,}")
@@ -49,7 +49,7 @@ def _text(path: str) -> str:
         raise CredentialsError(f"the credentials file {path} cannot be read: {error.strerror}") from None
     try:
         return decode(data, secret=True)
-    except TextError as error:
+    except TextDecodingError as error:
         raise CredentialsError(f"the credentials file {path} cannot be used: {error}") from None
 
 

@@ -37,7 +37,7 @@ LOST_PINGS = 12
 READ_BYTES = 512 * 1024
 
 
-class NatsLinkOwner(Protocol):
+class NatsLinkCallbacks(Protocol):
     """The callbacks through which a link reports to its `NatsConnection`, which documents them."""
 
     pace: Callable[[], Awaitable[None] | None] | None
@@ -61,7 +61,7 @@ class NatsLink:
 
     def __init__(
         self,
-        owner: NatsLinkOwner,
+        owner: NatsLinkCallbacks,
         opened: EstablishedConnection,
         parser: NatsParser,
         subscriptions: SubscriptionTable,

@@ -17,7 +17,7 @@ from collections.abc import Collection
 
 import trio
 
-from liftbridge.util.backoff import Backoff
+from liftbridge.util.backoff import ExponentialBackoff
 
 # The backoff between log lines, in seconds.
 FIRST_LOG_INTERVAL = 0.5
@@ -33,7 +33,7 @@ class OutageLogger:
         self._waiting: set[object] = set()
         self._cause: frozenset[str] = frozenset()
         self._silent_until = 0.0
-        self._backoff = Backoff(FIRST_LOG_INTERVAL, MAX_LOG_INTERVAL)
+        self._backoff = ExponentialBackoff(FIRST_LOG_INTERVAL, MAX_LOG_INTERVAL)
 
     def failed(self, connection: object, failures: Collection[str]) -> None:
         """Record a failed connection attempt. `failures` has the reason for each NATS server."""

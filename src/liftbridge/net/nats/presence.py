@@ -18,7 +18,7 @@ import time
 
 import trio
 
-from liftbridge.native._wire import CollectingSink, NatsParser, ProtocolError
+from liftbridge.native._wire import MessageCollectingSink, NatsParser, ProtocolError
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import EstablishedConnection, NatsConnectError, open_connection
 
@@ -26,7 +26,7 @@ PROBE_TIMEOUT = 5.0
 _HELD = 1  # the id of the subscription from `hold`; reply inboxes use higher ids
 
 
-class PresenceProbe:
+class SubscriberPresenceProbe:
     """A separate NATS connection that checks whether it is the only subscriber of a subject. Use
     `async with`.
 
@@ -44,7 +44,7 @@ class PresenceProbe:
         self._parser = NatsParser()
         self._last = _HELD
 
-    async def __aenter__(self) -> PresenceProbe:
+    async def __aenter__(self) -> SubscriberPresenceProbe:
         return self
 
     async def __aexit__(self, *_: object) -> None:
@@ -74,7 +74,7 @@ class PresenceProbe:
 
     async def _ask(self, subject: str, payload: bytes, before: str) -> bool | None:
         self._last += 1
-        sink = CollectingSink(self)
+        sink = MessageCollectingSink(self)
         inbox = f"{self._inboxes}{secrets.token_hex(16)}"
         head = f"{before}SUB {inbox} {self._last}\r\nPUB {subject} {inbox} {len(payload)}\r\n"
         # Send this in one write, so that nobody can receive the request before NATS has answered the PING.

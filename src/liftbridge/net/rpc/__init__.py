@@ -6,34 +6,34 @@ peer, and `context` what a handler knows about its call. `inline_calls` serves c
 `peer_calls` serves calls between servers.
 """
 
-from .call import GuardNotReady, inline, raw_requests
-from .context import CallContext, MessageFrames, Metadata, Request, ResponseOutlet
+from .call import AdmissionPendingSignal, inline, raw_requests
+from .context import CallContext, EncodedGrpcMessages, Metadata, NonblockingResponseSender, RpcRequest
 from .errors import RpcFailedError, Status, StatusCode, rpc_error
 from .health import HealthServicer
-from .inline_calls import InlineCall
+from .inline_calls import InlineUnaryCall
 from .limits import RpcLimits
-from .peer_calls import RawCall, RawHandler, RawService
+from .peer_calls import RawGrpcCall, RawGrpcService, RawHandler
 from .server import RpcServer, client_address
 
 __all__ = [
     "RpcServer",
     "client_address",
     "RpcLimits",
-    "MessageFrames",
+    "EncodedGrpcMessages",
     "CallContext",
     "Metadata",
-    "ResponseOutlet",
-    "Request",
+    "NonblockingResponseSender",
+    "RpcRequest",
     "Status",
     "StatusCode",
     "RpcFailedError",
     "rpc_error",
-    "GuardNotReady",
+    "AdmissionPendingSignal",
     "raw_requests",
     "inline",
-    "InlineCall",
-    "RawCall",
+    "InlineUnaryCall",
+    "RawGrpcCall",
     "RawHandler",
-    "RawService",
+    "RawGrpcService",
     "HealthServicer",
 ]

@@ -18,18 +18,18 @@ from purerpc import Cardinality
 
 from liftbridge.protocol.grpc_messages import message_frame
 
-from .context import CallContext, MessageFrames, Request
+from .context import CallContext, EncodedGrpcMessages, RpcRequest
 from .errors import Status, StatusCode, rpc_error
-from .inline_calls import InlineCall, InlineCallDeadlines, InlineHandler
-from .peer_calls import RawCall, RawHandler, RawService
-from .stream import Stream
+from .inline_calls import InlineCallDeadlines, InlineHandler, InlineUnaryCall
+from .peer_calls import RawGrpcCall, RawGrpcService, RawHandler
+from .stream import Http2ServerStream
 
 _GENERATED = "_grpc"  # the suffix of purerpc's generated modules
 _RAW_REQUESTS = "_liftbridge_raw_requests"
 _BEGIN = "_liftbridge_begin"
 # A guard checks every call before its handler runs. It receives the context, the request (None for a stream
 # of requests), and a function that aborts the call with a status. It may return a function to be called when
-# the handler ends, or raise RpcFailedError or `GuardNotReady`. See also `inline`.
+# the handler ends, or raise RpcFailedError or `AdmissionPendingSignal`. See also `inline`.
 Guard = Callable[[CallContext, "Message | None", Callable[[Status], None]], "Callable[[], None] | None"]
 _STREAMED_REQUESTS = frozenset({Cardinality.STREAM_UNARY, Cardinality.STREAM_STREAM})
 _STREAMED_RESPONSES = frozenset({Cardinality.UNARY_STREAM, Cardinality.STREAM_STREAM})
@@ -38,13 +38,13 @@ Handler = TypeVar("Handler", bound=Callable[..., Any])
 
 
 def raw_requests(handler: Handler) -> Handler:
-    """Pass the requests of a client-streaming handler as `MessageFrames`: everything that has arrived,
+    """Pass the requests of a client-streaming handler as `EncodedGrpcMessages`: everything that has arrived,
     undecoded."""
     setattr(handler, _RAW_REQUESTS, True)
     return handler
 
 
-def inline(begin: Callable[[Any, bytes, InlineCall], bool]) -> Callable[[Handler], Handler]:
+def inline(begin: Callable[[Any, bytes, InlineUnaryCall], bool]) -> Callable[[Handler], Handler]:
     """Decorate a unary handler so that `begin`, a method of the same servicer, may serve calls
     without a task.
 
@@ -58,7 +58,7 @@ def inline(begin: Callable[[Any, bytes, InlineCall], bool]) -> Callable[[Handler
     return mark
 
 
-class GuardNotReady(Exception):  # noqa: N818 # not an error
+class AdmissionPendingSignal(Exception):  # noqa: N818 # not an error
     """Raised by a guard that cannot decide yet. The server awaits `wait()` and then calls the guard again.
 
     `wait` may raise RpcFailedError to reject the call.
@@ -73,7 +73,7 @@ class RpcMethod:
     """One method of a servicer, prepared for calls."""
 
     internal = False
-    """Whether the method is for other servers rather than clients; see `RawService`."""
+    """Whether the method is for other servers rather than clients; see `RawGrpcService`."""
 
     def __init__(self, name: str, bound: Any, handler: Any, guard: Guard | None) -> None:
         """`bound` is purerpc's description of the method, and `handler` is the servicer's own method."""
@@ -92,7 +92,7 @@ class RpcMethod:
         if begin is not None and self.streaming:
             raise TypeError(f"{name} is a streaming method, but `inline` only supports unary methods")
 
-    def try_inline(self, stream: Stream, deadlines: InlineCallDeadlines) -> bool:
+    def try_inline(self, stream: Http2ServerStream, deadlines: InlineCallDeadlines) -> bool:
         """Try to serve a call whose request is complete without starting a task.
 
         If this returns False, nothing has happened and the caller must use `run`.
@@ -101,7 +101,7 @@ class RpcMethod:
         data, timeout = stream.only_message(stream.max_message), stream.head.timeout
         if data is None or stream.finished or stream.final_status is not None or timeout == 0:
             return False
-        call = InlineCall(stream)
+        call = InlineUnaryCall(stream)
         stream.abort_inline = call.abort
         try:
             if not self.inline(data, call):
@@ -114,27 +114,31 @@ class RpcMethod:
         stream.release()
         return True
 
-    async def _wait_admitted(self, stream: Stream, context: CallContext, message: Message | None) -> None:
+    async def _wait_admitted(
+        self, stream: Http2ServerStream, context: CallContext, message: Message | None
+    ) -> None:
         """Run the guard, waiting as often as it requires, until it admits or rejects the call."""
         while self._guard is not None:
             try:
                 stream.on_handler_end = self._guard(context, message, stream.abort)
-            except GuardNotReady as undecided:
+            except AdmissionPendingSignal as undecided:
                 wait = undecided.wait
             else:
                 return
             await wait()
 
-    async def run(self, stream: Stream) -> None:
+    async def run(self, stream: Http2ServerStream) -> None:
         """Serve one call. Returns when its handler has ended and the status is being sent."""
         if stream.finished:
             stream.release()  # reset before the task started
             return
         head = stream.head
-        request = Request(stream.id, head.scheme, head.service, head.method, stream.context(stream.deadline))
+        request = RpcRequest(
+            stream.id, head.scheme, head.service, head.method, stream.context(stream.deadline)
+        )
         await stream.supervise(partial(self._invoke, stream, request))
 
-    async def _invoke(self, stream: Stream, request: Request) -> None:
+    async def _invoke(self, stream: Http2ServerStream, request: RpcRequest) -> None:
         argument: Any
         request.send = partial(_send, stream)
         request.begin_response = stream.begin_response
@@ -159,7 +163,7 @@ class RpcMethod:
             if self._streamed_request:
                 await argument.aclose()
 
-    async def _send_all(self, stream: Stream, responses: Any) -> None:
+    async def _send_all(self, stream: Http2ServerStream, responses: Any) -> None:
         if not hasattr(responses, "__aiter__"):
             await responses  # a coroutine, which sends by `request.send`
             return
@@ -167,7 +171,7 @@ class RpcMethod:
             async for response in responses:
                 await _send(stream, response)
 
-    async def _only_message(self, stream: Stream) -> Message:
+    async def _only_message(self, stream: Http2ServerStream) -> Message:
         if stream.ended:
             return self._decode(await self._only_data(stream))
         timeout = stream.connection.limits.request_timeout
@@ -176,7 +180,7 @@ class RpcMethod:
         text = f"the request of {self._name} was not there as a whole after {timeout:g} seconds"
         raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, text)
 
-    async def _only_data(self, stream: Stream) -> bytes:
+    async def _only_data(self, stream: Http2ServerStream) -> bytes:
         data = await stream.receive_message()
         if data is None:
             raise rpc_error(StatusCode.INTERNAL, f"{self._name} takes one request message and got none")
@@ -184,15 +188,15 @@ class RpcMethod:
             raise rpc_error(StatusCode.INTERNAL, f"{self._name} takes one request message and got more")
         return data
 
-    async def _messages(self, stream: Stream) -> AsyncIterator[Message]:
+    async def _messages(self, stream: Http2ServerStream) -> AsyncIterator[Message]:
         while (data := await stream.receive_message()) is not None:
             yield self._decode(data)
             # Receiving a buffered message is not a checkpoint, so let other tasks run here.
             await trio.lowlevel.checkpoint()
 
-    async def _batches(self, stream: Stream) -> AsyncIterator[MessageFrames]:
+    async def _batches(self, stream: Http2ServerStream) -> AsyncIterator[EncodedGrpcMessages]:
         while (data := await stream.receive_batch()) is not None:
-            yield MessageFrames(data)
+            yield EncodedGrpcMessages(data)
             await trio.lowlevel.checkpoint()
 
     def _decode(self, data: bytes) -> Message:
@@ -206,7 +210,7 @@ class RpcMethod:
 
 
 class RawRpcMethod(RpcMethod):
-    """A method of a `RawService`."""
+    """A method of a `RawGrpcService`."""
 
     internal = streaming = True
     inline = None
@@ -215,20 +219,22 @@ class RawRpcMethod(RpcMethod):
         self._handler = handler
         self._max_message = max_message
 
-    async def _invoke(self, stream: Stream, request: Request) -> None:
+    async def _invoke(self, stream: Http2ServerStream, request: RpcRequest) -> None:
         stream.max_message = self._max_message
-        await self._handler(RawCall(stream, request.context))
+        await self._handler(RawGrpcCall(stream, request.context))
 
 
-async def _send(stream: Stream, response: MessageFrames | Message) -> None:
+async def _send(stream: Http2ServerStream, response: EncodedGrpcMessages | Message) -> None:
     """Send one response or a batch. Waits until flow control allows it."""
     await stream.send(_framed(response))
 
 
-def _framed(response: MessageFrames | Message) -> bytes | bytearray | memoryview:
-    """Return a response as length-prefixed bytes. `MessageFrames` are already encoded."""
+def _framed(response: EncodedGrpcMessages | Message) -> bytes | bytearray | memoryview:
+    """Return a response as length-prefixed bytes. `EncodedGrpcMessages` are already encoded."""
     return (
-        response.data if isinstance(response, MessageFrames) else message_frame(response.SerializeToString())
+        response.data
+        if isinstance(response, EncodedGrpcMessages)
+        else message_frame(response.SerializeToString())
     )
 
 
@@ -261,17 +267,17 @@ class RpcMethodTable:
         return Status(StatusCode.UNIMPLEMENTED, f"{path} is not a method of this server")
 
     def add(self, services: Sequence[Any], guard: Guard | None = None) -> None:
-        """Add the methods of purerpc servicers, and of `RawService`s.
+        """Add the methods of purerpc servicers, and of `RawGrpcService`s.
 
         Raises ValueError if two services have one name, and TypeError if `raw_requests` decorates a handler
         without a stream of requests.
         """
         for servicer in services:
-            service = servicer if isinstance(servicer, RawService) else servicer.service
+            service = servicer if isinstance(servicer, RawGrpcService) else servicer.service
             if service.name in self._services:
                 raise ValueError(f"the service {service.name} is given twice")
             self._services.add(service.name)
-            if isinstance(service, RawService):
+            if isinstance(service, RawGrpcService):
                 for name, handler in service.methods.items():
                     path = f"/{service.name}/{name}"
                     self._by_path[path] = RawRpcMethod(handler, service.max_message)

@@ -21,17 +21,17 @@ from typing import NoReturn
 
 import trio
 
-from liftbridge.native._wire import ConnectionFlow, Http2FrameReader
+from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader
 from liftbridge.net.sockets import SocketConnection, wait_sent
 from liftbridge.protocol import http2
-from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode, StreamFailure
+from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
 
 from . import headers
 from .call import RpcMethod, RpcMethodTable
 from .errors import Status, StatusCode
 from .inline_calls import InlineCallDeadlines
-from .limits import BufferAccount, FloodDetector, RpcLimits
-from .stream import Stream
+from .limits import Http2FloodDetector, RpcLimits, SharedBufferBudget
+from .stream import Http2ServerStream
 from .timeouts import ConnectionTimeouts, TimeoutKind
 
 logger = logging.getLogger("liftbridge.rpc")
@@ -46,7 +46,7 @@ def log_broken(peer: str, error: Exception) -> None:
     logger.debug("the connection of %s broke: %r", peer, error)
 
 
-class Connection:
+class GrpcServerConnection:
     """The server side of one HTTP/2 connection from a gRPC client."""
 
     def __init__(
@@ -55,7 +55,7 @@ class Connection:
         methods: RpcMethodTable,
         limits: RpcLimits,
         peer: str,
-        account: BufferAccount,
+        account: SharedBufferBudget,
         deadlines: InlineCallDeadlines,
         *,
         over_limit: "Callable[[], str] | None" = None,
@@ -76,8 +76,8 @@ class Connection:
         self.peer_certificate = (transport.session and transport.session.getpeercert()) or None
         self._transport = transport
         self._methods = methods
-        self._decoder = headers.RequestDecoder(limits.max_header_list_size)
-        self._streams: dict[int, Stream] = {}  # streams whose handler is running
+        self._decoder = headers.RequestHeaderDecoder(limits.max_header_list_size)
+        self._streams: dict[int, Http2ServerStream] = {}  # streams whose handler is running
         self._frames = Http2FrameReader(
             self._streams, limits.max_frame_size, limits.connection_window, partial(_too_long, limits)
         )
@@ -96,7 +96,7 @@ class Connection:
         self._preface = http2.PREFACE  # the part of the preface that has not arrived yet
         self.read_cycle = transport.read_cycle
         self._writer = transport.output
-        self.flow = ConnectionFlow(
+        self.flow = ConnectionFlowControl(
             self._writer,
             self._frames,
             account,
@@ -104,7 +104,7 @@ class Connection:
             frame_size=http2.DEFAULT_FRAME_SIZE,
             max_partial_bytes=limits.max_partial_bytes,
         )
-        self._floods = FloodDetector(limits, self.flow)
+        self._floods = Http2FloodDetector(limits, self.flow)
         # With more unsent bytes than this, the client is not reading its responses, so stop reading its
         # requests.
         self._max_unsent = 2 * limits.write_buffer
@@ -157,7 +157,7 @@ class Connection:
         if self._accepted_stream != http2.MAX_STREAM_ID:
             return
         self._accepted_stream = self._highest_stream
-        self.flow.write(http2.goaway(self._highest_stream, ErrorCode.NO_ERROR, reason))
+        self.flow.write(http2.goaway(self._highest_stream, Http2ErrorCode.NO_ERROR, reason))
         for stream in list(self._streams.values()):
             if stream.streaming:
                 stream.abort(Status(StatusCode.UNAVAILABLE, _SHUTTING_DOWN))
@@ -202,7 +202,7 @@ class Connection:
                 while self._writer.queued > self._max_unsent:
                     await wait_sent(self._writer)
             self._broken = True
-        except ConnectionFailure as failure:
+        except Http2ConnectionFailure as failure:
             logger.info("closing the connection of %s: %s (%s)", self.peer, failure, failure.code.name)
             self._accepted_stream = min(self._accepted_stream, self._highest_stream)
             self.flow.write(http2.goaway(self._highest_stream, failure.code, str(failure)))
@@ -212,7 +212,7 @@ class Connection:
                 self._broken = True
                 return
             logger.exception("closing the connection of %s after a defect of the server", self.peer)
-            self.flow.write(http2.goaway(self._highest_stream, ErrorCode.INTERNAL_ERROR))
+            self.flow.write(http2.goaway(self._highest_stream, Http2ErrorCode.INTERNAL_ERROR))
 
     def _on_received(self, data: memoryview) -> bool:
         """Handle data from the client. Return False to pause reading until the client has read
@@ -221,7 +221,9 @@ class Connection:
         if self._preface:
             start, data = data[: len(self._preface)], data[len(self._preface) :]
             if not self._preface.startswith(start):
-                raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "the client does not speak HTTP/2")
+                raise Http2ConnectionFailure(
+                    Http2ErrorCode.PROTOCOL_ERROR, "the client does not speak HTTP/2"
+                )
             self._preface = self._preface[len(start) :]
         try:
             for kind, flags, stream_id, payload in self._frames.frames(data):
@@ -247,7 +249,9 @@ class Connection:
         logger.info("closing the connection of %s: %s", self.peer, expired.value)
         if expired is TimeoutKind.INCOMPLETE_FRAME:
             self._accepted_stream = min(self._accepted_stream, self._highest_stream)
-            self.flow.write(http2.goaway(self._highest_stream, ErrorCode.ENHANCE_YOUR_CALM, expired.value))
+            self.flow.write(
+                http2.goaway(self._highest_stream, Http2ErrorCode.ENHANCE_YOUR_CALM, expired.value)
+            )
         else:
             self._broken = True
         self._read_scope.cancel()
@@ -290,7 +294,7 @@ class Connection:
             return
         self._counted = False
         default = RpcLimits()
-        self.flow.move_to(BufferAccount(default))
+        self.flow.move_to(SharedBufferBudget(default))
         self.limits = replace(self.limits, write_buffer=default.write_buffer)
         self._max_unsent = 2 * default.write_buffer
         self.flow.max_partial_bytes = default.max_partial_bytes
@@ -310,19 +314,21 @@ class Connection:
     def _handle(self, kind: int, flags: int, stream_id: int, payload: http2.Buffer) -> None:
         in_block = self._header_block is not None
         if in_block and (kind != http2.CONTINUATION or stream_id != self._header_stream):
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "another frame inside of a header block")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.PROTOCOL_ERROR, "another frame inside of a header block"
+            )
         if not self._timeouts.has_settings and (kind != http2.SETTINGS or flags & http2.ACK):
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
+            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "the first frame is not SETTINGS")
         handler = self._handlers.get(kind)
         if handler is None:
             self._floods.count_control_frame()  # an unknown type, which must be ignored
             return
         try:
             handler(flags, stream_id, payload)
-        except StreamFailure as failure:
+        except Http2StreamFailure as failure:
             self._fail_stream(failure)
 
-    def _fail_stream(self, failure: StreamFailure) -> None:
+    def _fail_stream(self, failure: Http2StreamFailure) -> None:
         logger.debug("resetting stream %d of %s: %s", failure.stream_id, self.peer, failure)
         self._floods.count_reset()
         stream = self._streams.get(failure.stream_id)
@@ -340,7 +346,9 @@ class Connection:
         data = http2.without_padding(flags, payload)
         self._frames.window -= flow_length
         if self._frames.window < 0:
-            raise ConnectionFailure(ErrorCode.FLOW_CONTROL_ERROR, "DATA beyond the connection's window")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.FLOW_CONTROL_ERROR, "DATA beyond the connection's window"
+            )
         last = flags & http2.END_STREAM
         if not data and not last:
             self._floods.count_control_frame()
@@ -349,16 +357,18 @@ class Connection:
             self._check_not_idle(stream_id, "DATA")
             self.flow.give_back(flow_length)
             if stream_id not in self._reset_streams:
-                raise StreamFailure(stream_id, ErrorCode.STREAM_CLOSED, "DATA for a stream that has ended")
+                raise Http2StreamFailure(
+                    stream_id, Http2ErrorCode.STREAM_CLOSED, "DATA for a stream that has ended"
+                )
             return
         if flow_length:
             stream.feed(data, flow_length)
         if last:
             self._end_request(stream)
 
-    def _end_request(self, stream: Stream) -> None:
+    def _end_request(self, stream: Http2ServerStream) -> None:
         if stream.ended:
-            raise StreamFailure(stream.id, ErrorCode.STREAM_CLOSED, "the stream is ended twice")
+            raise Http2StreamFailure(stream.id, Http2ErrorCode.STREAM_CLOSED, "the stream is ended twice")
         stream.feed_end()
         if self._inline_candidates:
             method = self._inline_candidates.pop(stream.id, None)
@@ -374,7 +384,7 @@ class Connection:
 
     def _on_headers(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
         if not stream_id & 1:
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"HEADERS for stream {stream_id}")
+            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"HEADERS for stream {stream_id}")
         block, self_dependent = http2.header_block_fragment(flags, stream_id, payload)
         self._check_block_size(len(block))
         if not flags & http2.END_HEADERS:
@@ -384,15 +394,15 @@ class Connection:
         else:
             self._on_header_block(flags, stream_id, bytes(block))
         if self_dependent:
-            raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, "a stream depends on itself")
+            raise Http2StreamFailure(stream_id, Http2ErrorCode.PROTOCOL_ERROR, "a stream depends on itself")
 
     def _on_continuation(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
         if self._header_block is None:
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
+            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         self._continuations += 1
         self._check_block_size(len(self._header_block) + len(payload))
         if self._continuations > self.limits.max_continuations:
-            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many CONTINUATION frames")
+            raise Http2ConnectionFailure(Http2ErrorCode.ENHANCE_YOUR_CALM, "too many CONTINUATION frames")
         self._header_block += payload
         if flags & http2.END_HEADERS:
             block, self._header_block = bytes(self._header_block), None
@@ -401,7 +411,9 @@ class Connection:
 
     def _check_block_size(self, size: int) -> None:
         if size > 4 * self.limits.max_header_list_size:
-            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, f"a header block of {size} bytes or more")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.ENHANCE_YOUR_CALM, f"a header block of {size} bytes or more"
+            )
 
     def _on_header_block(self, flags: int, stream_id: int, block: bytes) -> None:
         last = bool(flags & http2.END_STREAM)
@@ -414,30 +426,34 @@ class Connection:
             if stream is not None and not stream.ended:
                 self._decoder.trailers(block)
                 if not last:
-                    raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, "trailers not at the end")
+                    raise Http2StreamFailure(
+                        stream_id, Http2ErrorCode.PROTOCOL_ERROR, "trailers not at the end"
+                    )
                 self._end_request(stream)
                 return
-        except headers.MalformedHeaders as error:
-            raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, str(error)) from None
+        except headers.MalformedHeadersError as error:
+            raise Http2StreamFailure(stream_id, Http2ErrorCode.PROTOCOL_ERROR, str(error)) from None
         self._decoder.skip(block)
         if stream is not None:
-            raise StreamFailure(stream_id, ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream")
+            raise Http2StreamFailure(
+                stream_id, Http2ErrorCode.STREAM_CLOSED, "HEADERS after the end of the stream"
+            )
         if stream_id not in self._reset_streams:
-            raise ConnectionFailure(ErrorCode.STREAM_CLOSED, "HEADERS for a stream that has ended")
+            raise Http2ConnectionFailure(Http2ErrorCode.STREAM_CLOSED, "HEADERS for a stream that has ended")
 
-    def _decode_head(self, stream_id: int, block: bytes) -> headers.RequestHead:
+    def _decode_head(self, stream_id: int, block: bytes) -> headers.ParsedRequestHeaders:
         try:
             return self._decoder.request(block)
-        except headers.MalformedHeaders as error:
-            raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, str(error)) from None
+        except headers.MalformedHeadersError as error:
+            raise Http2StreamFailure(stream_id, Http2ErrorCode.PROTOCOL_ERROR, str(error)) from None
 
-    def _open(self, stream_id: int, head: headers.RequestHead, *, last: bool) -> None:
+    def _open(self, stream_id: int, head: headers.ParsedRequestHeaders, *, last: bool) -> None:
         """Start the handler of a new call, or reject the call immediately."""
         if stream_id > self._accepted_stream:
-            raise StreamFailure(stream_id, ErrorCode.REFUSED_STREAM, _SHUTTING_DOWN)
+            raise Http2StreamFailure(stream_id, Http2ErrorCode.REFUSED_STREAM, _SHUTTING_DOWN)
         if len(self._streams) >= self.limits.max_concurrent_streams:
-            raise StreamFailure(stream_id, ErrorCode.REFUSED_STREAM, "too many concurrent streams")
-        stream = Stream(self.flow, stream_id, self, head, self._peer_initial_window)
+            raise Http2StreamFailure(stream_id, Http2ErrorCode.REFUSED_STREAM, "too many concurrent streams")
+        stream = Http2ServerStream(self.flow, stream_id, self, head, self._peer_initial_window)
         stream.ended = last
         if head.refusal is not None:
             stream.refuse(head.refusal.status, head.refusal.http_status)
@@ -457,7 +473,7 @@ class Connection:
         else:
             self._start(method, stream)
 
-    def _refuse_client(self, stream: Stream) -> None:
+    def _refuse_client(self, stream: Http2ServerStream) -> None:
         if self._over_limit is None:
             stream.refuse(Status(StatusCode.UNAVAILABLE, _ONLY_SERVERS))
             return
@@ -467,21 +483,21 @@ class Connection:
         stream.refuse(Status(StatusCode.RESOURCE_EXHAUSTED, reason))
         self.shut_down(reason)
 
-    def _start(self, method: RpcMethod, stream: Stream) -> None:
+    def _start(self, method: RpcMethod, stream: Http2ServerStream) -> None:
         self.start_task(stream, partial(method.run, stream))
 
-    def start_task(self, stream: Stream, work: Callable[[], Awaitable[None]]) -> None:
+    def start_task(self, stream: Http2ServerStream, work: Callable[[], Awaitable[None]]) -> None:
         """Run the remaining work of a call in a task of its own."""
         assert self._calls is not None
         self._calls.start_soon(self._run_call, stream, work)
 
-    async def _run_call(self, stream: Stream, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_call(self, stream: Http2ServerStream, work: Callable[[], Awaitable[None]]) -> None:
         try:
             await work()
         finally:
             self.call_ended(stream)
 
-    def call_ended(self, stream: Stream) -> None:
+    def call_ended(self, stream: Http2ServerStream) -> None:
         """Remove the stream of a call that has ended."""
         del self._streams[stream.id]
         self.pass_room_on()
@@ -508,11 +524,13 @@ class Connection:
 
     def _on_settings(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
         if stream_id:
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"SETTINGS for stream {stream_id}")
+            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"SETTINGS for stream {stream_id}")
         self._floods.count_control_frame()
         if flags & http2.ACK:
             if payload:
-                raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, "a SETTINGS ACK must have no payload")
+                raise Http2ConnectionFailure(
+                    Http2ErrorCode.FRAME_SIZE_ERROR, "a SETTINGS ACK must have no payload"
+                )
             return
         self._timeouts.has_settings = True
         for name, value in http2.parse_settings(payload):
@@ -529,24 +547,24 @@ class Connection:
         try:
             for stream in self._streams.values():
                 stream.grow_window(change)
-        except StreamFailure as failure:
-            raise ConnectionFailure(failure.code, str(failure)) from None
+        except Http2StreamFailure as failure:
+            raise Http2ConnectionFailure(failure.code, str(failure)) from None
 
     def _on_push_promise(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
-        raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "a client must not push")
+        raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "a client must not push")
 
     def _on_ping(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
         if stream_id:
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"PING for stream {stream_id}")
+            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"PING for stream {stream_id}")
         if len(payload) != 8:
-            raise ConnectionFailure(ErrorCode.FRAME_SIZE_ERROR, f"a PING of {len(payload)} bytes")
+            raise Http2ConnectionFailure(Http2ErrorCode.FRAME_SIZE_ERROR, f"a PING of {len(payload)} bytes")
         self._floods.count_control_frame()
         if not flags & http2.ACK:
             self._writer.write_urgent(http2.frame(http2.PING, http2.ACK, 0, bytes(payload)))
 
     def _on_goaway(self, flags: int, stream_id: int, payload: http2.Buffer) -> None:
         if stream_id:
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"GOAWAY for stream {stream_id}")
+            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, f"GOAWAY for stream {stream_id}")
         # The client opens no more streams. Its running calls continue until it closes the connection.
         self._floods.count_control_frame()
 
@@ -556,24 +574,28 @@ class Connection:
         if not stream_id:
             self.flow.send_window += increment
             if not increment:
-                raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
+                raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
             if self.flow.send_window > http2.MAX_WINDOW:
-                raise ConnectionFailure(ErrorCode.FLOW_CONTROL_ERROR, "the connection's window overflows")
+                raise Http2ConnectionFailure(
+                    Http2ErrorCode.FLOW_CONTROL_ERROR, "the connection's window overflows"
+                )
             self.pass_room_on()
             return
         self._check_not_idle(stream_id, "WINDOW_UPDATE")
         if not increment:
-            raise StreamFailure(stream_id, ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
+            raise Http2StreamFailure(stream_id, Http2ErrorCode.PROTOCOL_ERROR, "WINDOW_UPDATE by 0")
         stream = self._streams.get(stream_id)
         if stream is not None:
             stream.grow_window(increment)
 
     def _check_not_idle(self, stream_id: int, frame: str) -> None:
         if not stream_id or stream_id > self._highest_stream or not stream_id & 1:
-            raise ConnectionFailure(ErrorCode.PROTOCOL_ERROR, f"{frame} for idle stream {stream_id}")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.PROTOCOL_ERROR, f"{frame} for idle stream {stream_id}"
+            )
 
 
 def _too_long(limits: RpcLimits, length: int) -> NoReturn:
-    raise ConnectionFailure(
-        ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length} bytes; the limit is {limits.max_frame_size}"
+    raise Http2ConnectionFailure(
+        Http2ErrorCode.FRAME_SIZE_ERROR, f"a frame of {length} bytes; the limit is {limits.max_frame_size}"
     )

@@ -7,7 +7,7 @@ from typing import Any, Protocol
 
 from purerpc.grpclib.events import RequestReceived
 
-from liftbridge.native._wire import CallStream
+from liftbridge.native._wire import GrpcCallStream
 
 from .errors import Status
 
@@ -40,13 +40,13 @@ class CallContext:
 
 
 @dataclass(frozen=True, slots=True)
-class MessageFrames:
+class EncodedGrpcMessages:
     """One or more complete length-prefixed gRPC messages, as they are sent or received."""
 
     data: "bytes | bytearray | memoryview"
 
 
-class ResponseOutlet(Protocol):
+class NonblockingResponseSender(Protocol):
     """An interface for sending responses from synchronous code, while the call's handler is not sending."""
 
     @property
@@ -57,12 +57,12 @@ class ResponseOutlet(Protocol):
         """Send complete length-prefixed messages if there is room for all. Otherwise return False."""
 
 
-class Request(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
+class RpcRequest(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
     """The `request` argument of a handler: purerpc's event with the context of the call.
 
     `send` lets a handler be a coroutine that receives and sends concurrently, rather than a generator. It
-    sends one response or `MessageFrames` as soon as flow control allows, and only one task may use it at a
-    time. `outlet` sends messages while the sending task is idle, and `inlet` handles requests while the
+    sends one response or `EncodedGrpcMessages` as soon as flow control allows, and only one task may use it
+    at a time. `outlet` sends messages while the sending task is idle, and `inlet` handles requests while the
     receiving task is idle.
 
     `begin_response` sends the response headers with this metadata, before the first of a stream of responses.
@@ -78,8 +78,8 @@ class Request(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
     send: Callable[[Any], Awaitable[None]]
     begin_response: Callable[[Metadata], None]
     abort: Callable[[Status], None]
-    outlet: CallStream
-    inlet: CallStream
+    outlet: GrpcCallStream
+    inlet: GrpcCallStream
     trailing: Metadata = ()
     rest_not_run: bool = False
 

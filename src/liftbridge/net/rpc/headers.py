@@ -7,8 +7,9 @@ common HPACK encodings (`simple_fields`), it is decoded here field by field, and
 All others go through the `hpack` library, which owns the table. Responses consist of literals and need no
 table, so their bytes are the same for every call.
 
-A violation of HTTP/2 raises `StreamFailure`, or `ConnectionFailure` if the compression state is lost. A
-request that violates only gRPC gets an error response, which `RequestHead.refusal` describes.
+A violation of HTTP/2 raises `Http2StreamFailure`, or `Http2ConnectionFailure` if the compression state is
+lost. A request that violates only gRPC gets an error response, which `ParsedRequestHeaders.refusal`
+describes.
 """
 
 import base64
@@ -22,7 +23,7 @@ from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
 from liftbridge.protocol import reasons
-from liftbridge.protocol.http2 import NOT_RUN, ConnectionFailure, ErrorCode, header_text, literal
+from liftbridge.protocol.http2 import NOT_RUN, Http2ConnectionFailure, Http2ErrorCode, header_text, literal
 
 from .context import Metadata
 from .errors import Status, StatusCode, reason_of
@@ -55,7 +56,7 @@ def _decode_short_integer(data: bytes, prefix_bits: int) -> tuple[int, int]:
 hpack.hpack.decode_integer = _decode_short_integer
 
 
-class MalformedHeaders(Exception):  # noqa: N818 # the term in RFC 9113, 8.1.1
+class MalformedHeadersError(Exception):  # the term in RFC 9113, 8.1.1
     """The headers of a request violate HTTP/2, so the stream is reset."""
 
 
@@ -68,7 +69,7 @@ class RequestRejection:
 
 
 @dataclass(frozen=True, slots=True)
-class RequestHead:
+class ParsedRequestHeaders:
     """The headers of one request."""
 
     scheme: str
@@ -107,7 +108,7 @@ class _VersionedHeaderTable(HeaderTable):  # type: ignore[misc]  # hpack is unty
         super().add(bytes(name), bytes(value))
 
 
-class RequestDecoder:
+class RequestHeaderDecoder:
     """The decoder for the header blocks of one connection. Blocks must be decoded in arrival order."""
 
     def __init__(self, max_header_list_size: int) -> None:
@@ -115,15 +116,17 @@ class RequestDecoder:
         self._decoder = Decoder(max_header_list_size=4 * max_header_list_size)
         self._table = _VersionedHeaderTable()
         self._decoder.header_table = self._table
-        self._heads: dict[bytes, RequestHead] = {}
-        self._timeless: dict[tuple[tuple[bytes, bytes], ...], RequestHead] = {}  # keyed without the timeout
+        self._heads: dict[bytes, ParsedRequestHeaders] = {}
+        self._timeless: dict[
+            tuple[tuple[bytes, bytes], ...], ParsedRequestHeaders
+        ] = {}  # keyed without the timeout
         self._state = self._table.state
 
-    def request(self, block: bytes) -> RequestHead:
+    def request(self, block: bytes) -> ParsedRequestHeaders:
         """Decode the headers that open a stream.
 
-        Raises MalformedHeaders if they are not a request in the sense of HTTP/2, and ConnectionFailure if the
-        block cannot be decoded, which makes all later blocks undecodable too.
+        Raises MalformedHeadersError if they are not a request in the sense of HTTP/2, and
+        Http2ConnectionFailure if the block cannot be decoded, which makes all later blocks undecodable too.
         """
         if self._table.state != self._state:
             self._heads.clear()
@@ -135,7 +138,7 @@ class RequestDecoder:
                 self._heads[block] = head
         return head
 
-    def _head(self, fields: "list[tuple[bytes, bytes]]") -> RequestHead:
+    def _head(self, fields: "list[tuple[bytes, bytes]]") -> ParsedRequestHeaders:
         """Call `parse_request` through a cache whose key omits the timeout, because requests often differ
         only in that header."""
         timeout = None
@@ -153,7 +156,9 @@ class RequestDecoder:
                 return known
             seconds = parse_timeout(timeout.decode("latin-1"))
             if seconds is not None:
-                return RequestHead(known.scheme, known.path, seconds, known.metadata, None, known.authority)
+                return ParsedRequestHeaders(
+                    known.scheme, known.path, seconds, known.metadata, None, known.authority
+                )
         head = parse_request(fields, self._max_size)
         size = _LONGEST_TIMEOUT + sum(len(name) + len(value) + 32 for name, value in key)
         if head.refusal is None and size <= min(self._max_size, _CACHED_HEAD_SIZE):
@@ -166,10 +171,11 @@ class RequestDecoder:
         """Decode the trailers of a request, which have no meaning in gRPC. Raises the errors of `request`."""
         for name, _ in self._decode(block):
             if name.startswith(b":"):
-                raise MalformedHeaders(f"trailers must not contain the pseudo-header {name!r}")
+                raise MalformedHeadersError(f"trailers must not contain the pseudo-header {name!r}")
 
     def skip(self, block: bytes) -> None:
-        """Decode unused headers to keep the compression state. Raises ConnectionFailure as `request` does."""
+        """Decode unused headers to keep the compression state. Raises Http2ConnectionFailure as `request`
+        does."""
         self._decode(block)
 
     def _decode(self, block: bytes) -> "list[tuple[bytes, bytes]]":
@@ -179,13 +185,13 @@ class RequestDecoder:
                 return self._apply(fields)
             headers: list[tuple[bytes, bytes]] = self._decoder.decode(block, raw=True)
         except OversizedHeaderListError:
-            raise ConnectionFailure(
-                ErrorCode.ENHANCE_YOUR_CALM, f"headers of more than {4 * self._max_size} bytes"
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.ENHANCE_YOUR_CALM, f"headers of more than {4 * self._max_size} bytes"
             ) from None
         # For some invalid blocks, hpack raises built-in exceptions instead of HPACKError.
         except (HPACKError, IndexError, TypeError, ValueError) as error:
-            raise ConnectionFailure(
-                ErrorCode.COMPRESSION_ERROR, f"headers cannot be decoded: {error}"
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.COMPRESSION_ERROR, f"headers cannot be decoded: {error}"
             ) from None
         return headers
 
@@ -270,15 +276,15 @@ def parse_timeout(text: str) -> "float | None":
     return None if match is None else int(match[1]) * _TIMEOUT_UNITS[match[2]]
 
 
-def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> RequestHead:
+def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> ParsedRequestHeaders:
     """Check the headers of a request, in their order, and extract what gRPC needs.
 
-    `max_size` is the limit for the header list, in bytes as RFC 9113 counts them. Raises MalformedHeaders if
-    they are not a request in the sense of HTTP/2.
+    `max_size` is the limit for the header list, in bytes as RFC 9113 counts them. Raises
+    MalformedHeadersError if they are not a request in the sense of HTTP/2.
     """
     pseudo, regular, size = _split(headers)
     if b":method" not in pseudo or b":scheme" not in pseudo or not pseudo.get(b":path"):
-        raise MalformedHeaders("a request needs :method, :scheme and :path")
+        raise MalformedHeadersError("a request needs :method, :scheme and :path")
     scheme, path = pseudo[b":scheme"].decode("latin-1"), pseudo[b":path"].decode("latin-1")
     if pseudo[b":method"] != b"POST":
         return _refused(scheme, path, 405, StatusCode.INTERNAL, "gRPC calls use POST")
@@ -320,11 +326,13 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Reques
         if timeout is None:
             message = f"grpc-timeout {timeout_text!r} is not up to 8 digits and one of H, M, S, m, u, n"
             return _refused(scheme, path, 200, StatusCode.INVALID_ARGUMENT, message)
-    return RequestHead(scheme, path, timeout, tuple(metadata), None, authority)
+    return ParsedRequestHeaders(scheme, path, timeout, tuple(metadata), None, authority)
 
 
-def _refused(scheme: str, path: str, http_status: int, code: StatusCode, message: str) -> RequestHead:
-    return RequestHead(scheme, path, None, (), RequestRejection(Status(code, message), http_status))
+def _refused(
+    scheme: str, path: str, http_status: int, code: StatusCode, message: str
+) -> ParsedRequestHeaders:
+    return ParsedRequestHeaders(scheme, path, None, (), RequestRejection(Status(code, message), http_status))
 
 
 def _split(
@@ -338,13 +346,13 @@ def _split(
         size += len(name) + len(value) + 32
         if name.startswith(b":"):
             if regular or name in pseudo or name not in _PSEUDO_HEADERS:
-                raise MalformedHeaders(f"{name!r} is unknown, repeated or out of place")
+                raise MalformedHeadersError(f"{name!r} is unknown, repeated or out of place")
             pseudo[name] = value
             continue
         if not name or name in _CONNECTION_HEADERS or _UPPER_CASE.search(name):
-            raise MalformedHeaders(f"{name!r} is not allowed in HTTP/2")
+            raise MalformedHeadersError(f"{name!r} is not allowed in HTTP/2")
         if name == b"te" and value != b"trailers":
-            raise MalformedHeaders(f"te is {value!r} and not trailers")
+            raise MalformedHeadersError(f"te is {value!r} and not trailers")
         regular.append((name, value))
     return pseudo, regular, size
 

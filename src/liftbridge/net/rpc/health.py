@@ -11,7 +11,7 @@ import trio
 
 from liftbridge.proto import health_grpc, health_pb2
 
-from .context import Request
+from .context import RpcRequest
 from .errors import StatusCode, rpc_error
 from .reflection import SERVICES
 
@@ -57,7 +57,7 @@ class HealthServicer(health_grpc.HealthServicer):
         return health_pb2.HealthCheckResponse.NOT_SERVING
 
     async def Check(  # noqa: N802
-        self, input_message: health_pb2.HealthCheckRequest, request: Request
+        self, input_message: health_pb2.HealthCheckRequest, request: RpcRequest
     ) -> health_pb2.HealthCheckResponse:
         """Return the status of one service; NOT_FOUND for an unknown one."""
         status = self._status(input_message.service)
@@ -66,7 +66,7 @@ class HealthServicer(health_grpc.HealthServicer):
         return health_pb2.HealthCheckResponse(status=status)
 
     async def Watch(  # noqa: N802
-        self, input_message: health_pb2.HealthCheckRequest, request: Request
+        self, input_message: health_pb2.HealthCheckRequest, request: RpcRequest
     ) -> AsyncIterator[health_pb2.HealthCheckResponse]:
         """Send the status of one service now and after each change."""
         last = None

@@ -24,14 +24,14 @@ import trio
 
 from .context import CallContext
 from .errors import Status
-from .stream import Stream
+from .stream import Http2ServerStream
 
-InlineHandler: TypeAlias = Callable[[bytes, "InlineCall"], bool]
+InlineHandler: TypeAlias = Callable[[bytes, "InlineUnaryCall"], bool]
 """An inline function: receives the undecoded request and returns whether it accepts the call. It
 may raise RpcFailedError."""
 
 
-class InlineCall:
+class InlineUnaryCall:
     """A unary gRPC call that is served by callbacks instead of a task.
 
     `timeout` is the caller's time limit in seconds; None for no limit. `on_end`, if set, is called after the
@@ -40,7 +40,7 @@ class InlineCall:
 
     __slots__ = ("_stream", "connection", "ended", "head", "on_end", "on_late", "timeout")
 
-    def __init__(self, stream: Stream) -> None:
+    def __init__(self, stream: Http2ServerStream) -> None:
         self._stream = stream
         self.connection = stream.connection
         self.head = stream.head
@@ -109,7 +109,7 @@ class InlineCallDeadlines:
     _MIN_CLEANUP_SIZE = 256
 
     def __init__(self) -> None:
-        self._queue: list[tuple[float, int, InlineCall]] = []
+        self._queue: list[tuple[float, int, InlineUnaryCall]] = []
         self._added = 0
         self._clean_at = self._MIN_CLEANUP_SIZE
         self._scope = trio.CancelScope()
@@ -117,7 +117,7 @@ class InlineCallDeadlines:
     def __len__(self) -> int:
         return len(self._queue)
 
-    def add(self, deadline: float, call: InlineCall) -> None:
+    def add(self, deadline: float, call: InlineUnaryCall) -> None:
         """End `call` at `deadline`, on Trio's clock, if it still runs."""
         self._added += 1
         heapq.heappush(self._queue, (deadline, self._added, call))

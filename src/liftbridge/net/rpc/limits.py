@@ -2,17 +2,17 @@
 
 No client may block the server for others, whether it is malicious, buggy or slow. No known client comes near
 the defaults. Times are in seconds and sizes in bytes. These limits do not depend on the client's identity,
-which `Authorizer.client_of` determines (`broker/authz/authorizer.py`).
+which `RpcAuthorizer.client_of` determines (`broker/authz/authorizer.py`).
 """
 
 from dataclasses import dataclass, fields
 
 import trio
 
-from liftbridge.native._wire import BufferAccount, ConnectionFlow
-from liftbridge.protocol.http2 import ConnectionFailure, ErrorCode
+from liftbridge.native._wire import ConnectionFlowControl, SharedBufferBudget
+from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
 
-__all__ = ["BufferAccount", "FloodDetector", "RpcLimits", "RateLimiter"]
+__all__ = ["SharedBufferBudget", "Http2FloodDetector", "RpcLimits", "RateLimiter"]
 
 KIB = 1024
 MIB = 1024 * KIB
@@ -49,7 +49,7 @@ class RpcLimits:
     """Bytes of incomplete request messages that one connection may hold beyond its window."""
     max_held: int = 1024 * MIB
     """Bytes of buffered requests across all connections. Above this, a call is aborted if it sends more data
-    on a connection that already holds more than its fair share of these bytes; see `BufferAccount`."""
+    on a connection that already holds more than its fair share of these bytes; see `SharedBufferBudget`."""
     write_buffer: int = 1 * MIB
     """The size of a connection's send buffer for responses. Handlers wait while it is full."""
     max_unsent: int = 256 * MIB
@@ -70,7 +70,7 @@ class RpcLimits:
     max_resets: int = 2_000
     """Stream resets allowed per `abuse_period`."""
     max_control_frames: int = 10_000
-    """Control frames, such as PING and SETTINGS, allowed per `abuse_period`; see `FloodDetector`."""
+    """Control frames, such as PING and SETTINGS, allowed per `abuse_period`; see `Http2FloodDetector`."""
     abuse_period: float = 10.0
 
     def __post_init__(self) -> None:
@@ -112,18 +112,18 @@ class RateLimiter:
         self._count = 0
 
 
-class FloodDetector:
+class Http2FloodDetector:
     """A detector for floods of HTTP/2 frames that are cheap to send but expensive to handle.
 
-    The `count_` methods raise ConnectionFailure when a limit is exceeded. gRPC clients measure bandwidth with
-    PINGs while they receive data, so sending a response resets the count of control frames. A second limit,
-    twenty times as high, is not reset by responses. Window updates for data that the client has received do
-    not count, unless they open the window in tiny steps, which makes the server send tiny frames.
+    The `count_` methods raise Http2ConnectionFailure when a limit is exceeded. gRPC clients measure bandwidth
+    with PINGs while they receive data, so sending a response resets the count of control frames. A second
+    limit, twenty times as high, is not reset by responses. Window updates for data that the client has
+    received do not count, unless they open the window in tiny steps, which makes the server send tiny frames.
     """
 
     __slots__ = ("_all_control_frames", "_control_frames", "_flow", "_resets", "_small_updates")
 
-    def __init__(self, limits: RpcLimits, flow: ConnectionFlow) -> None:
+    def __init__(self, limits: RpcLimits, flow: ConnectionFlowControl) -> None:
         self._flow = flow
         period = limits.abuse_period
         self._resets = RateLimiter(limits.max_resets, period)
@@ -134,7 +134,7 @@ class FloodDetector:
     def count_reset(self) -> None:
         """Count a RST_STREAM from either side."""
         if self._resets.exceeded():
-            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many streams are reset")
+            raise Http2ConnectionFailure(Http2ErrorCode.ENHANCE_YOUR_CALM, "too many streams are reset")
 
     def count_control_frame(self) -> None:
         """Count a received frame that carries no data for a call."""
@@ -142,7 +142,9 @@ class FloodDetector:
             self._flow.answered = False
             self._control_frames.reset()
         if self._control_frames.exceeded() or self._all_control_frames.exceeded():
-            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many control frames without call data")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.ENHANCE_YOUR_CALM, "too many control frames without call data"
+            )
 
     def count_window_update(self, increment: int) -> None:
         """Count a WINDOW_UPDATE of `increment` bytes."""
@@ -151,4 +153,6 @@ class FloodDetector:
             return
         self.count_control_frame()
         if increment < _SMALL_UPDATE and self._small_updates.exceeded():
-            raise ConnectionFailure(ErrorCode.ENHANCE_YOUR_CALM, "too many window updates by a few bytes")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.ENHANCE_YOUR_CALM, "too many window updates by a few bytes"
+            )

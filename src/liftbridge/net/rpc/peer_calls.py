@@ -1,8 +1,8 @@
 """Calls between servers: bytes in both directions, without protobuf and without a time limit.
 
-A `RawService` uses the same port as the API. Authorization covers clients only, so the handlers of a
-`RawService` must check the peer themselves. After that, `RawCall.uncount` removes the connection from the
-limits for clients. The connection then no longer serves API calls.
+A `RawGrpcService` uses the same port as the API. Authorization covers clients only, so the handlers of a
+`RawGrpcService` must check the peer themselves. After that, `RawGrpcCall.uncount` removes the connection from
+the limits for clients. The connection then no longer serves API calls.
 
 Tests: tests/broker/peers/test_peers_beside_clients.py.
 """
@@ -16,10 +16,10 @@ from typing import TypeAlias
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 
 from .context import CallContext
-from .stream import Stream
+from .stream import Http2ServerStream
 
 
-class RawCall:
+class RawGrpcCall:
     """A bidirectional stream of undecoded messages from another server. It ends when its handler returns.
 
     Attributes:
@@ -29,7 +29,7 @@ class RawCall:
 
     __slots__ = ("_stream", "context", "send_at_once")
 
-    def __init__(self, stream: Stream, context: CallContext) -> None:
+    def __init__(self, stream: Http2ServerStream, context: CallContext) -> None:
         self._stream = stream
         self.context = context
         self.send_at_once: Callable[[bytes], bool] = stream.send_at_once
@@ -86,11 +86,11 @@ def split(batch: bytes) -> list[bytes]:
     return messages
 
 
-RawHandler: TypeAlias = Callable[[RawCall], Awaitable[None]]
+RawHandler: TypeAlias = Callable[[RawGrpcCall], Awaitable[None]]
 
 
 @dataclass(frozen=True)
-class RawService:
+class RawGrpcService:
     """A gRPC service between servers that exchanges undecoded messages, such as "liftbridge.Peers"."""
 
     name: str

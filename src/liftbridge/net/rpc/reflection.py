@@ -23,7 +23,7 @@ from liftbridge.proto import (
 )
 from liftbridge.proto.reflection_pb2 import ServerReflectionRequest, ServerReflectionResponse
 
-from .context import Request
+from .context import RpcRequest
 from .errors import StatusCode
 
 _FILES: dict[str, FileDescriptor] = {
@@ -39,7 +39,7 @@ class ReflectionServicer(reflection_grpc.ServerReflectionServicer):
     """The service grpc.reflection.v1.ServerReflection."""
 
     async def ServerReflectionInfo(  # noqa: N802
-        self, input_messages: AsyncIterator[ServerReflectionRequest], request: Request
+        self, input_messages: AsyncIterator[ServerReflectionRequest], request: RpcRequest
     ) -> AsyncIterator[ServerReflectionResponse]:
         async for each in input_messages:
             yield _respond(each)

@@ -22,9 +22,9 @@ import trio
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 
 from .call import Guard, RpcMethodTable
-from .connection import Connection, log_broken
+from .connection import GrpcServerConnection, log_broken
 from .inline_calls import InlineCallDeadlines
-from .limits import BufferAccount, RpcLimits
+from .limits import RpcLimits, SharedBufferBudget
 from .tls_handshake import TlsRefusedError, accept_tls
 
 logger = logging.getLogger("liftbridge.rpc")
@@ -45,7 +45,7 @@ class RpcServer:
     """A gRPC server that runs purerpc services on listening sockets.
 
     Args:
-        services: purerpc servicers, and `RawService`s.
+        services: purerpc servicers, and `RawGrpcService`s.
         ssl_context: for TLS; the server offers "h2" to ALPN on it. None for plaintext.
         guard: checks every call before its handler runs, and may refuse it.
         read_cycle: pass this to share read cycles with other connections.
@@ -75,11 +75,11 @@ class RpcServer:
         self.ssl_context = ssl_context
         if ssl_context is not None:
             ssl_context.set_alpn_protocols(["h2"])
-        self._connections: set[Connection] = set()
+        self._connections: set[GrpcServerConnection] = set()
         self.connections = 0
         self._of_address: Counter[str] = Counter()
         self._reserve: Counter[str] = Counter()  # connections beyond the limits of clients, by address
-        self._account = BufferAccount(self._limits)
+        self._account = SharedBufferBudget(self._limits)
         self._read_cycle = read_cycle or ReadCycle()
         self._deadlines = InlineCallDeadlines()
         self.refused = 0
@@ -245,7 +245,7 @@ class RpcServer:
             if scope.cancelled_caught:
                 logger.info("closing the connection of %s: no TLS handshake in time", peer)
                 return
-        connection = Connection(
+        connection = GrpcServerConnection(
             transport,
             self._methods,
             self._limits,

@@ -1,6 +1,6 @@
 """The stream of one call: received data that waits for the handler, and what the handler sends.
 
-The base class `CallStream` implements the synchronous operations in C.
+The base class `GrpcCallStream` implements the synchronous operations in C.
 
 Invariants:
 - Nothing is sent after the end of the stream, whichever side ended it.
@@ -16,11 +16,11 @@ from typing import Any, Protocol
 
 import trio
 
-from liftbridge.native._wire import STREAM_CHUNK, CallStream, ConnectionFlow, data_frames
+from liftbridge.native._wire import STREAM_CHUNK, ConnectionFlowControl, GrpcCallStream, data_frames
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
-from liftbridge.protocol.http2 import ErrorCode, StreamFailure
+from liftbridge.protocol.http2 import Http2ErrorCode, Http2StreamFailure
 
 from . import headers
 from .context import CallContext, Metadata
@@ -35,7 +35,7 @@ _OK = Status(StatusCode.OK)
 _EARLY_PYTHON_CLIENT = ("user-agent", "liftbridge-python")
 
 
-class StreamOwner(Protocol):
+class Http2ConnectionProtocol(Protocol):
     """The part of a connection that its streams and calls use. `connection.py` documents the members."""
 
     limits: RpcLimits
@@ -50,11 +50,11 @@ class StreamOwner(Protocol):
     def header_prefix(self) -> bytes: ...
     def reset_by_server(self, stream_id: int) -> None: ...
     def uncount(self) -> None: ...
-    def start_task(self, stream: Stream, work: Callable[[], Awaitable[None]]) -> None: ...
-    def call_ended(self, stream: Stream) -> None: ...
+    def start_task(self, stream: Http2ServerStream, work: Callable[[], Awaitable[None]]) -> None: ...
+    def call_ended(self, stream: Http2ServerStream) -> None: ...
 
 
-class Stream(CallStream):
+class Http2ServerStream(GrpcCallStream):
     """The server's end of one HTTP/2 stream."""
 
     __slots__ = (
@@ -73,10 +73,10 @@ class Stream(CallStream):
 
     def __init__(
         self,
-        flow: ConnectionFlow,
+        flow: ConnectionFlowControl,
         stream_id: int,
-        connection: StreamOwner,
-        head: headers.RequestHead,
+        connection: Http2ConnectionProtocol,
+        head: headers.ParsedRequestHeaders,
         send_window: int,
     ) -> None:
         self.open_windows(send_window, connection.limits.stream_window)
@@ -113,13 +113,17 @@ class Stream(CallStream):
         """Handle the payload of a DATA frame that the connection's `Http2FrameReader` has not taken.
 
         `data` has no padding, and `flow_length` is what the frame takes from the windows. Raises
-        StreamFailure if the client exceeds the window or has already ended the stream.
+        Http2StreamFailure if the client exceeds the window or has already ended the stream.
         """
         if self.ended:
-            raise StreamFailure(self.id, ErrorCode.STREAM_CLOSED, "DATA after the end of the stream")
+            raise Http2StreamFailure(
+                self.id, Http2ErrorCode.STREAM_CLOSED, "DATA after the end of the stream"
+            )
         self.receive_window -= flow_length
         if self.receive_window < 0:
-            raise StreamFailure(self.id, ErrorCode.FLOW_CONTROL_ERROR, "DATA beyond the stream's window")
+            raise Http2StreamFailure(
+                self.id, Http2ErrorCode.FLOW_CONTROL_ERROR, "DATA beyond the stream's window"
+            )
         if self.finished:
             self.flow.give_back(flow_length)
             return
@@ -145,11 +149,13 @@ class Stream(CallStream):
     def grow_window(self, increment: int) -> None:
         """Change the send window. The client's SETTINGS may also reduce it, even below zero.
 
-        Raises StreamFailure if it exceeds the maximum of HTTP/2.
+        Raises Http2StreamFailure if it exceeds the maximum of HTTP/2.
         """
         self.send_window += increment
         if self.send_window > http2.MAX_WINDOW:
-            raise StreamFailure(self.id, ErrorCode.FLOW_CONTROL_ERROR, "the stream's window overflows")
+            raise Http2StreamFailure(
+                self.id, Http2ErrorCode.FLOW_CONTROL_ERROR, "the stream's window overflows"
+            )
         if self._window_changed is not None and self.send_window > 0:
             self._window_changed.set()
 
@@ -346,7 +352,7 @@ class Stream(CallStream):
             # Trailers after an incomplete message would be reported as a broken message and not with this
             # status. Clients map REFUSED_STREAM to UNAVAILABLE and CANCEL to CANCELLED.
             unavailable = status.status_code is StatusCode.UNAVAILABLE
-            self.reset(ErrorCode.REFUSED_STREAM if unavailable else ErrorCode.CANCEL)
+            self.reset(Http2ErrorCode.REFUSED_STREAM if unavailable else Http2ErrorCode.CANCEL)
         elif self.responding:
             ok = status.status_code is StatusCode.OK
             block = headers.TRAILERS_OK if ok else headers.trailers(status, refused=self.rest_not_run)
@@ -355,7 +361,7 @@ class Stream(CallStream):
             block = headers.trailers_only(status, refused=self.rest_not_run)
             self._end(self._headers_frame(block, last=True))
 
-    def reset(self, code: ErrorCode) -> None:
+    def reset(self, code: Http2ErrorCode) -> None:
         """End the stream in both directions at once."""
         if not self.finished:
             self.finished = True
@@ -380,7 +386,7 @@ class Stream(CallStream):
             # clients that close their own side after the trailers, and any data that they send until then is
             # ignored.
             if _EARLY_PYTHON_CLIENT in self.head.metadata:
-                last_frames += http2.rst_stream(self.id, ErrorCode.NO_ERROR)
+                last_frames += http2.rst_stream(self.id, Http2ErrorCode.NO_ERROR)
             self.connection.reset_by_server(self.id)
         if last_frames:
             self.flow.write(last_frames)

@@ -20,21 +20,25 @@ import uuid
 from collections.abc import Callable, Iterator
 from typing import Any, Protocol
 
-from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind, WithdrawReplicas
+from liftbridge.core.metadata.broker_operations import (
+    RegisterBrokerOperation,
+    ShutdownKind,
+    WithdrawReplicasOperation,
+)
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import HeartbeatResult
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operations import Operation
-from liftbridge.core.metadata.replicas import Changed
-from liftbridge.core.raft import NodeId, Options
+from liftbridge.core.metadata.replicas import ClusterOperationResult
+from liftbridge.core.raft import NodeId, RaftNodeOptions
 from liftbridge.core.replication.follower import sessions_of
-from liftbridge.core.replication.lease import Lease
-from liftbridge.sim.cluster.checks import ClusterChecks, durable_end
+from liftbridge.core.replication.lease import PartitionLeaderLease
+from liftbridge.sim.cluster.checks import ClusterInvariantChecker, durable_end
 from liftbridge.sim.cluster.context import BrokerSettings
 from liftbridge.sim.cluster.controller import CommitIndexBarrier, HeartbeatBarrier, SimulatedController
-from liftbridge.sim.cluster.machine import MetadataMachine, OperationCache
+from liftbridge.sim.cluster.machine import OperationCache, SimulatedMetadataStore
 from liftbridge.sim.cluster.messages import (
     BrokerHeartbeat,
     CommitIndexRequest,
@@ -46,17 +50,17 @@ from liftbridge.sim.cluster.messages import (
     LeaderMessage,
     LogEndRequest,
     LogEndResponse,
-    NatsCopy,
+    NatsMessageCopy,
     ProposalRequest,
     ProposalResponse,
     PublishRequest,
-    PublishSequence,
+    PublishRequestBatch,
     ReadRequest,
 )
 from liftbridge.sim.cluster.replica import SimulatedReplica
 from liftbridge.sim.cluster.replica_log import LOG, ReplicaLog
 from liftbridge.sim.disk import DAMAGED, DiskFullError, InjectedCrashError, SimulatedDisk, SyncLatency
-from liftbridge.sim.raft.host import HostHooks, RaftHost
+from liftbridge.sim.raft.host import RaftHost, RaftHostCallbacks
 from liftbridge.sim.world import SimulatedWorld
 
 _MAX_BUFFERED_MESSAGES = 200  # messages buffered for a suspended process, like a socket buffer
@@ -64,13 +68,13 @@ _CLEAN, _BOOT = "clean", "boot"
 _LINKED = (FollowerMessage, LeaderMessage)  # the messages of replication
 
 
-class BrokerCluster(Protocol):
+class SimulatedClusterView(Protocol):
     """The attributes of `SimulatedCluster` that its brokers use."""
 
     world: SimulatedWorld
     settings: BrokerSettings
-    checks: ClusterChecks
-    hooks: HostHooks
+    checks: ClusterInvariantChecker
+    hooks: RaftHostCallbacks
     decoded: OperationCache
     brokers: dict[str, SimulatedBroker]
     first_incarnations: dict[str, uuid.UUID]
@@ -92,11 +96,13 @@ class SimulatedBroker:
         logs: the logs of the current or last process, by partition.
     """
 
-    def __init__(self, cluster: BrokerCluster, name: str, options: Options, snapshot_every: int) -> None:
+    def __init__(
+        self, cluster: SimulatedClusterView, name: str, options: RaftNodeOptions, snapshot_every: int
+    ) -> None:
         world = cluster.world
         self.name = name
         self.settings: BrokerSettings = cluster.settings
-        self.checks: ClusterChecks = cluster.checks
+        self.checks: ClusterInvariantChecker = cluster.checks
         self.scheduler = world.scheduler
         self.running = False
         self.incarnation = uuid.UUID(int=0)
@@ -104,7 +110,7 @@ class SimulatedBroker:
         self.leaving = False
         self.logs: dict[PartitionKey, ReplicaLog] = {}
         self.replicas: dict[PartitionKey, SimulatedReplica] = {}
-        self.lease = Lease(self.settings.lease)
+        self.lease = PartitionLeaderLease(self.settings.lease)
         self.sessions: Iterator[int] = iter(())
         self._world = world
         self._cluster = cluster
@@ -125,8 +131,8 @@ class SimulatedBroker:
         )
         world.network.attach(self.host.number, self.receive)
 
-    def _new_machine(self) -> MetadataMachine:
-        return MetadataMachine(self._cluster.decoded, self.checks.entry)
+    def _new_machine(self) -> SimulatedMetadataStore:
+        return SimulatedMetadataStore(self._cluster.decoded, self.checks.entry)
 
     def __repr__(self) -> str:
         return self.name
@@ -134,10 +140,10 @@ class SimulatedBroker:
     # -- state
 
     @property
-    def machine(self) -> MetadataMachine:
+    def machine(self) -> SimulatedMetadataStore:
         """The state machine with the metadata that this broker has applied."""
         machine = self.host.machine
-        assert isinstance(machine, MetadataMachine)
+        assert isinstance(machine, SimulatedMetadataStore)
         return machine
 
     @property
@@ -229,7 +235,7 @@ class SimulatedBroker:
         self.running = self.leaving = self._stopping = False
         self.epoch = 0
         self.replicas = {}
-        self.lease = Lease(self.settings.lease)
+        self.lease = PartitionLeaderLease(self.settings.lease)
         self.controller: SimulatedController = SimulatedController(self)
         self._ended = ShutdownKind.CLEAN
         self._withdrawing: dict[PartitionKey, bool] = {}
@@ -533,7 +539,7 @@ class SimulatedBroker:
             if record is not None and record.incarnation == self.incarnation:
                 self.changed()
             elif self._registration is None or self._registration not in self._requests:
-                registration = RegisterBroker(
+                registration = RegisterBrokerOperation(
                     self.name,
                     self.incarnation,
                     feature_level=FEATURE_LEVEL,
@@ -546,13 +552,13 @@ class SimulatedBroker:
             wheres = tuple(where for where, each in self._withdrawing.items() if each is lost)
 
             def on_answer(outcome: object) -> None:
-                if isinstance(outcome, Changed):
+                if isinstance(outcome, ClusterOperationResult):
                     for where in wheres:
                         self._withdrawing.pop(where, None)
                         if lost and where in self.logs:
                             self.logs[where].clear_loss()
 
-            withdrawal = WithdrawReplicas(self.name, self.epoch, wheres, lost)
+            withdrawal = WithdrawReplicasOperation(self.name, self.epoch, wheres, lost)
             self._withdrawal = self.request(withdrawal, on_answer)
 
     def withdraw(self, where: PartitionKey) -> None:
@@ -623,9 +629,9 @@ _FOR_REPLICAS: dict[type, Callable[[SimulatedReplica, int, Any], None]] = {
     FollowerMessage: SimulatedReplica.stated,
     LeaderMessage: SimulatedReplica.received,
     PublishRequest: SimulatedReplica.publish,
-    PublishSequence: SimulatedReplica.publish_all,
+    PublishRequestBatch: SimulatedReplica.publish_all,
     DirectPublishRequest: lambda replica, _, request: request.take(replica, request.publish),
-    NatsCopy: SimulatedReplica.copied,
+    NatsMessageCopy: SimulatedReplica.copied,
     ReadRequest: SimulatedReplica.fetch,
     CursorRequest: SimulatedReplica.cursor,
 }

@@ -36,65 +36,65 @@ from collections.abc import Mapping, Sequence
 from typing import Any, Protocol
 
 from liftbridge.core.metadata.broker_operations import (
-    FenceBroker,
-    RegisterBroker,
+    FenceBrokerOperation,
+    RegisterBrokerOperation,
     ShutdownKind,
-    WithdrawReplicas,
+    WithdrawReplicasOperation,
 )
-from liftbridge.core.metadata.model import Guarantees, Partition, PartitionKey
-from liftbridge.core.metadata.operations import DeleteStream, Operation
-from liftbridge.core.metadata.replica_operations import AlterIsr, ChangeLeaders
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionKey, PartitionRecord
+from liftbridge.core.metadata.operations import DeleteStreamOperation, Operation
+from liftbridge.core.metadata.replica_operations import AlterIsrOperation, ChangeLeadersOperation
 from liftbridge.core.metadata.state import ClusterState, Outcome
-from liftbridge.core.replication.follower import Follower
-from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.lease import Lease
+from liftbridge.core.replication.follower import FollowerStateMachine
+from liftbridge.core.replication.leader import LeaderStateMachine
+from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.core.replication.messages import (
     FenceReason,
-    FetchAccepted,
-    FetchFenced,
+    FetchAcceptedResponse,
+    FetchFencedResponse,
     FetchPosition,
     FetchResponse,
 )
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.sim.cluster.copies import UniqueMessageCheck
-from liftbridge.sim.cluster.machine import MetadataMachine
+from liftbridge.sim.cluster.machine import SimulatedMetadataStore
 from liftbridge.sim.cluster.replica_log import ReplicaLog, SimulatedBatch
 from liftbridge.sim.disk import DAMAGED
 from liftbridge.sim.raft.host import RaftHost
 from liftbridge.sim.world import InvariantViolation, SimulatedWorld
 
 
-class CheckedBroker(Protocol):
+class BrokerCheckerView(Protocol):
     """The state of a simulated broker that the checks read."""
 
     name: str
     incarnation: uuid.UUID
     epoch: int
     leaving: bool
-    lease: Lease
+    lease: PartitionLeaderLease
     host: RaftHost
     logs: dict[PartitionKey, ReplicaLog]
 
     @property
     def now(self) -> int: ...
     @property
-    def machine(self) -> MetadataMachine: ...
+    def machine(self) -> SimulatedMetadataStore: ...
     def durable_end(self, where: PartitionKey) -> int: ...
 
 
-class CheckedReplica(Protocol):
+class ReplicaCheckerView(Protocol):
     """The state of a simulated replica that the checks use."""
 
     where: PartitionKey
     log: ReplicaLog
     history: PartitionHistory
-    role: Leader | Follower | None
+    role: LeaderStateMachine | FollowerStateMachine | None
     epoch: int
     fetches: dict[str, tuple[int, int, int]]
     exposed: int
 
     @property
-    def broker(self) -> CheckedBroker: ...
+    def broker(self) -> BrokerCheckerView: ...
 
 
 class PartitionHistory:
@@ -123,7 +123,7 @@ class PartitionHistory:
         power_lost: whether any replica has ever lost data.
     """
 
-    def __init__(self, guarantees: Guarantees) -> None:
+    def __init__(self, guarantees: DurabilitySettings) -> None:
         self.guarantees = guarantees
         self.copies = guarantees.min_isr
         self.exposed: list[tuple[int, int]] = []
@@ -158,7 +158,7 @@ class UndetectableLossError(Exception):
     """
 
 
-class ClusterChecks:
+class ClusterInvariantChecker:
     """Checks the replication invariants of a simulated cluster at every step.
 
     Attributes:
@@ -182,12 +182,12 @@ class ClusterChecks:
         self.direct = 0
         self._world = world
         self._lease = lease
-        self._brokers: Mapping[str, CheckedBroker] = {}
+        self._brokers: Mapping[str, BrokerCheckerView] = {}
         self._index = 0
         self._outcomes: dict[int, Outcome | MetadataError] = {}
-        self.partitions: dict[PartitionKey, Partition] = {}
+        self.partitions: dict[PartitionKey, PartitionRecord] = {}
 
-    def begin(self, state: bytes, index: int, brokers: Mapping[str, CheckedBroker]) -> None:
+    def begin(self, state: bytes, index: int, brokers: Mapping[str, BrokerCheckerView]) -> None:
         """Start with this metadata, applied up to the given index."""
         self.truth.restore(state)
         self._index = index
@@ -217,15 +217,15 @@ class ClusterChecks:
         self._outcomes[index] = outcome
 
     def _check_partitions(self, operation: Operation | None) -> None:
-        if isinstance(operation, FenceBroker):
+        if isinstance(operation, FenceBrokerOperation):
             self.fenced(operation.broker, operation.broker_epoch)
-        elif isinstance(operation, RegisterBroker):
+        elif isinstance(operation, RegisterBrokerOperation):
             self._registered(operation)
-        elif isinstance(operation, WithdrawReplicas) and operation.lost:
+        elif isinstance(operation, WithdrawReplicasOperation) and operation.lost:
             for where in operation.replicas:
                 self.histories[where].doubtful.discard(operation.broker)
                 self.histories[where].lost_synced.discard(operation.broker)
-        elif isinstance(operation, DeleteStream):
+        elif isinstance(operation, DeleteStreamOperation):
             for where in [where for where in self.partitions if where[0] == operation.stream_id]:
                 del self.partitions[where]
         for stream in self.truth.streams.values():
@@ -244,7 +244,7 @@ class ClusterChecks:
                         self.fail(
                             f"J-11: {partition} has new replicas {new} that are neither joining nor in sync"
                         )
-                if before is not None and isinstance(operation, AlterIsr):
+                if before is not None and isinstance(operation, AlterIsrOperation):
                     history.losers -= set(partition.isr) - set(before.isr)
                     missing = set(before.adding) - set(partition.isr)
                     if missing and not partition.adding:
@@ -252,17 +252,17 @@ class ClusterChecks:
                             f"J-11: {before} was reassigned, but its new replicas {missing} are not in sync"
                         )
                 if before is not None and before.leader_epoch != partition.leader_epoch:
-                    by_hand = isinstance(operation, ChangeLeaders)
+                    by_hand = isinstance(operation, ChangeLeadersOperation)
                     history.moved = by_hand and self.truth.registry.alive(before.leader)
-                if before is not None and isinstance(operation, ChangeLeaders):
+                if before is not None and isinstance(operation, ChangeLeadersOperation):
                     self._recovered(where, before, partition)
                 self._changed(where, history, before, partition)
-        if isinstance(operation, RegisterBroker):
+        if isinstance(operation, RegisterBrokerOperation):
             # Check unchanged partitions too, because a registration may be the first report of a lost disk.
             for where, partition in self.partitions.items():
                 self._members(where, self.histories[where], partition)
 
-    def _registered(self, operation: RegisterBroker) -> None:
+    def _registered(self, operation: RegisterBrokerOperation) -> None:
         broker = self._brokers[operation.broker]
         if operation.ended is not ShutdownKind.CLEAN:
             for history in self.histories.values():
@@ -276,7 +276,11 @@ class ClusterChecks:
                     history.lost_synced.discard(broker.name)
 
     def _changed(
-        self, where: PartitionKey, history: PartitionHistory, before: Partition | None, after: Partition
+        self,
+        where: PartitionKey,
+        history: PartitionHistory,
+        before: PartitionRecord | None,
+        after: PartitionRecord,
     ) -> None:
         if bool(after.isr) != bool(after.leader) or after.leader not in (*after.isr, ""):
             self.fail(f"J-11: the leader {after.leader!r} is inconsistent with the ISR {after.isr}")
@@ -293,7 +297,7 @@ class ClusterChecks:
                 )
         self._members(where, history, after)
 
-    def _recovered(self, where: PartitionKey, before: Partition, after: Partition) -> None:
+    def _recovered(self, where: PartitionKey, before: PartitionRecord, after: PartitionRecord) -> None:
         """Check that a recovery elects the most complete of the last known replicas."""
         if after.unclean_epoch == before.unclean_epoch or after.leader not in before.last_known:
             return
@@ -307,7 +311,7 @@ class ClusterChecks:
         if after.leader in ends and max(ends.values()) > ends[after.leader]:
             self.fail(f"J-01: {after.leader} was elected, but is not the most complete replica of {ends}")
 
-    def _members(self, where: PartitionKey, history: PartitionHistory, partition: Partition) -> None:
+    def _members(self, where: PartitionKey, history: PartitionHistory, partition: PartitionRecord) -> None:
         """Check that in-sync and eligible replicas have everything committed."""
         if history.losses_unknown or not history.exposed:
             return
@@ -325,7 +329,7 @@ class ClusterChecks:
             if history.guarantees.synced and broker.durable_end(where) <= last:
                 self.fail(f"J-11: {name} is in sync or eligible but has not synced {last}: {partition}")
 
-    def agreed(self, brokers: Sequence[CheckedBroker]) -> None:
+    def agreed(self, brokers: Sequence[BrokerCheckerView]) -> None:
         """At the end, check that all brokers have equal states, and that a snapshot restores them."""
         copy = ClusterState()
         expected = self.truth.snapshot()
@@ -351,7 +355,7 @@ class ClusterChecks:
 
     # ---- disks ----
 
-    def gone(self, broker: CheckedBroker, *, power: bool) -> None:
+    def gone(self, broker: BrokerCheckerView, *, power: bool) -> None:
         """Record that a process has died, and with `power`, that its logs may have lost their tails."""
         if not power:
             return
@@ -360,14 +364,14 @@ class ClusterChecks:
             history.doubtful.add(broker.name)
             history.power_lost = history.power_lost or log.unsynced
 
-    def lost_synced(self, broker: CheckedBroker, where: PartitionKey) -> None:
+    def lost_synced(self, broker: BrokerCheckerView, where: PartitionKey) -> None:
         """Record that a replica has lost synced data, which its broker will detect."""
         history = self.histories[where]
         for names in (history.doubtful, history.lost_synced, history.losers):
             names.add(broker.name)
         history.power_lost = True
 
-    def shortened(self, broker: CheckedBroker, where: PartitionKey) -> None:
+    def shortened(self, broker: BrokerCheckerView, where: PartitionKey) -> None:
         """Record that a log was truncated without its broker noticing."""
         history = self.histories[where]
         history.unaware.add(broker.name)
@@ -376,7 +380,7 @@ class ClusterChecks:
 
     # ---- logs ----
 
-    def leads(self, replica: CheckedReplica, leader: Leader) -> None:
+    def leads(self, replica: ReplicaCheckerView, leader: LeaderStateMachine) -> None:
         """Check that a new leader is the only one in its epoch, and has every committed record."""
         name = replica.broker.name
         history = replica.history
@@ -423,7 +427,7 @@ class ClusterChecks:
         if where in self.histories:
             self.histories[where].stated.add(name)
 
-    def _could_lead(self, replica: CheckedReplica, last: int) -> list[str]:
+    def _could_lead(self, replica: ReplicaCheckerView, last: int) -> list[str]:
         """Return the candidates of the last election that have every committed record up to `last`."""
         history, where = replica.history, replica.where
         logs = {name: self._brokers[name].logs.get(where) for name in history.choice}
@@ -435,7 +439,7 @@ class ClusterChecks:
             and log.record(last) in (history.exposed[last], None)
         ]
 
-    def appended(self, replica: CheckedReplica, batch: SimulatedBatch, *, led: bool) -> None:
+    def appended(self, replica: ReplicaCheckerView, batch: SimulatedBatch, *, led: bool) -> None:
         """Check a batch that was appended to a log. `led` is true if the replica is the leader."""
         name, history, log = replica.broker.name, replica.history, replica.log
         if led and history.appenders.get(batch.epoch) != name:
@@ -451,7 +455,7 @@ class ClusterChecks:
                 )
             previous = batch.epoch
 
-    def cuts(self, replica: CheckedReplica, offset: int) -> None:
+    def cuts(self, replica: ReplicaCheckerView, offset: int) -> None:
         """Check a truncation by a follower, or the removal of its log."""
         history, log = replica.history, replica.log
         if replica.epoch < history.unclean or history.losses_unknown or history.unclean > log.last_epoch:
@@ -465,7 +469,7 @@ class ClusterChecks:
             if log.record(at) == history.exposed[at]:
                 self.fail(f"J-14: {replica.broker.name} truncates {at}, which was committed")
 
-    def check_watermark(self, replica: CheckedReplica) -> None:
+    def check_watermark(self, replica: ReplicaCheckerView) -> None:
         """Check a replica's high watermark after any step that may have moved it."""
         role = replica.role
         assert role is not None
@@ -473,7 +477,7 @@ class ClusterChecks:
         if mark >= log.next_offset:
             self.fail(f"J-15: {replica.broker.name} exposes {mark}, its log ends at {log.next_offset}")
         history = replica.history
-        if isinstance(role, Leader):
+        if isinstance(role, LeaderStateMachine):
             if mark < replica.exposed:
                 self.fail(
                     f"J-07: {replica.broker.name} lowers its watermark from {replica.exposed} to {mark}"
@@ -482,9 +486,9 @@ class ClusterChecks:
         if mark < 0 or role.epoch < history.unclean or history.losses_unknown:
             return
         exposed = history.exposed
-        if isinstance(role, Leader) and mark >= len(exposed):
+        if isinstance(role, LeaderStateMachine) and mark >= len(exposed):
             self._exposes(replica, role, history, mark)
-        elif isinstance(role, Follower) and not role.readable:
+        elif isinstance(role, FollowerStateMachine) and not role.readable:
             return
         if mark >= len(exposed):
             self.fail(
@@ -495,7 +499,9 @@ class ClusterChecks:
                 f"J-05: {replica.broker.name} exposes {log.record(mark)} at {mark}, not {exposed[mark]}"
             )
 
-    def _exposes(self, replica: CheckedReplica, leader: Leader, history: PartitionHistory, mark: int) -> None:
+    def _exposes(
+        self, replica: ReplicaCheckerView, leader: LeaderStateMachine, history: PartitionHistory, mark: int
+    ) -> None:
         required = leader.isr.required(history.guarantees)
         history.copies = min(history.copies, required)
         if len(leader.isr.committed) < required:
@@ -517,8 +523,8 @@ class ClusterChecks:
 
     def answered(
         self,
-        replica: CheckedReplica,
-        leader: Leader,
+        replica: ReplicaCheckerView,
+        leader: LeaderStateMachine,
         fetch: FetchPosition,
         answer: FetchResponse,
         before: object,
@@ -526,7 +532,7 @@ class ClusterChecks:
         """Check a leader's response to a fetch. `before` is its earlier `follower_state` for the sender."""
         name, after = replica.broker.name, follower_state(leader, fetch.broker)
         stated = (fetch.broker_epoch, fetch.session, fetch.next_offset)
-        if isinstance(answer, FetchFenced):
+        if isinstance(answer, FetchFencedResponse):
             if before != after:
                 self.fail(
                     f"J-13: a fenced fetch changed the follower state of {name} from {before} to {after}"
@@ -537,8 +543,12 @@ class ClusterChecks:
         newest = replica.fetches.get(fetch.broker, (0, 0, 0))
         if fetch.leader_epoch != leader.epoch or stated[:2] < newest[:2] or stated < newest:
             self.fail(f"J-13: {name} in epoch {leader.epoch} accepts the outdated {fetch} after {newest}")
-        replica.fetches[fetch.broker] = stated if isinstance(answer, FetchAccepted) else (*stated[:2], 0)
-        has_all = isinstance(answer, FetchAccepted) and fetch.next_offset >= len(replica.history.exposed)
+        replica.fetches[fetch.broker] = (
+            stated if isinstance(answer, FetchAcceptedResponse) else (*stated[:2], 0)
+        )
+        has_all = isinstance(answer, FetchAcceptedResponse) and fetch.next_offset >= len(
+            replica.history.exposed
+        )
         # A fetch that was sent before the follower lost data and restarted proves nothing.
         broker = self._brokers[fetch.broker]
         if has_all and fetch.broker_epoch == broker.epoch:
@@ -546,7 +556,7 @@ class ClusterChecks:
             if has_synced or not replica.history.guarantees.synced:
                 replica.history.unaware.discard(fetch.broker)
         progress = leader.followers[fetch.broker]
-        if isinstance(answer, FetchAccepted) and progress.next_offset != fetch.next_offset:
+        if isinstance(answer, FetchAcceptedResponse) and progress.next_offset != fetch.next_offset:
             self.fail(f"J-11: {name} records the position {progress.next_offset} for {fetch}")
 
     # -- leases
@@ -557,7 +567,7 @@ class ClusterChecks:
         if broker.epoch == epoch and not broker.leaving and broker.lease.until > broker.now:
             self.fail(f"J-03: {name} is fenced at {broker.now}, its lease lasts until {broker.lease.until}")
 
-    def leased(self, broker: CheckedBroker) -> None:
+    def leased(self, broker: BrokerCheckerView) -> None:
         """Check a confirmed heartbeat: the broker must not be declared dead before its lease ends."""
         record = self.truth.brokers.get(broker.name)
         if record is None or record.epoch != broker.epoch or record.alive or broker.leaving:
@@ -567,11 +577,11 @@ class ClusterChecks:
 
     # ---- clients ----
 
-    def acks(self, replica: CheckedReplica, offset: int, record: int, policy: str, expected: int) -> None:
+    def acks(self, replica: ReplicaCheckerView, offset: int, record: int, policy: str, expected: int) -> None:
         """Check an ack of a leader."""
         leader, history = replica.role, replica.history
         name = replica.broker.name
-        assert isinstance(leader, Leader)
+        assert isinstance(leader, LeaderStateMachine)
         if expected not in (-1, offset):
             self.fail(f"J-16: {name} acks {record} at {offset}, but the expected offset was {expected}")
         epoch = leader.epoch
@@ -613,7 +623,7 @@ class ClusterChecks:
         logs = [broker.logs.get(where) for broker in self._brokers.values()]
         return any(log is not None and log.start_offset > offset for log in logs)
 
-    def newest(self, replica: CheckedReplica, committed: int) -> None:
+    def newest(self, replica: ReplicaCheckerView, committed: int) -> None:
         """Check that a cursor read sees the `committed` records that existed when it was requested."""
         role, history = replica.role, replica.history
         assert role is not None
@@ -624,7 +634,7 @@ class ClusterChecks:
                 f"J-18: {replica.broker.name} serves up to {role.high_watermark} of {committed} records"
             )
 
-    def read(self, replica: CheckedReplica, start: int, records: list[tuple[int, int]]) -> None:
+    def read(self, replica: ReplicaCheckerView, start: int, records: list[tuple[int, int]]) -> None:
         """Check that the records that a client reads from offset `start` on are the committed ones."""
         role, history = replica.role, replica.history
         assert role is not None
@@ -636,7 +646,7 @@ class ClusterChecks:
 
     # ---- end of a run ----
 
-    def kept(self, where: PartitionKey, brokers: Sequence[CheckedBroker]) -> None:
+    def kept(self, where: PartitionKey, brokers: Sequence[BrokerCheckerView]) -> None:
         """Check that all replicas have everything committed and acked, and nothing else."""
         history = self.histories[where]
         end = len(history.exposed)
@@ -662,7 +672,7 @@ class ClusterChecks:
                 self.fail(f"J-03: {record}, acked at {offset} by the leader of {epoch}, is lost")
 
 
-def follower_state(leader: Leader, name: str) -> object:
+def follower_state(leader: LeaderStateMachine, name: str) -> object:
     """Return the leader's high watermark and its view of one follower, for comparisons."""
     progress = leader.followers.get(name)
     if progress is None:

@@ -15,7 +15,7 @@ from liftbridge.sim.cluster.messages import (
     CursorResponse,
     PublishAck,
     PublishRequest,
-    PublishSequence,
+    PublishRequestBatch,
     ReadRequest,
     ReadResponse,
 )
@@ -134,7 +134,7 @@ class SimulatedProducer(SimulatedClient):
             self.cluster.world.scheduler.after(_TIMEOUT, self._give_up, number)
         return publish
 
-    def deliver(self, message: PublishRequest | PublishSequence) -> None:
+    def deliver(self, message: PublishRequest | PublishRequestBatch) -> None:
         """Send a message to all brokers that believe they are the leader, as NATS does."""
         for broker in self.cluster.leaders(self.where):
             self.cluster.world.network.send(self.number, broker.host.number, message)

@@ -6,28 +6,45 @@ import uuid
 from collections.abc import Callable
 from random import Random
 
-from liftbridge.core.metadata.broker_operations import RegisterBroker, ShutdownKind, UnfenceBroker
+from liftbridge.core.metadata.broker_operations import (
+    RegisterBrokerOperation,
+    ShutdownKind,
+    UnfenceBrokerOperation,
+)
 from liftbridge.core.metadata.elections import most_complete
 from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import Guarantees, PartitionKey, StreamSettings
-from liftbridge.core.metadata.operations import CreateStream, DeleteStream, JoinGroup, LeaveGroup, Operation
-from liftbridge.core.metadata.placement import BrokerLoad, Placement, place
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, ElectionMode, LeaderChange
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionKey, StreamSettings
+from liftbridge.core.metadata.operations import (
+    CreateStreamOperation,
+    DeleteStreamOperation,
+    JoinGroupOperation,
+    LeaveGroupOperation,
+    Operation,
+)
+from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement, place
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, ElectionMode, LeaderChange
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.core.raft import Members, NodeId, Options, Raft, Snapshot, SnapshotMeta
-from liftbridge.core.replication.leader import Leader
+from liftbridge.core.raft import (
+    NodeId,
+    RaftMembership,
+    RaftNodeOptions,
+    RaftStateMachine,
+    RaftStateSnapshot,
+    SnapshotMeta,
+)
+from liftbridge.core.replication.leader import LeaderStateMachine
 from liftbridge.sim.cluster.broker import SimulatedBroker
-from liftbridge.sim.cluster.checks import ClusterChecks
+from liftbridge.sim.cluster.checks import ClusterInvariantChecker
 from liftbridge.sim.cluster.context import BrokerSettings
-from liftbridge.sim.cluster.machine import MetadataMachine, OperationCache
-from liftbridge.sim.raft.host import HostHooks, RaftHost
+from liftbridge.sim.cluster.machine import OperationCache, SimulatedMetadataStore
+from liftbridge.sim.raft.host import RaftHost, RaftHostCallbacks
 from liftbridge.sim.scheduler import MILLISECOND
 from liftbridge.sim.world import SimulatedWorld
 
 _MIN_CLOCK_RATE = 0.85
 
 
-class _BrokerHooks(HostHooks):
+class _BrokerHooks(RaftHostCallbacks):
     """Informs brokers of events on their hosts."""
 
     def __init__(self, cluster: SimulatedCluster, *, power: bool) -> None:
@@ -45,7 +62,7 @@ class _BrokerHooks(HostHooks):
         if broker is not None:
             broker.changed()
 
-    def answered(self, host: RaftHost, core: Raft, read: object, index: int) -> None:
+    def answered(self, host: RaftHost, core: RaftStateMachine, read: object, index: int) -> None:
         self._brokers[host.number].answered(read, index)
 
 
@@ -66,10 +83,10 @@ class SimulatedCluster:
     def __init__(self, world: SimulatedWorld, settings: BrokerSettings, *, brokers: int, power: bool) -> None:
         self.world = world
         self.settings = settings
-        self.checks = ClusterChecks(world, int(settings.lease / _MIN_CLOCK_RATE) + 50 * MILLISECOND)
+        self.checks = ClusterInvariantChecker(world, int(settings.lease / _MIN_CLOCK_RATE) + 50 * MILLISECOND)
         self.by_number: dict[int, SimulatedBroker] = {}
         self.brokers: dict[str, SimulatedBroker] = {}
-        self.hooks: HostHooks = _BrokerHooks(self, power=power)
+        self.hooks: RaftHostCallbacks = _BrokerHooks(self, power=power)
         self.decoded = OperationCache()
         self.first_incarnations: dict[str, uuid.UUID] = {}
         self.rng = Random(f"publishers {world.seed}")
@@ -83,7 +100,7 @@ class SimulatedCluster:
         self._members = 0
         self._places: dict[NodeId, int] = {}
         random = world.random
-        options = Options(
+        options = RaftNodeOptions(
             election_ticks=random.choice((3, 4)),
             heartbeat_ticks=1,
             max_append_entries=random.choice((1, 4, 64)),
@@ -95,36 +112,38 @@ class SimulatedCluster:
             broker = SimulatedBroker(self, f"b{number}", options, every)
             self.brokers[broker.name] = self.by_number[broker.host.number] = broker
 
-    def begin(self, guarantees: Guarantees, partitions: int, factor: int) -> None:
+    def begin(self, guarantees: DurabilitySettings, partitions: int, factor: int) -> None:
         """Start all brokers, registered and alive, with one stream."""
         random = self.world.random
         state = ClusterState()
         for name in self.brokers:
             incarnation = self.first_incarnations[name] = uuid.UUID(int=random.getrandbits(128))
             epoch = state.applied_index + 1
-            registration = RegisterBroker(
+            registration = RegisterBrokerOperation(
                 name, incarnation, feature_level=FEATURE_LEVEL, ended=ShutdownKind.CLEAN
             )
             state.apply(epoch, registration)
-            state.apply(epoch + 1, UnfenceBroker(name, epoch))
+            state.apply(epoch + 1, UnfenceBrokerOperation(name, epoch))
         self._streams += 1
         placed = place(partitions, factor, [BrokerLoad(name, 0, 0) for name in self.brokers])
         state.apply(state.applied_index + 1, self._creation(placed, guarantees))
-        machine = MetadataMachine(self.decoded, lambda *_: None)
+        machine = SimulatedMetadataStore(self.decoded, lambda *_: None)
         machine.index, machine.term, machine.cluster = state.applied_index, 1, state
         self.checks.begin(state.snapshot(), machine.index, self.brokers)
         nodes = frozenset((broker.host.number + 1) * 100 + 1 for broker in self.brokers.values())
-        first = Snapshot(SnapshotMeta(machine.index, 1, Members(nodes)), machine.state())
+        first = RaftStateSnapshot(SnapshotMeta(machine.index, 1, RaftMembership(nodes)), machine.state())
         for broker in self.brokers.values():
             broker.found()
             broker.host.found(first)
             assert broker.host.node is not None
             self._places[broker.host.node] = broker.host.number
 
-    def _creation(self, placed: tuple[Placement, ...], guarantees: Guarantees) -> CreateStream:
+    def _creation(
+        self, placed: tuple[ReplicaPlacement, ...], guarantees: DurabilitySettings
+    ) -> CreateStreamOperation:
         name = f"s{self._streams}"
         stream_id = uuid.UUID(int=self._streams)
-        return CreateStream(name, name, "", stream_id, 1, StreamSettings(), placed, guarantees)
+        return CreateStreamOperation(name, name, "", stream_id, 1, StreamSettings(), placed, guarantees)
 
     # ---- lookups ----
 
@@ -187,7 +206,9 @@ class SimulatedCluster:
                 continue
             ends = {name: self.brokers[name].logs[where] for name in partition.replicas}
             best = most_complete({name: (log.last_epoch, log.next_offset) for name, log in ends.items()})
-            self.ask(ChangeLeaders((LeaderChange(*where, partition.epoch, best, ElectionMode.FORCED),)))
+            self.ask(
+                ChangeLeadersOperation((LeaderChange(*where, partition.epoch, best, ElectionMode.FORCED),))
+            )
 
     def create(self) -> None:
         """Create another stream."""
@@ -198,31 +219,31 @@ class SimulatedCluster:
         names = sorted(self.brokers)
         factor = random.randint(1, len(names))
         placed = place(1, factor, [BrokerLoad(name, 0, 0) for name in random.sample(names, factor)])
-        self.ask(self._creation(placed, Guarantees(random.choice((1, 2)), False, False)))
+        self.ask(self._creation(placed, DurabilitySettings(random.choice((1, 2)), False, False)))
 
     def delete(self) -> None:
         """Delete a stream without publishers."""
         names = [name for name in self.checks.truth.streams if name != "s1"]
         if names:
             stream = self.checks.truth.streams[self.world.random.choice(names)]
-            self.ask(DeleteStream(stream.name, stream.stream_id))
+            self.ask(DeleteStreamOperation(stream.name, stream.stream_id))
 
     def join(self) -> None:
         """Add a consumer to the group."""
         self._members += 1
         streams = tuple(sorted(self.checks.truth.streams))
         coordinator = self.world.random.choice(sorted(self.brokers))
-        self.ask(JoinGroup("g", f"c{self._members}", streams, coordinator))
+        self.ask(JoinGroupOperation("g", f"c{self._members}", streams, coordinator))
 
     def part(self) -> None:
         """Remove a consumer from the group."""
         group = self.checks.truth.groups.get("g")
         if group is not None and group.members:
             member = group.members[self.world.random.choice(sorted(group.members))]
-            self.ask(LeaveGroup("g", member.consumer_id, member.joined))
+            self.ask(LeaveGroupOperation("g", member.consumer_id, member.joined))
 
 
 def _leads(broker: SimulatedBroker, where: PartitionKey) -> bool:
     """Whether a broker believes it leads a partition."""
     replica = broker.replicas.get(where)
-    return replica is not None and isinstance(replica.role, Leader) and not replica.role.retired
+    return replica is not None and isinstance(replica.role, LeaderStateMachine) and not replica.role.retired

@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operations import Operation
-from liftbridge.sim.cluster.checks import CheckedBroker, ClusterChecks
+from liftbridge.sim.cluster.checks import BrokerCheckerView, ClusterInvariantChecker
 from liftbridge.sim.disk import SimulatedDisk
 from liftbridge.sim.scheduler import EventScheduler
 
@@ -45,11 +45,11 @@ class BrokerSettings:
     knows_boot: bool = True
 
 
-class BrokerContext(CheckedBroker, Protocol):
+class BrokerContext(BrokerCheckerView, Protocol):
     """The interface of `SimulatedBroker` for its replicas and its controller role."""
 
     settings: BrokerSettings
-    checks: ClusterChecks
+    checks: ClusterInvariantChecker
     scheduler: EventScheduler
     sessions: Iterator[int]
     refreshed_at: int

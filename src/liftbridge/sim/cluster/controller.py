@@ -1,18 +1,18 @@
-"""The controller of a simulated cluster, which drives the real `ControllerDecisions`.
+"""The controller of a simulated cluster, which drives the real `ControllerDecisionMaker`.
 
 A broker acts as the controller while it is the Raft leader and has applied an entry of its own term, so that
 it knows all committed metadata. It confirms a heartbeat only after a majority has confirmed its leadership
 since the heartbeat arrived. Otherwise a disconnected or suspended controller could extend leases while its
 successor fences the same brokers.
 
-Invariant: each leadership has its own `ControllerDecisions`.
+Invariant: each leadership has its own `ControllerDecisionMaker`.
 """
 
 from __future__ import annotations
 
 from typing import NamedTuple
 
-from liftbridge.core.metadata.controller_decisions import ControllerDecisions, HeartbeatResult
+from liftbridge.core.metadata.controller_decisions import ControllerDecisionMaker, HeartbeatResult
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.sim.cluster.context import BrokerContext
 from liftbridge.sim.cluster.messages import (
@@ -27,7 +27,7 @@ from liftbridge.sim.cluster.messages import (
 class HeartbeatBarrier(NamedTuple):
     """Heartbeat responses that are held until a majority has confirmed the controller's leadership."""
 
-    control: ControllerDecisions
+    control: ControllerDecisionMaker
     answers: tuple[tuple[int, HeartbeatResponse], ...]
 
 
@@ -42,7 +42,7 @@ class SimulatedController:
     """The controller role of a simulated broker. `control` is None unless the broker is the Raft leader."""
 
     def __init__(self, broker: BrokerContext) -> None:
-        self.control: ControllerDecisions | None = None
+        self.control: ControllerDecisionMaker | None = None
         self._broker = broker
         self._term = 0
         self._answers: list[tuple[int, HeartbeatResponse]] = []
@@ -60,7 +60,9 @@ class SimulatedController:
         if self.control is None or self._term != core.term:
             self._end()
             self._term = core.term
-            self.control = ControllerDecisions(broker.machine.cluster, now, session=broker.settings.session)
+            self.control = ControllerDecisionMaker(
+                broker.machine.cluster, now, session=broker.settings.session
+            )
             broker.note("decide", core.term)
         for operation in self.control.due(now):
             self._propose(self.control, operation)
@@ -75,7 +77,7 @@ class SimulatedController:
         self._answers.clear()
         self._waiting = False
 
-    def _propose(self, control: ControllerDecisions, operation: Operation) -> None:
+    def _propose(self, control: ControllerDecisionMaker, operation: Operation) -> None:
         broker = self._broker
         broker.note("due", operation)
 

@@ -1,8 +1,8 @@
 """The direct path in a simulated cluster: a leader stores a request first, and NATS gets a copy afterwards.
 
-`DirectProducer` sends each message once, to one broker, as a gRPC client does. A leader with a lease stores
-it, and any other broker sends it through NATS. Copies are delayed and duplicated as after a reconnect, so
-they may reach a later leader.
+`DirectPublishProducer` sends each message once, to one broker, as a gRPC client does. A leader with a lease
+stores it, and any other broker sends it through NATS. Copies are delayed and duplicated as after a reconnect,
+so they may reach a later leader.
 
 From a random time on, another partition records the same subject. It stores the copies that are still in
 flight, and later messages go through NATS. The real server deduplicates copies by producer number; a message
@@ -14,9 +14,9 @@ from __future__ import annotations
 from typing import Any
 
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.replication.leader import Leader
+from liftbridge.core.replication.leader import LeaderStateMachine
 from liftbridge.sim.cluster.clients import SimulatedProducer
-from liftbridge.sim.cluster.messages import DirectPublishRequest, NatsCopy, PublishRequest
+from liftbridge.sim.cluster.messages import DirectPublishRequest, NatsMessageCopy, PublishRequest
 from liftbridge.sim.cluster.replica import SimulatedReplica
 from liftbridge.sim.scheduler import MILLISECOND, SECOND
 
@@ -25,7 +25,7 @@ _DUPLICATE_SHARE = 0.2  # share of the copies that are sent again
 _MAX_COPY_DELAYS = (2 * MILLISECOND, 100 * MILLISECOND, SECOND)  # maximum delay of a copy
 
 
-class DirectProducer(SimulatedProducer):
+class DirectPublishProducer(SimulatedProducer):
     """A simulated producer that sends each message once, to one broker, as a gRPC client does."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -50,7 +50,7 @@ class DirectProducer(SimulatedProducer):
             return
         self._untaken.remove(publish.number)
         broker, role, rng = replica.broker, replica.role, self.cluster.rng
-        leads = isinstance(role, Leader) and not role.retired and broker.now < broker.lease.until
+        leads = isinstance(role, LeaderStateMachine) and not role.retired and broker.now < broker.lease.until
         if not leads or self._others():
             self.deliver(publish)
             for where in self._others():
@@ -72,8 +72,8 @@ class DirectProducer(SimulatedProducer):
 
     def _send_copy(self, epoch: int, publish: PublishRequest) -> None:
         for where in (self.where, *self._others()):
-            self._send_to(where, NatsCopy(where, epoch, publish))
+            self._send_to(where, NatsMessageCopy(where, epoch, publish))
 
-    def _send_to(self, where: PartitionKey, message: NatsCopy | PublishRequest) -> None:
+    def _send_to(self, where: PartitionKey, message: NatsMessageCopy | PublishRequest) -> None:
         for broker in self.cluster.leaders(where):
             self.cluster.world.network.send(self.number, broker.host.number, message)

@@ -15,10 +15,10 @@ from typing import Final
 
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.replica_operations import (
-    ChangeLeaders,
+    ChangeLeadersOperation,
     LeaderChange,
-    Reassignment,
-    ReassignPartitions,
+    ReassignPartitionsOperation,
+    ReplicaReassignment,
 )
 from liftbridge.sim.cluster.broker import SimulatedBroker
 from liftbridge.sim.cluster.clients import SimulatedProducer
@@ -60,7 +60,8 @@ PROFILES: Final[dict[str, tuple[str, ...]]] = {
     "failover": (),
     "everything": (*_NETWORK, *_CRASHES, *_POWER, *_LEADERS, *_DISKS, *_METADATA),
 }
-"""The faults of each profile. A name is that of a scenario, or of the method `ClusterFaults._<name>`."""
+"""The faults of each profile. A name is that of a scenario, or of the method
+`ClusterFaultInjector._<name>`."""
 _OTHERS = [name for name in PROFILES if name != "plots"]
 ROTATION: Final = tuple(name for at in range(0, len(_OTHERS), 2) for name in (*_OTHERS[at : at + 2], "plots"))
 """The profiles of consecutive seeds. Every third is `plots`, because a run plays only a few scenarios."""
@@ -68,7 +69,7 @@ ROTATION: Final = tuple(name for at in range(0, len(_OTHERS), 2) for name in (*_
 _REPLICA_EVENTS = ("ack", "commit", "propose", "lead", "cut")
 
 
-class ClusterFaults(FaultScheduler[SimulatedBroker]):
+class ClusterFaultInjector(FaultScheduler[SimulatedBroker]):
     """Injects the faults of one run into a simulated cluster."""
 
     SHARES = (0.1, 0.2, 0.4, 0.8)
@@ -411,7 +412,7 @@ class ClusterFaults(FaultScheduler[SimulatedBroker]):
         partition = self._cluster.checks.partitions[where]
         change = LeaderChange(*where, partition.epoch, self._random.choice(partition.replicas))
         if partition.leader:  # without a leader, the choice is the controller's
-            self._cluster.ask(ChangeLeaders((change,)))
+            self._cluster.ask(ChangeLeadersOperation((change,)))
 
     def _force_elections(self) -> None:
         """Act as an impatient operator, who forces an unclean election whenever a partition is offline."""
@@ -462,7 +463,9 @@ class ClusterFaults(FaultScheduler[SimulatedBroker]):
         names = sorted(self._cluster.brokers)
         count = max(1, min(len(names), len(partition.replicas) + self._random.choice((-1, 0, 0, 1))))
         replicas = tuple(self._random.sample(names, count))
-        self._cluster.ask(ReassignPartitions((Reassignment(*where, partition.epoch, replicas),)))
+        self._cluster.ask(
+            ReassignPartitionsOperation((ReplicaReassignment(*where, partition.epoch, replicas),))
+        )
 
     def _create(self) -> None:
         self._cluster.create()

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from liftbridge.core.metadata.operations import Operation, decode
 from liftbridge.core.metadata.state import ClusterState, Outcome
-from liftbridge.core.raft import Entry, EntryKind
+from liftbridge.core.raft import EntryKind, RaftLogEntry
 from liftbridge.protocol.metadata_errors import MetadataError
 
 _SNAPSHOT_HEADER = struct.Struct("<QQ")
@@ -30,7 +30,7 @@ class OperationCache:
         return operation
 
 
-class MetadataMachine:
+class SimulatedMetadataStore:
     """The Raft state machine of a simulated broker, which holds the cluster metadata.
 
     Attributes:
@@ -53,7 +53,7 @@ class MetadataMachine:
         self._decoded = decoded
         self._applied = applied
 
-    def apply(self, entry: Entry) -> None:
+    def apply(self, entry: RaftLogEntry) -> None:
         self.index, self.term = entry.index, entry.term
         if entry.kind is not EntryKind.COMMAND:
             return

@@ -119,7 +119,7 @@ class PublishRequest(NamedTuple):
     place: SequencePosition | None = None
 
 
-class PublishSequence(NamedTuple):
+class PublishRequestBatch(NamedTuple):
     """Several publish requests that one connection delivers in order."""
 
     where: PartitionKey
@@ -134,7 +134,7 @@ class DirectPublishRequest(NamedTuple):
     take: Callable[[Any, PublishRequest], None]
 
 
-class NatsCopy(NamedTuple):
+class NatsMessageCopy(NamedTuple):
     """The copy of a message that a leader has stored directly in `epoch`. NATS delivers it to `where`."""
 
     where: PartitionKey

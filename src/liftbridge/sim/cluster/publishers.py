@@ -1,7 +1,7 @@
 """Simulated producers that send duplicates, and expect each message to be stored only once.
 
-`IdProducer` gives each message an id, and `SequenceProducer` numbers its messages. Both send some messages
-twice, whether or not an ack arrives. The duplicate is delayed, so it may reach a later leader.
+`MessageIdProducer` gives each message an id, and `SequenceNumberProducer` numbers its messages. Both send
+some messages twice, whether or not an ack arrives. The duplicate is delayed, so it may reach a later leader.
 
 When a leader refuses a message because an earlier one is missing, all unacked messages are resent in order.
 They keep their numbers, because the refusal may come from a deposed leader whose successor has the message.
@@ -17,7 +17,7 @@ from typing import Any
 
 from liftbridge.sim.cluster.clients import SimulatedProducer
 from liftbridge.sim.cluster.known_messages import SequencePosition
-from liftbridge.sim.cluster.messages import OUT_OF_ORDER, PublishAck, PublishRequest, PublishSequence
+from liftbridge.sim.cluster.messages import OUT_OF_ORDER, PublishAck, PublishRequest, PublishRequestBatch
 from liftbridge.sim.scheduler import MILLISECOND
 
 _DUPLICATE_SHARE = 0.1  # share of the messages of which a second copy is sent after some time
@@ -36,10 +36,10 @@ class _DuplicatingProducer(SimulatedProducer):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._kept: deque[PublishRequest | PublishSequence] = deque(maxlen=_MAX_KEPT)
+        self._kept: deque[PublishRequest | PublishRequestBatch] = deque(maxlen=_MAX_KEPT)
         self._epoch = 0
 
-    def deliver(self, message: PublishRequest | PublishSequence) -> None:
+    def deliver(self, message: PublishRequest | PublishRequestBatch) -> None:
         super().deliver(message)
         rng = self.cluster.rng.random
         if rng() < _DUPLICATE_SHARE:
@@ -54,13 +54,13 @@ class _DuplicatingProducer(SimulatedProducer):
                     self._deliver_later(kept)
                 self._kept.clear()
 
-    def _deliver_later(self, message: PublishRequest | PublishSequence) -> None:
+    def _deliver_later(self, message: PublishRequest | PublishRequestBatch) -> None:
         rng = self.cluster.rng
         delay = int(rng.random() * rng.choice(_MAX_COPY_DELAYS))
         self.cluster.world.scheduler.after(delay, super().deliver, message)
 
 
-class IdProducer(_DuplicatingProducer):
+class MessageIdProducer(_DuplicatingProducer):
     """A producer that gives each message an id, the number of its first record."""
 
     def attempt(self, publish: PublishRequest, tries: int, after: int, unclean: int) -> PublishRequest:
@@ -68,7 +68,7 @@ class IdProducer(_DuplicatingProducer):
         return super().attempt(publish, tries, after, unclean)
 
 
-class SequenceProducer(_DuplicatingProducer):
+class SequenceNumberProducer(_DuplicatingProducer):
     """A producer that numbers its messages consecutively, and requests an ack for each."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
@@ -113,4 +113,4 @@ class SequenceProducer(_DuplicatingProducer):
             publish = publish._replace(place=publish.place._replace(unacked=len(copies)))
             copies.append(self.attempt(publish, before + tries, after, unclean))
         if copies:
-            self.deliver(PublishSequence(self.where, copies))
+            self.deliver(PublishRequestBatch(self.where, copies))

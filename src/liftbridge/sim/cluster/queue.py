@@ -1,9 +1,9 @@
 """A work queue in a simulated cluster: its leader, its workers, and the checks of J-23 and J-24.
 
-`QueueLeader` drives the real queue core as `broker/queues/` does. The jobs are the committed records of a
-replica. The stored state is a real `QueueTable`, and the dead letters are a list. Both live on a host that
-never fails, because replication is simulated elsewhere, but requests to that host can arrive after their
-sender has died.
+`SimulatedQueueLeader` drives the real queue core as `broker/queues/` does. The jobs are the committed records
+of a replica. The stored state is a real `QueueStateTable`, and the dead letters are a list. Both live on a
+host that never fails, because replication is simulated elsewhere, but requests to that host can arrive after
+their sender has died.
 
 Workers follow proto/queue.proto. They are killed and suspended, and their calls break. Some jobs fail once,
 and some always. The queue has its own random generator and connections, so it affects nothing else in a run.
@@ -21,8 +21,8 @@ from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.queues.core import QueueStateMachine
 from liftbridge.core.queues.state import ClockReading, QueueState, RetrySettings, WorkerCall
 from liftbridge.core.queues.stored import HEAD, decode
-from liftbridge.core.queues.table import Answer, QueueTable, Request
-from liftbridge.core.replication.leader import Leader
+from liftbridge.core.queues.table import Answer, QueueStateTable, Request
+from liftbridge.core.replication.leader import LeaderStateMachine
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.proto import queue_state_pb2
 from liftbridge.sim.cluster.broker import SimulatedBroker
@@ -64,7 +64,7 @@ class OrderedPipe:
 class WorkerConnection:
     """A worker's `Work` call to a queue leader. `call` is None until the leader reads the first request."""
 
-    def __init__(self, worker: SimulatedWorker, leader: QueueLeader) -> None:
+    def __init__(self, worker: SimulatedWorker, leader: SimulatedQueueLeader) -> None:
         self.worker = worker
         self.leader = leader
         self.call: WorkerCall | None = None
@@ -72,7 +72,7 @@ class WorkerConnection:
         self.down = OrderedPipe(leader.queue, lambda: leader.is_heard() and not worker.frozen)
 
 
-class QueueLeader:
+class SimulatedQueueLeader:
     """The work queue on one broker during one leader epoch. `core` is None until its state is loaded."""
 
     def __init__(self, queue: SimulatedQueue, broker: SimulatedBroker) -> None:
@@ -80,7 +80,7 @@ class QueueLeader:
         self.broker = broker
         self.core: QueueStateMachine | None = None
         self._replica = broker.replicas[queue.where]
-        assert isinstance(self._replica.role, Leader)
+        assert isinstance(self._replica.role, LeaderStateMachine)
         self._role = self._replica.role
         self._fenced = self._burying = False
         self._connections: dict[WorkerCall, WorkerConnection] = {}
@@ -227,14 +227,14 @@ class SimulatedQueue:
         self.reserve = self.lease_ms * MILLISECOND * 3 // 4
         self.is_cut: bool = self.rng.random() < 0.5
         self.faulty = True
-        self.table: QueueTable = QueueTable()
+        self.table: QueueStateTable = QueueStateTable()
         self.letters: list[int] = []
         self.succeeded: set[int] = set()
         self.confirmed: set[int] = set()
         self._dues: dict[int, int] = {}
         self._cluster = cluster
         self._history = cluster.checks.histories[where]
-        self._leaders: dict[str, QueueLeader] = {}
+        self._leaders: dict[str, SimulatedQueueLeader] = {}
         for number in range(self.rng.choice((2, 3))):
             SimulatedWorker(self, number)
 
@@ -250,7 +250,7 @@ class SimulatedQueue:
             self._dues[offset] = delay and self.scheduler.now + delay
         return self._dues[offset]
 
-    def leader(self) -> QueueLeader | None:
+    def leader(self) -> SimulatedQueueLeader | None:
         """Return the queue of a random broker that believes it is the leader; None until it is loaded."""
         brokers = self._cluster.leaders(self.where)
         broker = self.rng.choice(brokers) if brokers else None
@@ -260,8 +260,8 @@ class SimulatedQueue:
         if found is not None and found.runs:
             return None if found.core is None else found
         role = broker.replicas[self.where].role
-        if isinstance(role, Leader) and role.established:
-            self._leaders[broker.name] = QueueLeader(self, broker)
+        if isinstance(role, LeaderStateMachine) and role.established:
+            self._leaders[broker.name] = SimulatedQueueLeader(self, broker)
         return None
 
     def started(self, worker: str, offset: int) -> None:

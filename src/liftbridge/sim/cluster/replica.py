@@ -17,21 +17,27 @@ from __future__ import annotations
 from collections import deque
 from typing import NamedTuple
 
-from liftbridge.core.metadata.model import Guarantees, Partition, PartitionKey, Stream
-from liftbridge.core.metadata.replica_operations import AlterIsr
-from liftbridge.core.metadata.replicas import Changed, PartitionChangeResult
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionKey, PartitionRecord, StreamRecord
+from liftbridge.core.metadata.replica_operations import AlterIsrOperation
+from liftbridge.core.metadata.replicas import ClusterOperationResult, PartitionChangeResult
 from liftbridge.core.replication.follower import (
-    AppendBatches,
-    CommittedDataLost,
-    Follower,
-    ResetLog,
-    RestartSession,
-    TruncateLog,
-    WaitForMetadata,
+    AppendBatchesAction,
+    FailReplicaAction,
+    FollowerStateMachine,
+    ResetLogAction,
+    RestartSessionAction,
+    TruncateLogAction,
+    WaitForMetadataAction,
 )
-from liftbridge.core.replication.isr import UnknownOutcome
-from liftbridge.core.replication.leader import Leader
-from liftbridge.core.replication.messages import Data, FenceReason, FetchFenced, FetchPosition, ToFollower
+from liftbridge.core.replication.isr import UnknownProposalOutcome
+from liftbridge.core.replication.leader import LeaderStateMachine
+from liftbridge.core.replication.messages import (
+    FenceReason,
+    FetchFencedResponse,
+    FetchPosition,
+    ReplicationDataMessage,
+    ToFollower,
+)
 from liftbridge.sim.cluster.checks import follower_state
 from liftbridge.sim.cluster.context import BrokerContext
 from liftbridge.sim.cluster.known_messages import NEXT
@@ -41,10 +47,10 @@ from liftbridge.sim.cluster.messages import (
     CursorResponse,
     FollowerMessage,
     LeaderMessage,
-    NatsCopy,
+    NatsMessageCopy,
     PublishAck,
     PublishRequest,
-    PublishSequence,
+    PublishRequestBatch,
     ReadRequest,
     ReadResponse,
 )
@@ -107,10 +113,10 @@ class SimulatedReplica:
         self.where = where
         self.log = log
         self.history = broker.checks.histories[where]
-        self.role: Leader | Follower | None = None
-        self.partition: Partition | None = None
+        self.role: LeaderStateMachine | FollowerStateMachine | None = None
+        self.partition: PartitionRecord | None = None
         self.epoch = 0
-        self.guarantees = Guarantees()
+        self.guarantees = DurabilitySettings()
         self.fetches: dict[str, tuple[int, int, int]] = {}
         self.exposed = -1
         self._high_watermark = high_watermark
@@ -128,13 +134,13 @@ class SimulatedReplica:
 
     # -- roles
 
-    def metadata(self, stream: Stream, partition: Partition, active: dict[str, int]) -> None:
+    def metadata(self, stream: StreamRecord, partition: PartitionRecord, active: dict[str, int]) -> None:
         """Handle a change of the metadata."""
         self.guarantees = stream.guarantees
         self.partition = partition
         role = self.role
         if role is not None and role.epoch == partition.leader_epoch:
-            if isinstance(role, Leader):
+            if isinstance(role, LeaderStateMachine):
                 role.metadata(partition, active, self.broker.now)
                 self._commit()
             else:
@@ -150,7 +156,7 @@ class SimulatedReplica:
         if role is None:
             return
         self._high_watermark = role.high_watermark
-        if isinstance(role, Leader):
+        if isinstance(role, LeaderStateMachine):
             role.retire()
             for waiting in (*self._by_leader, *self._by_all):
                 self._refuse(waiting.client, waiting.publish, "the leader has stepped down")
@@ -166,7 +172,7 @@ class SimulatedReplica:
         partition, name = self.partition, self.broker.name
         if partition is None or name not in partition.isr or partition.leader in ("", name):
             return True
-        return isinstance(self.role, Follower) and self.role.complete
+        return isinstance(self.role, FollowerStateMachine) and self.role.complete
 
     def _begin(self, active: dict[str, int]) -> None:
         """Take the role that the metadata assigns."""
@@ -177,7 +183,7 @@ class SimulatedReplica:
         self.epoch = partition.leader_epoch
         mark = min(self._high_watermark, self.log.next_offset - 1)
         if partition.leader != broker.name:
-            self.role = Follower(
+            self.role = FollowerStateMachine(
                 broker.name, broker.epoch, partition, self.log, high_watermark=mark, sessions=broker.sessions
             )
             broker.note("follow", self.epoch, partition.leader)
@@ -189,7 +195,7 @@ class SimulatedReplica:
         except DiskFullError:
             broker.withdraw(self.where)
             return
-        leader = Leader(
+        leader = LeaderStateMachine(
             broker.name,
             self.where[0],
             partition,
@@ -213,7 +219,7 @@ class SimulatedReplica:
     def poll(self) -> None:
         """Run the periodic work: a leader proposes and sends, and a follower reports its position."""
         role = self.role
-        if isinstance(role, Leader):
+        if isinstance(role, LeaderStateMachine):
             if role.retired:
                 return
             self._propose(role)
@@ -245,7 +251,7 @@ class SimulatedReplica:
     def _flushed(self) -> None:
         self._flushing = False
         role = self.role
-        if isinstance(role, Leader):
+        if isinstance(role, LeaderStateMachine):
             self._commit()
         elif role is not None:
             self._send_position(role.progress())
@@ -279,7 +285,7 @@ class SimulatedReplica:
     def _is_cut(self) -> None:
         self._busy = False
         role = self.role
-        if isinstance(role, Follower):
+        if isinstance(role, FollowerStateMachine):
             self._send_position(role.begin())
         else:
             self.broker.changed()
@@ -295,13 +301,13 @@ class SimulatedReplica:
     def stated(self, source: int, message: FollowerMessage) -> None:
         """Handle a follower's fetch position."""
         role, fetch = self.role, message.fetch
-        if not isinstance(role, Leader):
+        if not isinstance(role, LeaderStateMachine):
             known = self.partition.leader_epoch if self.partition is not None else 0
             early = fetch.leader_epoch > max(known, self.epoch) or (
                 fetch.leader_epoch == known and role is None
             )
             reason = FenceReason.UNKNOWN_LEADER_EPOCH if early else FenceReason.NOT_LEADING
-            fenced = FetchFenced(known, fetch.session, reason)
+            fenced = FetchFencedResponse(known, fetch.session, reason)
             self.broker.send(source, LeaderMessage(self.where, message.link, 0, fenced, ()))
             return
         link = self._links.get(fetch.broker)
@@ -334,14 +340,14 @@ class SimulatedReplica:
             link.stash[message.number] = message
         return []
 
-    def _answer(self, leader: Leader, fetch: FetchPosition) -> None:
+    def _answer(self, leader: LeaderStateMachine, fetch: FetchPosition) -> None:
         if self.role is not leader:
             return
         before = follower_state(leader, fetch.broker)
         answer = leader.handle_fetch(fetch, self.broker.now)
         self.broker.checks.answered(self, leader, fetch, answer, before)
         self._reply(fetch.broker, answer, ())
-        if not isinstance(answer, FetchFenced):
+        if not isinstance(answer, FetchFencedResponse):
             self._commit()
             self._send(leader, fetch.broker)
 
@@ -353,7 +359,7 @@ class SimulatedReplica:
             target = self.broker.number_of(name)
             self.broker.send(target, LeaderMessage(self.where, link.number, number, message, batches))
 
-    def _send(self, leader: Leader, name: str, *, beat: bool = False) -> None:
+    def _send(self, leader: LeaderStateMachine, name: str, *, beat: bool = False) -> None:
         """Send missing batches to a follower, within its window. With `beat`, send at least a heartbeat."""
         settings, log = self.broker.settings, self.log
         while (place := leader.send_from(name)) is not None:
@@ -373,7 +379,7 @@ class SimulatedReplica:
     def _commit(self) -> None:
         """Recompute the high watermark, and send the acks that have become due."""
         leader = self.role
-        if not isinstance(leader, Leader):
+        if not isinstance(leader, LeaderStateMachine):
             return
         before = leader.high_watermark
         moved = leader.commit() > before
@@ -405,7 +411,7 @@ class SimulatedReplica:
     def publish(self, client: int, publish: PublishRequest) -> None:
         """Handle a published message. NATS delivers these only to leaders."""
         leader, log = self.role, self.log
-        if not isinstance(leader, Leader) or leader.retired:
+        if not isinstance(leader, LeaderStateMachine) or leader.retired:
             self._refuse(client, publish, "not the leader")
             return
         if publish.policy == "all" and leader.under_min_isr:
@@ -444,18 +450,18 @@ class SimulatedReplica:
         if self.guarantees.synced:
             self.flush()
 
-    def publish_all(self, client: int, messages: PublishSequence) -> None:
+    def publish_all(self, client: int, messages: PublishRequestBatch) -> None:
         """Handle several publish requests of one connection in order."""
         for publish in messages.messages:
             self.publish(client, publish)
 
-    def copied(self, client: int, copy: NatsCopy) -> None:
+    def copied(self, client: int, copy: NatsMessageCopy) -> None:
         """Store the NATS copy of a directly stored message, unless this partition stored the original."""
         if not self._is_own(copy):
             publish = copy.publish._replace(where=self.where, policy="none", expected=-1)
             self.publish(client, publish._replace(message_id=publish.records[0]))
 
-    def _is_own(self, copy: NatsCopy) -> bool:
+    def _is_own(self, copy: NatsMessageCopy) -> bool:
         return copy.publish.where == self.where
 
     def _find(self, publish: PublishRequest) -> int:
@@ -472,7 +478,7 @@ class SimulatedReplica:
 
     # -- ISR
 
-    def _propose(self, leader: Leader) -> None:
+    def _propose(self, leader: LeaderStateMachine) -> None:
         change = leader.propose(self.broker.now)
         if change is None:
             return
@@ -481,24 +487,28 @@ class SimulatedReplica:
 
         def on_answer(outcome: object) -> None:
             if self.role is leader:
-                result = outcome.results[0] if isinstance(outcome, Changed) else UnknownOutcome.UNKNOWN
-                assert isinstance(result, PartitionChangeResult | UnknownOutcome)
+                result = (
+                    outcome.results[0]
+                    if isinstance(outcome, ClusterOperationResult)
+                    else UnknownProposalOutcome.UNKNOWN
+                )
+                assert isinstance(result, PartitionChangeResult | UnknownProposalOutcome)
                 leader.resolve(change, result, self.broker.now)
                 self._commit()
 
-        self.broker.request(AlterIsr((change,)), on_answer)
+        self.broker.request(AlterIsrOperation((change,)), on_answer)
 
     # -- follower
 
     def _connect(self) -> None:
         role = self.role
-        assert isinstance(role, Follower)
+        assert isinstance(role, FollowerStateMachine)
         self._link = _ReplicationLink(self.broker.new_link(), self.broker.scheduler.now)
         if not self._busy:
             self._send_position(role.begin())
 
     def _reconnect(self, role: object) -> None:
-        if self.role is role and isinstance(role, Follower) and not role.damaged:
+        if self.role is role and isinstance(role, FollowerStateMachine) and not role.damaged:
             self._connect()
 
     def _send_position(self, fetch: FetchPosition | None) -> None:
@@ -513,11 +523,11 @@ class SimulatedReplica:
     def received(self, source: int, message: LeaderMessage) -> None:
         """Handle a message of the leader."""
         link, role = self._link, self.role
-        if not isinstance(role, Follower) or link is None:
+        if not isinstance(role, FollowerStateMachine) or link is None:
             return
         if message.link != link.number and not self.broker.settings.datagrams:
             return
-        if isinstance(message.message, FetchFenced):  # possibly from a broker without a link
+        if isinstance(message.message, FetchFencedResponse):  # possibly from a broker without a link
             self._act(role, message)
             return
         for each in self._arrived(link, message):
@@ -525,17 +535,17 @@ class SimulatedReplica:
             if self._link is link:
                 self._act(role, each)
 
-    def _act(self, follower: Follower, message: LeaderMessage) -> None:
+    def _act(self, follower: FollowerStateMachine, message: LeaderMessage) -> None:
         if self.role is not follower or self._busy:
             return
         action = follower.receive(message.message)
-        if isinstance(action, AppendBatches):
+        if isinstance(action, AppendBatchesAction):
             self._append(follower, message, action.count)
-        elif isinstance(action, TruncateLog):
+        elif isinstance(action, TruncateLogAction):
             self._cut(action.offset, drop=False)
-        elif isinstance(action, ResetLog):
+        elif isinstance(action, ResetLogAction):
             self._cut(action.offset, drop=True)
-        elif isinstance(action, RestartSession):
+        elif isinstance(action, RestartSessionAction):
             if self.broker.settings.datagrams:
                 self._link = (
                     None  # reconnect after a delay, or reordered messages would cause a reconnect loop
@@ -547,17 +557,17 @@ class SimulatedReplica:
                 )
             else:
                 self._connect()
-        elif isinstance(action, WaitForMetadata):
+        elif isinstance(action, WaitForMetadataAction):
             self._link = None
             if action.retry:
                 self.broker.later(30 * MILLISECOND, self._reconnect, follower)
-        elif isinstance(action, CommittedDataLost):
+        elif isinstance(action, FailReplicaAction):
             self.broker.checks.fail(f"J-14: {self.broker.name} wrongly reports its log as damaged: {action}")
         if self.role is follower:
             self.broker.checks.check_watermark(self)
 
-    def _append(self, follower: Follower, message: LeaderMessage, count: int) -> None:
-        assert isinstance(message.message, Data)
+    def _append(self, follower: FollowerStateMachine, message: LeaderMessage, count: int) -> None:
+        assert isinstance(message.message, ReplicationDataMessage)
         try:
             for batch in message.batches[len(message.batches) - count :]:
                 self.log.append(batch)
@@ -576,8 +586,8 @@ class SimulatedReplica:
     def fetch(self, client: int, fetch: ReadRequest) -> None:
         """Handle a request for committed records, which followers serve, too."""
         role, log = self.role, self.log
-        follower = isinstance(role, Follower)
-        if role is None or (isinstance(role, Follower) and not role.readable):
+        follower = isinstance(role, FollowerStateMachine)
+        if role is None or (isinstance(role, FollowerStateMachine) and not role.readable):
             return
         start = max(fetch.offset, log.start_offset)
         end = min(role.high_watermark + 1, start + _MAX_READ_RECORDS)
@@ -588,7 +598,7 @@ class SimulatedReplica:
 
     def cursor(self, client: int, fetch: CursorRequest) -> None:
         """Queue a cursor read until the controller has confirmed that this broker still leads."""
-        if isinstance(self.role, Leader):
+        if isinstance(self.role, LeaderStateMachine):
             committed = self.broker.checks.committed(self.where)
             self._cursor_reads.append((self.broker.now, client, fetch, committed))
             self.broker.refresh()
@@ -596,7 +606,7 @@ class SimulatedReplica:
     def answer_cursor_reads(self) -> None:
         """Answer the cursor reads for which the metadata is current, as the real cursor service does."""
         leader, questions, log = self.role, self._cursor_reads, self.log
-        if not isinstance(leader, Leader) or not (leader.established and self._leads(leader)):
+        if not isinstance(leader, LeaderStateMachine) or not (leader.established and self._leads(leader)):
             return
         while questions and questions[0][0] <= self.broker.refreshed_at:
             _, client, fetch, committed = questions.popleft()
@@ -608,7 +618,7 @@ class SimulatedReplica:
                 self._cursors[producer] = max(each, self._cursors.get(producer, 0))
             self.broker.send(client, CursorResponse(fetch.number, self._cursors.get(fetch.producer, 0)))
 
-    def _leads(self, leader: Leader) -> bool:
+    def _leads(self, leader: LeaderStateMachine) -> bool:
         """Whether this replica still leads, judging by the latest applied metadata rather than its role."""
         stream = self.broker.machine.cluster.stream_by_id(self.where[0])
         epoch = None if stream is None else stream.partitions[self.where[1]].leader_epoch

@@ -20,8 +20,8 @@ from functools import partial
 from typing import Any, Final, TypeAlias
 
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.metadata.replica_operations import ChangeLeaders, LeaderChange
-from liftbridge.core.replication.follower import Follower
+from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
+from liftbridge.core.replication.follower import FollowerStateMachine
 from liftbridge.sim.cluster.broker import SimulatedBroker
 from liftbridge.sim.cluster.clients import SimulatedProducer
 from liftbridge.sim.cluster.cluster import SimulatedCluster
@@ -71,7 +71,7 @@ class ScenarioContext:
     def follows(self, broker: SimulatedBroker) -> bool:
         """Whether a broker currently acts as a follower."""
         replica = broker.replicas.get(self.where)
-        return replica is not None and isinstance(replica.role, Follower)
+        return replica is not None and isinstance(replica.role, FollowerStateMachine)
 
     def in_sync(self, broker: SimulatedBroker) -> bool:
         """Whether a broker is in the ISR of the metadata."""
@@ -143,7 +143,7 @@ class ScenarioContext:
             controller = self.controller()
             # Without a leader, the controller compares the logs and chooses one itself.
             if controller is not None and partition.leader:
-                controller.request(ChangeLeaders((change,)), lambda _: None)
+                controller.request(ChangeLeadersOperation((change,)), lambda _: None)
             yield self.random.choice((5, 30))
 
     def moved(self, broker: SimulatedBroker) -> Scenario:

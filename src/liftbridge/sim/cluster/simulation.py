@@ -14,16 +14,16 @@ import uuid
 from functools import partial
 from random import Random
 
-from liftbridge.core.metadata.model import Guarantees, PartitionKey
+from liftbridge.core.metadata.model import DurabilitySettings, PartitionKey
 from liftbridge.sim.cluster.checks import UndetectableLossError
 from liftbridge.sim.cluster.clients import SimulatedConsumer, SimulatedProducer
 from liftbridge.sim.cluster.cluster import SimulatedCluster
 from liftbridge.sim.cluster.context import BrokerSettings
-from liftbridge.sim.cluster.direct import DirectProducer
-from liftbridge.sim.cluster.faults import PROFILES, ROTATION, ClusterFaults
-from liftbridge.sim.cluster.publishers import IdProducer, SequenceProducer
+from liftbridge.sim.cluster.direct import DirectPublishProducer
+from liftbridge.sim.cluster.faults import PROFILES, ROTATION, ClusterFaultInjector
+from liftbridge.sim.cluster.publishers import MessageIdProducer, SequenceNumberProducer
 from liftbridge.sim.cluster.queue import SimulatedQueue
-from liftbridge.sim.harness import RunStatistics, Simulation
+from liftbridge.sim.harness import RunStatistics, SimulationBase
 from liftbridge.sim.scheduler import MILLISECOND, SECOND
 from liftbridge.sim.world import InvariantViolation, SimulatedWorld
 
@@ -32,7 +32,7 @@ _SCENARIO_TIMEOUT = 3 * SECOND  # how long a running scenario may extend the fau
 _FAILOVER_TIMEOUT = 2 * SECOND  # maximum time without acks when one of three brokers dies
 
 
-class ClusterSimulation(Simulation):
+class ClusterSimulation(SimulationBase):
     """One simulated run of a cluster with random settings."""
 
     KIND = "cluster"
@@ -72,14 +72,14 @@ class ClusterSimulation(Simulation):
             least = 1  # with a higher minimum ISR, an isolated old leader could not commit at all
         elif least == 2 and not (quiet or plays) and Random(f"min isr {world.seed}").random() < 0.1:
             least = 3
-        guarantees = Guarantees(least, unclean, random.random() < 0.5)
+        guarantees = DurabilitySettings(least, unclean, random.random() < 0.5)
         partitions = 1 if quiet else random.choice((1, 1, 2))
         world.note("settings", settings, guarantees)
         self.cluster.begin(guarantees, partitions, factor)
         self._clients(random, partitions, quiet=quiet, plays=plays)
         for broker in self.cluster.brokers.values():
             broker.host.clock.set_rate(random.uniform(0.95, 1.05))
-        self.faults = ClusterFaults(world, self.cluster, self.producers, profile)
+        self.faults = ClusterFaultInjector(world, self.cluster, self.producers, profile)
         self.queue = SimulatedQueue(self.cluster, (uuid.UUID(int=1), 0), self.producers[0].number)
 
     def _clients(self, random: Random, partitions: int, *, quiet: bool, plays: bool) -> None:
@@ -90,7 +90,7 @@ class ClusterSimulation(Simulation):
             for number in range(random.choice((1, 2))):
                 name += 1
                 sequential = quiet or (plays and not number) or random.random() < 0.6
-                kind = self.cluster.rng.choice((SimulatedProducer, IdProducer, SequenceProducer))
+                kind = self.cluster.rng.choice((SimulatedProducer, MessageIdProducer, SequenceNumberProducer))
                 producer = kind(
                     self.cluster,
                     name,
@@ -107,7 +107,7 @@ class ClusterSimulation(Simulation):
                 SimulatedConsumer(self.cluster, name, where, pause=pause)
         policies = ("all", "all", "leader", "none")
         self.producers.append(
-            DirectProducer(
+            DirectPublishProducer(
                 self.cluster, name + 1, (stream_id, 0), depth=2, pause=100 * MILLISECOND, policies=policies
             )
         )

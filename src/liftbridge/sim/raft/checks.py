@@ -18,17 +18,17 @@ from collections.abc import Sequence
 from typing import Any, NamedTuple
 
 from liftbridge.core.raft import (
-    Append,
-    AppendReply,
-    Entry,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     EntryKind,
-    HardState,
-    Members,
-    Message,
     NodeId,
-    Raft,
-    Ready,
-    Role,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMembership,
+    RaftMessageBase,
+    RaftNodeRole,
+    RaftReadyBatch,
+    RaftStateMachine,
     SnapshotChunk,
     SnapshotReply,
     TimeoutNow,
@@ -36,13 +36,13 @@ from liftbridge.core.raft import (
     VoteRequest,
     decode_members,
 )
-from liftbridge.sim.raft.host import HostHooks, RaftHost
-from liftbridge.sim.raft.machine import ChecksumMachine
+from liftbridge.sim.raft.host import RaftHost, RaftHostCallbacks
+from liftbridge.sim.raft.machine import ChecksumStateMachine
 from liftbridge.sim.raft.storage import RaftStorage
 from liftbridge.sim.world import InvariantViolation, SimulatedWorld
 
 
-class StateBeforeStep(NamedTuple):
+class RaftStateBeforeMessage(NamedTuple):
     """The state of a Raft node just before it handles a message."""
 
     term: int
@@ -55,7 +55,7 @@ class StateBeforeStep(NamedTuple):
     """Whether the node has received a message from its leader within the election timeout."""
 
 
-class RaftChecks(HostHooks):
+class RaftInvariantChecker(RaftHostCallbacks):
     """Checks that the messages and disks of all Raft nodes in a run are consistent.
 
     Attributes:
@@ -118,19 +118,19 @@ class RaftChecks(HostHooks):
         """Record what a disk has synced, and check that the node votes only once per term."""
         image = storage.durable
         self._storages[node] = storage
-        for hard in (*(each for each in records if isinstance(each, HardState)), image.hard):
+        for hard in (*(each for each in records if isinstance(each, RaftHardState)), image.hard):
             if hard.vote is None:
                 continue
             first = self._ballots.setdefault(hard.term, {}).setdefault(node, hard.vote)
             if first != hard.vote:
                 self.fail(f"node {node} votes for {hard.vote} in term {hard.term}, after one for {first}")
         had = self._ever_stored.setdefault(node, set())
-        had.update((each.index, each.term) for each in records if isinstance(each, Entry))
+        had.update((each.index, each.term) for each in records if isinstance(each, RaftLogEntry))
         had.add((image.base_index, image.base_term))
         if not records:  # at startup, the disk may hold records whose sync was never reported
             had.update(enumerate(image.terms, image.base_index + 1))
 
-    def ticked(self, host: RaftHost, core: Raft) -> None:
+    def ticked(self, host: RaftHost, core: RaftStateMachine) -> None:
         """Check after a tick that a leader without answers from a majority has stepped down."""
         if not core.is_leader:
             return
@@ -150,13 +150,15 @@ class RaftChecks(HostHooks):
 
     # ---- messages ----
 
-    def before(self, host: RaftHost, core: Raft, message: Message) -> StateBeforeStep:
+    def before(
+        self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase
+    ) -> RaftStateBeforeMessage:
         """Return the state that `stepped` compares with."""
         progress = None
         leadership = core.leadership
         if (
             leadership is not None
-            and isinstance(message, AppendReply | SnapshotReply)
+            and isinstance(message, AppendEntriesReply | SnapshotReply)
             and (message.term, message.to_incarnation) == (core.term, core.incarnation)
         ):
             key = (core.term, core.node_id, message.source)
@@ -165,9 +167,13 @@ class RaftChecks(HostHooks):
             progress = (found.match, found.next, found.active)
         last = (core.log.last_term, core.log.last_index)
         has_leader = core.leader is not None and host.last_tick - host.led < core.options.election_ticks
-        return StateBeforeStep(core.term, core.vote, core.commit, last, progress, core.is_leader, has_leader)
+        return RaftStateBeforeMessage(
+            core.term, core.vote, core.commit, last, progress, core.is_leader, has_leader
+        )
 
-    def stepped(self, host: RaftHost, core: Raft, message: Message, before: StateBeforeStep) -> None:
+    def stepped(
+        self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase, before: RaftStateBeforeMessage
+    ) -> None:
         """Check that the changes of a core follow from the message."""
         if core.term < before.term:
             self.fail(f"{host} goes back from term {before.term} to {core.term}")
@@ -178,7 +184,7 @@ class RaftChecks(HostHooks):
         if isinstance(message, VoteRequest):
             self._voted(host, core, message, before)
             return
-        if isinstance(message, Append | SnapshotChunk) and message.term == core.term:
+        if isinstance(message, AppendEntriesRequest | SnapshotChunk) and message.term == core.term:
             host.led = host.last_tick
         if core.term < message.term:
             self.fail(f"{host} stays in term {core.term} after a message of term {message.term}")
@@ -188,14 +194,16 @@ class RaftChecks(HostHooks):
             and not isinstance(message, VoteReply | TimeoutNow)
         ):
             self.fail(f"{host} goes to term {core.term} for a message of term {message.term}")
-        if isinstance(message, AppendReply | SnapshotReply):
+        if isinstance(message, AppendEntriesReply | SnapshotReply):
             self._replied(host, core, message, before)
         elif core.commit > before.commit:
             self._followed(host, core, message)
-        elif isinstance(message, Append) and message.term == core.term and core.is_leader:
+        elif isinstance(message, AppendEntriesRequest) and message.term == core.term and core.is_leader:
             self.fail(f"{host} and node {message.source} lead in term {core.term}")
 
-    def _voted(self, host: RaftHost, core: Raft, request: VoteRequest, before: StateBeforeStep) -> None:
+    def _voted(
+        self, host: RaftHost, core: RaftStateMachine, request: VoteRequest, before: RaftStateBeforeMessage
+    ) -> None:
         voted = core.vote is not None and (core.term, core.vote) != (before.term, before.vote)
         if not voted or core.vote == host.node:
             return
@@ -209,7 +217,11 @@ class RaftChecks(HostHooks):
             self.fail(f"{host} votes for an older log than its own {before.last}: {request}")
 
     def _replied(
-        self, host: RaftHost, core: Raft, reply: AppendReply | SnapshotReply, before: StateBeforeStep
+        self,
+        host: RaftHost,
+        core: RaftStateMachine,
+        reply: AppendEntriesReply | SnapshotReply,
+        before: RaftStateBeforeMessage,
     ) -> None:
         leadership = core.leadership
         progress = None if leadership is None else leadership.progress.get(reply.source)
@@ -229,9 +241,9 @@ class RaftChecks(HostHooks):
                 f"but that node has only acked {said}"
             )
 
-    def _followed(self, host: RaftHost, core: Raft, message: Message) -> None:
+    def _followed(self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase) -> None:
         """Check that a follower commits only as far as the message proves that the logs match."""
-        if isinstance(message, Append):
+        if isinstance(message, AppendEntriesRequest):
             proven = message.prev_index + len(message.entries)
         elif isinstance(message, SnapshotChunk):
             proven = message.meta.index
@@ -243,7 +255,7 @@ class RaftChecks(HostHooks):
                 f"{message}"
             )
 
-    def sent(self, host: RaftHost, message: Message) -> None:
+    def sent(self, host: RaftHost, message: RaftMessageBase) -> None:
         """Check that everything a message promises is on its sender's disk."""
         assert host.storage is not None
         disk = host.storage.durable
@@ -253,13 +265,13 @@ class RaftChecks(HostHooks):
             ballots = self._ballots.get(message.term, {})
             if message.granted and not message.pre and ballots.get(message.source) != message.target:
                 self.fail(f"{host} grants a vote that is not on its disk: {message}, {disk.hard}")
-        elif isinstance(message, AppendReply):
+        elif isinstance(message, AppendEntriesReply):
             if message.accepted:
                 self._acks(host, message, message.match)
         elif isinstance(message, SnapshotReply):
             if message.installed:
                 self._acks(host, message, message.index)
-        elif isinstance(message, Append):
+        elif isinstance(message, AppendEntriesRequest):
             self._leads(host, message)
             self._appends(host, message)
         elif isinstance(message, SnapshotChunk):
@@ -267,14 +279,14 @@ class RaftChecks(HostHooks):
             if self._committed.get(message.meta.index) != message.meta.term:
                 self.fail(f"{host} sends a snapshot of uncommitted entries: {message.meta}")
 
-    def _leads(self, host: RaftHost, message: Message) -> None:
+    def _leads(self, host: RaftHost, message: RaftMessageBase) -> None:
         if self._leaders.get(message.term) != host.node:
             self.fail(
                 f"{host} leads in term {message.term}, as node {self._leaders.get(message.term)} does: "
                 f"{message}"
             )
 
-    def _acks(self, host: RaftHost, message: AppendReply | SnapshotReply, index: int) -> None:
+    def _acks(self, host: RaftHost, message: AppendEntriesReply | SnapshotReply, index: int) -> None:
         """Check that acked entries are on the disk, and are those of the leader."""
         assert host.storage is not None and host.node is not None
         disk = host.storage.durable
@@ -296,7 +308,7 @@ class RaftChecks(HostHooks):
         storage = self._storages.get(self._leaders.get(term, 0))
         return None if storage is None or storage.view.hard.term != term else storage.view.term_at(index)
 
-    def _appends(self, host: RaftHost, message: Append) -> None:
+    def _appends(self, host: RaftHost, message: AppendEntriesRequest) -> None:
         if message.commit > self.committed_to:
             self.fail(f"{host} announces commit index {message.commit}, beyond {self.committed_to}")
         before = message.prev_term
@@ -307,7 +319,7 @@ class RaftChecks(HostHooks):
 
     # ---- cores ----
 
-    def on_ready(self, host: RaftHost, core: Raft, ready: Ready) -> None:
+    def on_ready(self, host: RaftHost, core: RaftStateMachine, ready: RaftReadyBatch) -> None:
         """Check log matching: entries with equal index and term have the same content and predecessor."""
         assert host.storage is not None
         view = host.storage.view
@@ -323,7 +335,7 @@ class RaftChecks(HostHooks):
                 self.fail(f"{host} rewrites entry {first.index}, which is committed")
         before = core.log.term_at(first.index - 1)
         at, members = next(
-            (known for known in reversed(view.members) if known[0] < first.index), (0, Members())
+            (known for known in reversed(view.members) if known[0] < first.index), (0, RaftMembership())
         )
         for entry in entries:
             known = self._entries.setdefault((entry.index, entry.term), (entry.kind, entry.data, before or 0))
@@ -338,7 +350,15 @@ class RaftChecks(HostHooks):
                     self._changes(host, core, entry, at, members, new)
                 at, members = entry.index, new
 
-    def _changes(self, host: RaftHost, core: Raft, entry: Entry, at: int, old: Members, new: Members) -> None:
+    def _changes(
+        self,
+        host: RaftHost,
+        core: RaftStateMachine,
+        entry: RaftLogEntry,
+        at: int,
+        old: RaftMembership,
+        new: RaftMembership,
+    ) -> None:
         """Check that a leader changes one voter at a time, and only after the last change is committed."""
         commit = self._seen[host.node or 0][1]
         if at > commit:
@@ -354,10 +374,10 @@ class RaftChecks(HostHooks):
             self._promoted_at[node] = host.last_tick
         self._led_since[core.term] = host.last_tick  # new voters restart the quorum check
 
-    def check_core(self, host: RaftHost, core: Raft) -> None:
+    def check_core(self, host: RaftHost, core: RaftStateMachine) -> None:
         """Check a core after anything that may have changed it."""
         node = core.node_id
-        now = (core.term, core.commit, core.role is Role.LEADER)
+        now = (core.term, core.commit, core.role is RaftNodeRole.LEADER)
         before = self._seen[node]
         if now == before:
             return
@@ -369,7 +389,7 @@ class RaftChecks(HostHooks):
                 self.fail(f"{host} lowers its commit index from {before[1]} to {core.commit}")
             self._commits(host, core, before)
 
-    def _elected(self, host: RaftHost, core: Raft) -> None:
+    def _elected(self, host: RaftHost, core: RaftStateMachine) -> None:
         term, node = core.term, core.node_id
         first = self._leaders.setdefault(term, node)
         self._world.note("leader", host.number, node, term)
@@ -394,7 +414,7 @@ class RaftChecks(HostHooks):
         self._led_since[term] = host.last_tick
         self._promoted_at.clear()
 
-    def _commits(self, host: RaftHost, core: Raft, seen: tuple[int, int, bool]) -> None:
+    def _commits(self, host: RaftHost, core: RaftStateMachine, seen: tuple[int, int, bool]) -> None:
         before = seen[1]
         log, commit = core.log, core.commit
         term = log.term_at(commit)
@@ -416,7 +436,7 @@ class RaftChecks(HostHooks):
                     f"but the committed entry has term {self._committed[index]}"
                 )
 
-    def _agree(self, core: Raft) -> None:
+    def _agree(self, core: RaftStateMachine) -> None:
         """Add the entries that a core has newly committed to the global committed log."""
         for index in range(self.committed_to + 1, core.commit + 1):
             term = core.log.term_at(index)
@@ -425,7 +445,7 @@ class RaftChecks(HostHooks):
             self._committed_in[index] = core.term
         self.committed_to = core.commit
 
-    def idle(self, host: RaftHost, core: Raft) -> None:
+    def idle(self, host: RaftHost, core: RaftStateMachine) -> None:
         """Check that an idle core has handed its whole log, membership and hard state to the storage."""
         assert host.storage is not None
         view, log = host.storage.view, core.log
@@ -442,7 +462,7 @@ class RaftChecks(HostHooks):
         if (view.hard.term, view.hard.vote) != (core.term, core.vote):
             self.fail(f"{host} is in term {core.term} voting for {core.vote}, its disk gets {view.hard}")
 
-    def applies(self, host: RaftHost, core: Raft, entry: Entry) -> None:
+    def applies(self, host: RaftHost, core: RaftStateMachine, entry: RaftLogEntry) -> None:
         """Check that the entry about to be applied is committed, next in order, and on the node's disk."""
         assert host.storage is not None
         if entry.index != host.machine.index + 1:
@@ -459,7 +479,7 @@ class RaftChecks(HostHooks):
     def applied(self, host: RaftHost) -> None:
         """Check that the state machine has the same state as all others had at this entry."""
         machine = host.machine
-        assert isinstance(machine, ChecksumMachine)
+        assert isinstance(machine, ChecksumStateMachine)
         if self._chains.setdefault(machine.index, machine.chain) != machine.chain:
             self.fail(f"{host} differs from the other state machines at index {machine.index}")
 
@@ -471,7 +491,7 @@ class RaftChecks(HostHooks):
             self.fail(f"command {client}:{number} was acked at {index}, committed is {self.committed_to}")
         self.acked.setdefault((client, number), index)
 
-    def answered(self, host: RaftHost, core: Raft, read: Any, index: int) -> None:
+    def answered(self, host: RaftHost, core: RaftStateMachine, read: Any, index: int) -> None:
         """Check that a linearizable read sees all earlier commits, and that a majority has confirmed it."""
         if index < read.floor:
             self.fail(f"{host} serves a read at {index}, but {read.floor} was committed before the read")
@@ -486,7 +506,7 @@ class RaftChecks(HostHooks):
 
     def kept(self, host: RaftHost) -> None:
         """Check at the end of a run that a state machine contains every acked command."""
-        assert isinstance(host.machine, ChecksumMachine)
+        assert isinstance(host.machine, ChecksumStateMachine)
         for (client, number), index in self.acked.items():
             if host.machine.numbers.get(client, 0) < number:
                 self.fail(f"command {client}:{number}, acked at {index}, is missing from {host}")

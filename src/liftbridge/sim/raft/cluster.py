@@ -13,11 +13,11 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from liftbridge.core.metadata.revision import RANDOM_BITS, DataDirectoryRevision
-from liftbridge.core.raft import Members, NodeId, Options, Snapshot, SnapshotMeta
+from liftbridge.core.raft import NodeId, RaftMembership, RaftNodeOptions, RaftStateSnapshot, SnapshotMeta
 from liftbridge.sim.disk import Files
-from liftbridge.sim.raft.checks import RaftChecks
+from liftbridge.sim.raft.checks import RaftInvariantChecker
 from liftbridge.sim.raft.host import RaftHost
-from liftbridge.sim.raft.machine import ChecksumMachine, command
+from liftbridge.sim.raft.machine import ChecksumStateMachine, command
 from liftbridge.sim.scheduler import MILLISECOND
 from liftbridge.sim.world import SimulatedWorld
 
@@ -58,7 +58,7 @@ class RaftCluster:
         *,
         voters: int,
         spare: int,
-        options: Options,
+        options: RaftNodeOptions,
         snapshot_every: int,
         clients: int,
         pause: int,
@@ -66,7 +66,7 @@ class RaftCluster:
     ) -> None:
         """Start `voters` members and `spare` idle hosts. Clients wait up to `pause` µs between commands."""
         self.world = world
-        self.checks = RaftChecks(world, power=power)
+        self.checks = RaftInvariantChecker(world, power=power)
         self.operations = 0
         self.acked = 0
         self.proposing = True
@@ -79,11 +79,11 @@ class RaftCluster:
             RaftHost(world, self.checks, options, snapshot_every, self._places.get)
             for _ in range(voters + spare)
         ]
-        members = Members(frozenset((number + 1) * 100 + 1 for number in range(voters)))
-        machine = ChecksumMachine()
+        members = RaftMembership(frozenset((number + 1) * 100 + 1 for number in range(voters)))
+        machine = ChecksumStateMachine()
         machine.index = machine.term = 1
         self.checks.bootstrap(1, 1, machine.chain)
-        first = Snapshot(SnapshotMeta(1, 1, members), machine.state())
+        first = RaftStateSnapshot(SnapshotMeta(1, 1, members), machine.state())
         for host in self.hosts[:voters]:
             self._found(host, first)
         for name in range(1, clients + 1):
@@ -91,7 +91,7 @@ class RaftCluster:
             world.scheduler.after(self._random_below(pause), self._next, client)
         world.scheduler.after(_READ_INTERVAL, self._reading)
 
-    def _found(self, host: RaftHost, snapshot: Snapshot | None) -> None:
+    def _found(self, host: RaftHost, snapshot: RaftStateSnapshot | None) -> None:
         host.found(snapshot)
         assert host.node is not None
         self._places[host.node] = host.number
@@ -108,11 +108,11 @@ class RaftCluster:
         return max(leaders, key=lambda host: host.core.term if host.core else 0, default=None)
 
     @property
-    def members(self) -> Members:
+    def members(self) -> RaftMembership:
         """The members according to the newest leader, or else to the node with the newest log."""
         cores = [host.core for host in self.hosts if host.core is not None]
         if not cores:
-            return Members()
+            return RaftMembership()
         return max(cores, key=lambda core: (core.is_leader, core.log.last_term, core.log.last_index)).members
 
     def host_of(self, node: NodeId) -> RaftHost | None:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from typing import Final
 
-from liftbridge.core.raft import AppendReply, Message, SnapshotReply, VoteReply, VoteRequest
+from liftbridge.core.raft import AppendEntriesReply, RaftMessageBase, SnapshotReply, VoteReply, VoteRequest
 from liftbridge.sim.faults import FaultScheduler
 from liftbridge.sim.raft.cluster import RaftCluster
 from liftbridge.sim.raft.host import TICK, RaftHost
@@ -51,12 +51,17 @@ PROFILES: Final[dict[str, tuple[str, ...]]] = {
     "snapshots": (*_NETWORK, *_CRASHES, *_SNAPSHOTS),
     "everything": (*_NETWORK, *_CRASHES, *_POWER, *_MEMBERS, *_SNAPSHOTS, "bit_flip"),
 }
-"""The faults of each profile. `RaftFaults._<name>` injects the fault `<name>`."""
+"""The faults of each profile. `RaftFaultInjector._<name>` injects the fault `<name>`."""
 
-_PROMISES = (VoteReply, AppendReply, VoteRequest, SnapshotReply)  # messages that depend on stored state
+_PROMISES = (
+    VoteReply,
+    AppendEntriesReply,
+    VoteRequest,
+    SnapshotReply,
+)  # messages that depend on stored state
 
 
-class RaftFaults(FaultScheduler[RaftHost]):
+class RaftFaultInjector(FaultScheduler[RaftHost]):
     """Injects the faults of one run into a simulated Raft cluster."""
 
     SHARES = (0.25, 0.5, 0.9)
@@ -77,7 +82,9 @@ class RaftFaults(FaultScheduler[RaftHost]):
         self._weather()
         for host in cluster.hosts:
             host.on_send = self._after_send
-        self._crash_triggers: list[tuple[type[Message], bool]] = []  # message type, and whether power fails
+        self._crash_triggers: list[
+            tuple[type[RaftMessageBase], bool]
+        ] = []  # message type, and whether power fails
         self._later(150 * MILLISECOND, self._inject_next)
         if random.random() < 0.7:  # in every profile, a disk may be restored from a backup
             self._later(self._random_below(500) * MILLISECOND, self._back_up)
@@ -251,7 +258,7 @@ class RaftFaults(FaultScheduler[RaftHost]):
     def _kill_after_snapshot(self) -> None:
         self._crash_triggers.append((SnapshotReply, self._cluster.checks.power))
 
-    def _after_send(self, host: RaftHost, message: Message) -> None:
+    def _after_send(self, host: RaftHost, message: RaftMessageBase) -> None:
         for number, (kind, power) in enumerate(self._crash_triggers if self._enabled else ()):
             if isinstance(message, kind):
                 del self._crash_triggers[number]

@@ -3,7 +3,7 @@
 The process can be killed, lose power, pause, and lose its disk. After a lost disk it is a new node with an id
 of its own. The cluster knows which node runs on which machine.
 
-Invariant: the host executes each `Ready` in order: it sends the messages, stores the state, calls
+Invariant: the host executes each `RaftReadyBatch` in order: it sends the messages, stores the state, calls
 `persisted`, and then sends the messages that depend on the stored state.
 """
 
@@ -13,19 +13,19 @@ from collections.abc import Callable, Sequence
 from typing import Any, NamedTuple
 
 from liftbridge.core.raft import (
-    Entry,
-    HardState,
-    Message,
     NodeId,
-    Options,
-    Raft,
-    Ready,
-    Snapshot,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMessageBase,
+    RaftNodeOptions,
+    RaftReadyBatch,
+    RaftStateMachine,
+    RaftStateSnapshot,
     SnapshotMeta,
     StoredRaftState,
 )
 from liftbridge.sim.disk import DiskFullError
-from liftbridge.sim.raft.machine import ChecksumMachine, StateMachine
+from liftbridge.sim.raft.machine import ChecksumStateMachine, StateMachine
 from liftbridge.sim.raft.storage import IDENTITY, JOURNAL, SNAPSHOT, DamagedJournalError, RaftStorage
 from liftbridge.sim.world import SimulatedWorld
 
@@ -45,7 +45,7 @@ class PendingRead(NamedTuple):
     sequence: int
 
 
-class HostHooks:
+class RaftHostCallbacks:
     """The callbacks through which a workload observes a `RaftHost`. The defaults do nothing.
 
     Attributes:
@@ -64,34 +64,34 @@ class HostHooks:
     def durable(self, node: NodeId, storage: RaftStorage, records: Sequence[Any]) -> None:
         """Called when a sync has made more records durable."""
 
-    def ticked(self, host: RaftHost, core: Raft) -> None:
+    def ticked(self, host: RaftHost, core: RaftStateMachine) -> None:
         """Called after a tick."""
 
-    def before(self, host: RaftHost, core: Raft, message: Message) -> Any:
+    def before(self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase) -> Any:
         """Called before a message is stepped; `stepped` gets the result."""
 
-    def stepped(self, host: RaftHost, core: Raft, message: Message, before: Any) -> None:
+    def stepped(self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase, before: Any) -> None:
         """Called after a message was stepped."""
 
-    def sent(self, host: RaftHost, message: Message) -> None:
+    def sent(self, host: RaftHost, message: RaftMessageBase) -> None:
         """Called before a message is sent."""
 
-    def on_ready(self, host: RaftHost, core: Raft, ready: Ready) -> None:
-        """Called with each `Ready`, before it is executed."""
+    def on_ready(self, host: RaftHost, core: RaftStateMachine, ready: RaftReadyBatch) -> None:
+        """Called with each `RaftReadyBatch`, before it is executed."""
 
-    def check_core(self, host: RaftHost, core: Raft) -> None:
+    def check_core(self, host: RaftHost, core: RaftStateMachine) -> None:
         """Called whenever the state of the core may have changed."""
 
-    def idle(self, host: RaftHost, core: Raft) -> None:
-        """Called when the core has no further `Ready`."""
+    def idle(self, host: RaftHost, core: RaftStateMachine) -> None:
+        """Called when the core has no further `RaftReadyBatch`."""
 
-    def applies(self, host: RaftHost, core: Raft, entry: Entry) -> None:
+    def applies(self, host: RaftHost, core: RaftStateMachine, entry: RaftLogEntry) -> None:
         """Called before an entry is applied."""
 
     def applied(self, host: RaftHost) -> None:
         """Called after the state machine has changed."""
 
-    def answered(self, host: RaftHost, core: Raft, read: Any, index: int) -> None:
+    def answered(self, host: RaftHost, core: RaftStateMachine, read: Any, index: int) -> None:
         """Called when a linearizable read is answered."""
 
 
@@ -119,16 +119,16 @@ class RaftHost:
     def __init__(
         self,
         world: SimulatedWorld,
-        checks: HostHooks,
-        options: Options,
+        checks: RaftHostCallbacks,
+        options: RaftNodeOptions,
         snapshot_every: int,
         where: Callable[[NodeId], int | None],
-        machine: Callable[[], StateMachine] = ChecksumMachine,
+        machine: Callable[[], StateMachine] = ChecksumStateMachine,
         tick: int = TICK,
     ) -> None:
         self.number = world.add_host()
         self.node: NodeId | None = None
-        self.core: Raft | None = None
+        self.core: RaftStateMachine | None = None
         self.storage: RaftStorage | None = None
         self.machine = machine()
         self.stopped = False
@@ -141,7 +141,7 @@ class RaftHost:
         self.snapshot_every = snapshot_every
         self.disk = world.disks[self.number]
         self.clock = world.clocks[self.number]
-        self.on_send: Callable[[RaftHost, Message], None] | None = None
+        self.on_send: Callable[[RaftHost, RaftMessageBase], None] | None = None
         self._world = world
         self._checks = checks
         self._where = where
@@ -149,7 +149,7 @@ class RaftHost:
         self._tick_time = tick
         self._process = 0
         self._lives = 0
-        self._inbox: list[Message] = []
+        self._inbox: list[RaftMessageBase] = []
         world.network.attach(self.number, self.receive)
 
     def __str__(self) -> str:
@@ -162,7 +162,7 @@ class RaftHost:
 
     # ---- start and end ----
 
-    def found(self, snapshot: Snapshot | None) -> None:
+    def found(self, snapshot: RaftStateSnapshot | None) -> None:
         """Create a node on a wiped disk. Founding members get `snapshot`; nodes that join later get None."""
         assert not self.runs
         self._lives += 1
@@ -171,7 +171,7 @@ class RaftHost:
         self.disk.replace(IDENTITY, [self.node])
         if snapshot is not None:
             self.disk.replace(SNAPSHOT, [snapshot])
-            self.disk.append(JOURNAL, (HardState(snapshot.meta.term), 0))
+            self.disk.append(JOURNAL, (RaftHardState(snapshot.meta.term), 0))
             self.disk.append(JOURNAL, (snapshot.meta, 0))
         self._world.note("found", self.number, self.node)
         # There is no need to wait for this sync: until it completes, no other node knows the new node's id.
@@ -204,7 +204,7 @@ class RaftHost:
             self._checks.applied(self)
         random = self._world.random
         incarnation = random.getrandbits(32)
-        self.core = Raft(self.node, incarnation, stored, self.options, random.getrandbits(16))
+        self.core = RaftStateMachine(self.node, incarnation, stored, self.options, random.getrandbits(16))
         self.last_tick, self.led, self.last_messages = 0, 0, {}
         self._checks.started(self)
         self.clock.after(int(random.random() * self._tick_time), self._tick, self._process)
@@ -269,7 +269,7 @@ class RaftHost:
         self._checks.ticked(self, core)
         self.work()
 
-    def receive(self, source: int, message: Message) -> None:
+    def receive(self, source: int, message: RaftMessageBase) -> None:
         if self.core is None:
             return
         if self.stopped:
@@ -278,7 +278,7 @@ class RaftHost:
             return
         self._take(message)
 
-    def _take(self, message: Message) -> None:
+    def _take(self, message: RaftMessageBase) -> None:
         core = self.core
         if core is None:
             return
@@ -330,7 +330,7 @@ class RaftHost:
     # ---- output of the core ----
 
     def work(self) -> None:
-        """Execute the core's `Ready` batches until none is left."""
+        """Execute the core's `RaftReadyBatch` batches until none is left."""
         core = self.core
         assert core is not None
         self._checks.check_core(self, core)
@@ -341,7 +341,7 @@ class RaftHost:
         if self.core is core:
             self._checks.idle(self, core)
 
-    def _do(self, core: Raft, ready: Ready) -> None:
+    def _do(self, core: RaftStateMachine, ready: RaftReadyBatch) -> None:
         storage = self.storage
         assert storage is not None
         self._checks.on_ready(self, core, ready)
@@ -374,7 +374,7 @@ class RaftHost:
         else:
             storage.save(ready, done)
 
-    def _send(self, message: Message) -> None:
+    def _send(self, message: RaftMessageBase) -> None:
         if self.core is None:  # the process has ended meanwhile
             return
         self._checks.sent(self, message)
@@ -384,13 +384,13 @@ class RaftHost:
         if self.on_send is not None:
             self.on_send(self, message)
 
-    def _restored(self, snapshot: Snapshot) -> None:
+    def _restored(self, snapshot: RaftStateSnapshot) -> None:
         self.machine.restore(snapshot.state)
         self._checks.applied(self)
         for index in [index for index in self.waiting if index <= snapshot.meta.index]:
             self.waiting.pop(index)[1](None)
 
-    def _apply(self, core: Raft, entry: Entry) -> None:
+    def _apply(self, core: RaftStateMachine, entry: RaftLogEntry) -> None:
         self._checks.applies(self, core, entry)
         machine = self.machine
         machine.apply(entry)
@@ -401,7 +401,7 @@ class RaftHost:
         if not self.snapshotting and entry.index - core.log.base_index >= self.snapshot_every:
             self._take_snapshot(core)
 
-    def _take_snapshot(self, core: Raft) -> None:
+    def _take_snapshot(self, core: RaftStateMachine) -> None:
         assert self.storage is not None
         machine = self.machine
         if core.snapshot is not None and machine.index - core.snapshot.meta.index < self.snapshot_every:
@@ -409,7 +409,7 @@ class RaftHost:
         self.snapshotting = True
         members = core.log.members_at(machine.index)
         meta = SnapshotMeta(machine.index, machine.term, members)
-        snapshot = Snapshot(meta, machine.state())
+        snapshot = RaftStateSnapshot(meta, machine.state())
         process = self._process
 
         def done() -> None:

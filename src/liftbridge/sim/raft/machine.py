@@ -12,7 +12,7 @@ import json
 import zlib
 from typing import Protocol
 
-from liftbridge.core.raft import Entry, EntryKind
+from liftbridge.core.raft import EntryKind, RaftLogEntry
 
 
 def command(client: int, number: int) -> bytes:
@@ -26,7 +26,7 @@ class StateMachine(Protocol):
     index: int
     term: int
 
-    def apply(self, entry: Entry) -> None:
+    def apply(self, entry: RaftLogEntry) -> None:
         """Apply an entry, which follows the last one."""
 
     def state(self) -> bytes:
@@ -36,7 +36,7 @@ class StateMachine(Protocol):
         """Replace the state by a result of `state`."""
 
 
-class ChecksumMachine:
+class ChecksumStateMachine:
     """A Raft state machine that applies each client command once and checksums the commands.
 
     Attributes:
@@ -53,7 +53,7 @@ class ChecksumMachine:
         self.chain = 0
         self.numbers: dict[int, int] = {}
 
-    def apply(self, entry: Entry) -> None:
+    def apply(self, entry: RaftLogEntry) -> None:
         self.index, self.term = entry.index, entry.term
         if entry.kind is not EntryKind.COMMAND:
             return

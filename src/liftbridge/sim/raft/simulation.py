@@ -7,10 +7,10 @@ one more command and one more read must succeed.
 
 from __future__ import annotations
 
-from liftbridge.core.raft import Options
-from liftbridge.sim.harness import RunStatistics, Simulation
+from liftbridge.core.raft import RaftNodeOptions
+from liftbridge.sim.harness import RunStatistics, SimulationBase
 from liftbridge.sim.raft.cluster import RaftCluster
-from liftbridge.sim.raft.faults import PROFILES, RaftFaults
+from liftbridge.sim.raft.faults import PROFILES, RaftFaultInjector
 from liftbridge.sim.raft.host import TICK, RaftHost
 from liftbridge.sim.raft.machine import command
 from liftbridge.sim.scheduler import MILLISECOND
@@ -19,7 +19,7 @@ from liftbridge.sim.world import SimulatedWorld
 _FAULT_DURATION = 1500 * MILLISECOND
 
 
-class RaftSimulation(Simulation):
+class RaftSimulation(SimulationBase):
     """One simulated run of a Raft cluster with random options."""
 
     KIND = "consensus"
@@ -38,7 +38,7 @@ class RaftSimulation(Simulation):
         voters = random.choice((3, 3, 3, 5, 5, 5, *few))
         tight = profile == "snapshots" or random.random() < 0.4
         election = random.choice((3, 4, 6))
-        options = Options(
+        options = RaftNodeOptions(
             election_ticks=election,
             heartbeat_ticks=1,
             max_append_entries=random.choice((1, 2, 4, 64)),
@@ -60,7 +60,7 @@ class RaftSimulation(Simulation):
         )
         for host in self.cluster.hosts:
             host.clock.set_rate(random.uniform(0.9, 1.1))
-        self.faults = RaftFaults(world, self.cluster, profile)
+        self.faults = RaftFaultInjector(world, self.cluster, profile)
         self._acked: int | None = None
         self._ask_at = 0
 

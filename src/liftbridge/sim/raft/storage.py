@@ -19,12 +19,12 @@ from collections.abc import Callable, Sequence
 from typing import Any, TypeAlias
 
 from liftbridge.core.raft import (
-    Entry,
     EntryKind,
-    HardState,
-    Members,
-    Ready,
-    Snapshot,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMembership,
+    RaftReadyBatch,
+    RaftStateSnapshot,
     SnapshotMeta,
     StoredRaftState,
     decode_members,
@@ -34,7 +34,7 @@ from liftbridge.sim.disk import DAMAGED, DiskFullError, InjectedCrashError, Simu
 JOURNAL, SNAPSHOT, IDENTITY = "journal", "snapshot", "identity"
 _COMPACTION_THRESHOLD = 60  # the journal is compacted when it has this many records
 
-_Record: TypeAlias = "tuple[HardState | Entry | SnapshotMeta, int]"
+_Record: TypeAlias = "tuple[RaftHardState | RaftLogEntry | SnapshotMeta, int]"
 _Done: TypeAlias = Callable[[], None]
 
 
@@ -48,11 +48,11 @@ class JournalState:
     __slots__ = ("base_index", "base_term", "hard", "members", "terms")
 
     def __init__(self) -> None:
-        self.hard = HardState()
+        self.hard = RaftHardState()
         self.base_index = 0
         self.base_term = 0
         self.terms: list[int] = []
-        self.members: list[tuple[int, Members]] = [(0, Members())]
+        self.members: list[tuple[int, RaftMembership]] = [(0, RaftMembership())]
 
     @property
     def last_index(self) -> int:
@@ -68,7 +68,7 @@ class JournalState:
             return self.terms[index - self.base_index - 1]
         return self.base_term if index == self.base_index else None
 
-    def put(self, entry: Entry) -> None:
+    def put(self, entry: RaftLogEntry) -> None:
         """Append an entry, after removing those from its index on."""
         if entry.index > self.last_index + 1:
             raise DamagedJournalError(f"the journal has a gap: entry {entry.index} follows {self.last_index}")
@@ -92,11 +92,11 @@ class JournalState:
         self.base_index, self.base_term = meta.index, meta.term
         self.members = [(meta.index, meta.members), *later]
 
-    def take(self, value: HardState | Entry | SnapshotMeta) -> None:
+    def take(self, value: RaftHardState | RaftLogEntry | SnapshotMeta) -> None:
         """Apply a record."""
-        if isinstance(value, Entry):
+        if isinstance(value, RaftLogEntry):
             self.put(value)
-        elif isinstance(value, HardState):
+        elif isinstance(value, RaftHardState):
             self.hard = value
         else:
             self.begin(value)
@@ -125,12 +125,12 @@ class RaftStorage:
         self._disk = disk
         self._died = died
         self._synced = synced
-        self._jobs: list[tuple[Ready | Snapshot, _Done]] = []
+        self._jobs: list[tuple[RaftReadyBatch | RaftStateSnapshot, _Done]] = []
         self._busy = True  # until `start` has finished
         self._synced_records = 0
         self._missing: list[SnapshotMeta] = []  # a snapshot's journal record that a crash has lost
-        self._entries: list[Entry] = []  # the entries after the snapshot
-        self._snapshot: Snapshot | None = None
+        self._entries: list[RaftLogEntry] = []  # the entries after the snapshot
+        self._snapshot: RaftStateSnapshot | None = None
         self._recover()
 
     # ---- start ----
@@ -144,14 +144,14 @@ class RaftStorage:
         proven = max((record[1] for record in records if record is not DAMAGED), default=0)
         if good < proven:
             raise DamagedJournalError(f"journal record {good} is damaged, although {proven} were synced")
-        entries: dict[int, Entry] = {}
+        entries: dict[int, RaftLogEntry] = {}
         for at, (value, _) in enumerate(records[:good]):
             if isinstance(value, SnapshotMeta) and value.index > have:
                 raise DamagedJournalError(
                     f"record {at} starts the log after entry {value.index}, but the snapshot ends at {have}"
                 )
             self.view.take(value)
-            if isinstance(value, Entry):
+            if isinstance(value, RaftLogEntry):
                 entries[value.index] = value
         if self._snapshot is not None and self.view.base_index < have:
             # The process crashed after writing the snapshot but before its journal record. That record has to
@@ -185,8 +185,9 @@ class RaftStorage:
 
     # ---- jobs ----
 
-    def save(self, ready: Ready, done: _Done) -> None:
-        """Store the state and entries of a `Ready`. The `done` callbacks run in order, after the sync."""
+    def save(self, ready: RaftReadyBatch, done: _Done) -> None:
+        """Store the state and entries of a `RaftReadyBatch`. The `done` callbacks run in order, after the
+        sync."""
         if ready.hard_state is not None:
             self.view.take(ready.hard_state)
         if ready.snapshot is not None:
@@ -196,7 +197,7 @@ class RaftStorage:
         self._jobs.append((ready, done))
         self._work()
 
-    def keep(self, snapshot: Snapshot, done: _Done) -> None:
+    def keep(self, snapshot: RaftStateSnapshot, done: _Done) -> None:
         """Store a snapshot of the local state machine, and make it the base of the log."""
         self._jobs.append((snapshot, done))
         self._work()
@@ -213,11 +214,11 @@ class RaftStorage:
         self._busy = True
         try:
             first = self._jobs[0][0]
-            if isinstance(first, Snapshot):
+            if isinstance(first, RaftStateSnapshot):
                 self._keep(first, self._jobs.pop(0)[1])
                 return
-            saves: list[tuple[Ready, _Done]] = []
-            while self._jobs and isinstance(ready := self._jobs[0][0], Ready):
+            saves: list[tuple[RaftReadyBatch, _Done]] = []
+            while self._jobs and isinstance(ready := self._jobs[0][0], RaftReadyBatch):
                 if ready.snapshot is not None and saves:
                     break
                 saves.append((ready, self._jobs.pop(0)[1]))
@@ -227,7 +228,7 @@ class RaftStorage:
         except (InjectedCrashError, DiskFullError) as error:
             self._died(error)
 
-    def _save(self, saves: list[tuple[Ready, _Done]]) -> None:
+    def _save(self, saves: list[tuple[RaftReadyBatch, _Done]]) -> None:
         first = saves[0][0]
         values: list[Any] = []
         for ready, _ in saves:
@@ -260,7 +261,7 @@ class RaftStorage:
     def _finish(self, values: list[Any], length: int, dones: list[_Done], *, last: bool) -> None:
         for value in values:
             self.durable.take(value)
-            if isinstance(value, Entry):
+            if isinstance(value, RaftLogEntry):
                 if self._entries and value.index <= self._entries[-1].index:
                     del self._entries[value.index - self._entries[0].index :]
                 self._entries.append(value)
@@ -285,7 +286,9 @@ class RaftStorage:
         self._busy = False
         self._work()
 
-    def _install(self, snapshot: Snapshot, records: list[Any], dones: list[_Done], *, last: bool) -> None:
+    def _install(
+        self, snapshot: RaftStateSnapshot, records: list[Any], dones: list[_Done], *, last: bool
+    ) -> None:
         """Write and sync a snapshot, then the journal records that follow it."""
         self._disk.replace(SNAPSHOT, [snapshot])
 
@@ -298,7 +301,7 @@ class RaftStorage:
 
         self._disk.sync(then)
 
-    def _keep(self, snapshot: Snapshot, done: _Done) -> None:
+    def _keep(self, snapshot: RaftStateSnapshot, done: _Done) -> None:
         if snapshot.meta.index <= self.durable.base_index:  # a newer snapshot was installed
             done()
             self._over()

@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from fuzz_targets.memory import scratch
-from liftbridge.broker.config import Config, ConfigError, all_keys, load
+from liftbridge.broker.config import ConfigError, ServerConfig, all_keys, load
 
 INSTRUMENTED = (
     "liftbridge.broker.config",
@@ -39,7 +39,7 @@ def seeds() -> Iterator[bytes]:
     yield "port: 1".encode("utf-16")
 
 
-def read(data: bytes) -> Config | str:
+def read(data: bytes) -> ServerConfig | str:
     path = scratch() / "liftbridge.yaml"
     path.write_bytes(data)
     try:

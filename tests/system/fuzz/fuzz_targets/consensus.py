@@ -13,17 +13,17 @@ from zlib import crc32
 
 from fuzz_targets.script import Script, written
 from liftbridge.core.raft import (
-    Append,
-    AppendReply,
+    AppendEntriesReply,
+    AppendEntriesRequest,
     CodecError,
-    Entry,
     EntryKind,
-    HardState,
     InvariantError,
-    Members,
-    Message,
-    Options,
-    Raft,
+    RaftHardState,
+    RaftLogEntry,
+    RaftMembership,
+    RaftMessageBase,
+    RaftNodeOptions,
+    RaftStateMachine,
     RemovalNotice,
     SnapshotChunk,
     SnapshotMeta,
@@ -39,14 +39,14 @@ from liftbridge.core.raft import (
 
 INSTRUMENTED = ("liftbridge.core.raft",)
 MAX_LENGTH = 2048
-MEMBERS = Members(frozenset({1, 2, 3}), frozenset({4}))
+MEMBERS = RaftMembership(frozenset({1, 2, 3}), frozenset({4}))
 ENTRIES = (
-    Entry(1, 1, EntryKind.MEMBERS, encode_members(MEMBERS)),
-    Entry(2, 1, EntryKind.COMMAND, b"a"),
-    Entry(3, 2, EntryKind.COMMAND, b"b"),
+    RaftLogEntry(1, 1, EntryKind.MEMBERS, encode_members(MEMBERS)),
+    RaftLogEntry(2, 1, EntryKind.COMMAND, b"a"),
+    RaftLogEntry(3, 2, EntryKind.COMMAND, b"b"),
 )
 # So that little is large already.
-OPTIONS = Options(
+OPTIONS = RaftNodeOptions(
     max_append_entries=2, max_append_bytes=8, max_in_flight=2, chunk_bytes=4, retained_entries=0
 )
 INCARNATION = 7
@@ -60,17 +60,24 @@ WORDS = (
 PLAIN, ADDRESSED, TICK, PROPOSE = range(4)
 
 
-def messages() -> list[Message]:
+def messages() -> list[RaftMessageBase]:
     """One of each kind, from node 2 to node 1."""
     head = (2, 1, 3, 5)
     state = b"0123456"
     checksum = crc32(state)
     meta = SnapshotMeta(9, 3, MEMBERS)
     return [
-        Append(*head, 1, 3, 2, (Entry(4, 3, EntryKind.EMPTY), Entry(5, 3, EntryKind.COMMAND, b"c")), 4),
-        Append(*head, 2, 9, 3, (), 9),
-        AppendReply(*head, INCARNATION, 1, True, 4, 3, 0, 0, 4),
-        AppendReply(*head, INCARNATION, 1, False, 0, 3, 2, 1, 2),
+        AppendEntriesRequest(
+            *head,
+            1,
+            3,
+            2,
+            (RaftLogEntry(4, 3, EntryKind.EMPTY), RaftLogEntry(5, 3, EntryKind.COMMAND, b"c")),
+            4,
+        ),
+        AppendEntriesRequest(*head, 2, 9, 3, (), 9),
+        AppendEntriesReply(*head, INCARNATION, 1, True, 4, 3, 0, 0, 4),
+        AppendEntriesReply(*head, INCARNATION, 1, False, 0, 3, 2, 1, 2),
         VoteRequest(*head, True, 9, 3, 1),
         VoteReply(*head, False, True, INCARNATION, 1),
         SnapshotChunk(*head, 3, meta, 0, 7, checksum, state[:4]),
@@ -111,7 +118,7 @@ def run(data: bytes) -> None:
         assert str(error)
 
 
-def take(core: Raft, data: bytes, *, addressed: bool) -> None:
+def take(core: RaftStateMachine, data: bytes, *, addressed: bool) -> None:
     try:
         message = decode_message(data)
     except CodecError as error:
@@ -125,16 +132,18 @@ def take(core: Raft, data: bytes, *, addressed: bool) -> None:
         message = replace(message, target=1, term=core.term)
         if "to_incarnation" in message.__dataclass_fields__:
             message = replace(message, to_incarnation=INCARNATION)  # type: ignore[call-arg]
-        if isinstance(message, Append) and any(entry.term > core.term for entry in message.entries):
+        if isinstance(message, AppendEntriesRequest) and any(
+            entry.term > core.term for entry in message.entries
+        ):
             return
     core.step(message)
 
 
-def follower() -> Raft:
-    return Raft(1, INCARNATION, StoredRaftState(HardState(3), None, ENTRIES), OPTIONS, 0)
+def follower() -> RaftStateMachine:
+    return RaftStateMachine(1, INCARNATION, StoredRaftState(RaftHardState(3), None, ENTRIES), OPTIONS, 0)
 
 
-def leader() -> Raft:
+def leader() -> RaftStateMachine:
     core = follower()
     core.campaign()
     for pre in (True, False):
@@ -146,9 +155,9 @@ def leader() -> Raft:
     return core
 
 
-def store(core: Raft) -> list[Message]:
+def store(core: RaftStateMachine) -> list[RaftMessageBase]:
     """Let the disk finish all; what the node says has to be what others can read."""
-    said: list[Message] = []
+    said: list[RaftMessageBase] = []
     while core.has_ready:
         ready = core.ready()
         core.persisted(ready.token)

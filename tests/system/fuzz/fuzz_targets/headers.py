@@ -13,8 +13,13 @@ from collections.abc import Iterator
 from hpack import Decoder, Encoder, HPACKError
 
 from fuzz_targets.script import Script, written
-from liftbridge.net.rpc.headers import MalformedHeaders, RequestDecoder, RequestHead, parse_request
-from liftbridge.protocol.http2 import ConnectionFailure, StreamFailure
+from liftbridge.net.rpc.headers import (
+    MalformedHeadersError,
+    ParsedRequestHeaders,
+    RequestHeaderDecoder,
+    parse_request,
+)
+from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2StreamFailure
 
 INSTRUMENTED = ("liftbridge.net.rpc.headers", "hpack")
 MAX_LENGTH = 1024
@@ -49,15 +54,15 @@ def seeds() -> Iterator[bytes]:
 
 def run(data: bytes) -> None:
     script = Script(data)
-    decoder, reference = RequestDecoder(SIZE), Decoder(max_header_list_size=4 * SIZE)
+    decoder, reference = RequestHeaderDecoder(SIZE), Decoder(max_header_list_size=4 * SIZE)
     while script:
         kind, block = script.number() % 3, script.string()
         fields = decoded(reference, block)
         try:
             step(decoder, kind, block, fields)
-        except (MalformedHeaders, StreamFailure):
+        except (MalformedHeadersError, Http2StreamFailure):
             assert fields is not None
-        except ConnectionFailure:
+        except Http2ConnectionFailure:
             assert fields is None
             return
         finally:
@@ -77,7 +82,9 @@ def decoded(reference: Decoder, block: bytes) -> list[tuple[bytes, bytes]] | Non
         return None
 
 
-def step(decoder: RequestDecoder, kind: int, block: bytes, fields: list[tuple[bytes, bytes]] | None) -> None:
+def step(
+    decoder: RequestHeaderDecoder, kind: int, block: bytes, fields: list[tuple[bytes, bytes]] | None
+) -> None:
     if kind == TRAILERS:
         decoder.trailers(block)
     elif kind == SKIP:
@@ -92,7 +99,7 @@ def step(decoder: RequestDecoder, kind: int, block: bytes, fields: list[tuple[by
             assert decoder.request(block) == head
 
 
-def check(head: RequestHead) -> None:
+def check(head: ParsedRequestHeaders) -> None:
     assert isinstance(head.path, str) and head.path
     assert head.timeout is None or 0 <= head.timeout < 1e12
     for name, value in head.metadata:

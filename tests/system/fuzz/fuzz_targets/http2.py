@@ -1,9 +1,9 @@
 """A client's connection to the gRPC server: frames of every kind, in and out of order, over a pair of
 sockets.
 
-The real `Connection` serves it, with small limits and a servicer that answers, streams, waits and takes
-batches. An input is a script of frames, so that the search need not find lengths and header blocks by chance;
-raw bytes are one kind of step, so that it may.
+The real `GrpcServerConnection` serves it, with small limits and a servicer that answers, streams, waits and
+takes batches. An input is a script of frames, so that the search need not find lengths and header blocks by
+chance; raw bytes are one kind of step, so that it may.
 
 Checked: what the client gets is HTTP/2, its header blocks decode; nothing but the connection ends; it ends in
 the time that its limits say; the server notes no defect of its own; nothing is left of it, neither calls nor
@@ -21,11 +21,11 @@ import trio.testing
 from hpack import Decoder, Encoder
 
 from fuzz_targets.script import Script, pieces, written
-from liftbridge.net.rpc import MessageFrames, RpcLimits, StatusCode, raw_requests, rpc_error
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcLimits, StatusCode, raw_requests, rpc_error
 from liftbridge.net.rpc.call import RpcMethodTable
-from liftbridge.net.rpc.connection import Connection
+from liftbridge.net.rpc.connection import GrpcServerConnection
 from liftbridge.net.rpc.inline_calls import InlineCallDeadlines
-from liftbridge.net.rpc.limits import BufferAccount
+from liftbridge.net.rpc.limits import SharedBufferBudget
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.protocol import http2
@@ -70,7 +70,7 @@ class Api(api_grpc.APIServicer):
     @raw_requests
     async def PublishAsync(self, input_messages, request):
         async for batch in input_messages:
-            yield MessageFrames(batch.data)
+            yield EncodedGrpcMessages(batch.data)
 
 
 METHODS = RpcMethodTable()
@@ -218,9 +218,9 @@ async def converse(data: bytes, clock: trio.testing.MockClock) -> bytes:
     ]
     near, far = trio.socket.socketpair()
     client, server = trio.SocketStream(near), SocketConnection(far, ReadCycle())
-    account = BufferAccount(LIMITS)
+    account = SharedBufferBudget(LIMITS)
     account.connections = 1
-    connection = Connection(server, METHODS, LIMITS, "test", account, InlineCallDeadlines())
+    connection = GrpcServerConnection(server, METHODS, LIMITS, "test", account, InlineCallDeadlines())
     received = bytearray()
     begun = trio.current_time()
     waited = 0
@@ -258,7 +258,7 @@ async def converse(data: bytes, clock: trio.testing.MockClock) -> bytes:
 
 
 def check_output(output: bytes) -> None:
-    reader, decoder = http2.FrameReader((1 << 24) - 1), Decoder()
+    reader, decoder = http2.Http2FrameParser((1 << 24) - 1), Decoder()
     for kind, flags, _, payload in reader.frames(output):
         assert kind in (
             http2.DATA,

@@ -13,24 +13,24 @@ from collections.abc import Iterator
 from fuzz_targets.script import Script, written
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import (
-    DrainBroker,
-    FenceBroker,
-    RegisterBroker,
+    DrainBrokerOperation,
+    FenceBrokerOperation,
+    RegisterBrokerOperation,
     ShutdownKind,
-    UnfenceBroker,
-    UnregisterBroker,
-    WithdrawReplicas,
+    UnfenceBrokerOperation,
+    UnregisterBrokerOperation,
+    WithdrawReplicasOperation,
 )
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import OperationError
-from liftbridge.core.metadata.placement import Placement
+from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.replica_operations import (
-    AlterIsr,
-    ChangeLeaders,
+    AlterIsrOperation,
+    ChangeLeadersOperation,
     IsrChange,
     LeaderChange,
-    Reassignment,
-    ReassignPartitions,
+    ReassignPartitionsOperation,
+    ReplicaReassignment,
 )
 from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
@@ -50,23 +50,23 @@ OPERATION, SNAPSHOT, RAW = range(3)
 def seeds() -> Iterator[bytes]:
     """The life of a stream and of a group, then a snapshot of it."""
     done = [
-        operations.CreateStream(
+        operations.CreateStreamOperation(
             "orders",
             "shop.orders",
             "",
             ID,
             1,
             StreamSettings(),
-            tuple(Placement(("b",), "b") for _ in range(2)),
+            tuple(ReplicaPlacement(("b",), "b") for _ in range(2)),
         ),
-        operations.JoinGroup("g", "c", ("orders",), "b"),
-        operations.PauseStream("orders", ID, (1,), True, 2),
-        operations.ResumeStream("orders", ID, (), 3),
-        operations.SetStreamReadonly("orders", ID, (0,), True, 4),
-        operations.ChangeGroupCoordinator("g", "d", 2),
-        operations.JoinGroup("g", "c", ("orders",), "b", "second run", 2),
-        operations.LeaveGroup("g", "c", 7),
-        operations.DeleteStream("orders", ID),
+        operations.JoinGroupOperation("g", "c", ("orders",), "b"),
+        operations.PauseStreamOperation("orders", ID, (1,), True, 2),
+        operations.ResumeStreamOperation("orders", ID, (), 3),
+        operations.SetStreamReadonlyOperation("orders", ID, (0,), True, 4),
+        operations.ChangeCoordinatorOperation("g", "d", 2),
+        operations.JoinGroupOperation("g", "c", ("orders",), "b", "second run", 2),
+        operations.LeaveGroupOperation("g", "c", 7),
+        operations.DeleteStreamOperation("orders", ID),
     ]
     bodies = [internal_pb2.Operation.FromString(operation.encode()) for operation in done]
     yield written(*(part for body in bodies for part in (OPERATION, int(body.kind), body.body)))
@@ -77,16 +77,18 @@ def seeds() -> Iterator[bytes]:
     brokers = [
         operations.decode(operation.encode())
         for operation in (
-            RegisterBroker("b", uuid.UUID(int=1), ("b:1",), "r", 1, ShutdownKind.CLEAN),
-            UnfenceBroker("b", 1),
-            operations.CreateStream("orders", "o", "", ID, 1, StreamSettings(), (Placement(("b",), "b"),)),
-            AlterIsr((IsrChange(ID, 0, 3, "b", 3, (("b", 1),)),)),
-            ChangeLeaders((LeaderChange(ID, 0, 4, "b"),)),
-            ReassignPartitions((Reassignment(ID, 0, 5, ("b",)),)),
-            WithdrawReplicas("b", 1, ((ID, 0),)),
-            DrainBroker("b", 1),
-            FenceBroker("b", 1, ((ID, 0, "b"),)),
-            UnregisterBroker("b", 1),
+            RegisterBrokerOperation("b", uuid.UUID(int=1), ("b:1",), "r", 1, ShutdownKind.CLEAN),
+            UnfenceBrokerOperation("b", 1),
+            operations.CreateStreamOperation(
+                "orders", "o", "", ID, 1, StreamSettings(), (ReplicaPlacement(("b",), "b"),)
+            ),
+            AlterIsrOperation((IsrChange(ID, 0, 3, "b", 3, (("b", 1),)),)),
+            ChangeLeadersOperation((LeaderChange(ID, 0, 4, "b"),)),
+            ReassignPartitionsOperation((ReplicaReassignment(ID, 0, 5, ("b",)),)),
+            WithdrawReplicasOperation("b", 1, ((ID, 0),)),
+            DrainBrokerOperation("b", 1),
+            FenceBrokerOperation("b", 1, ((ID, 0, "b"),)),
+            UnregisterBrokerOperation("b", 1),
         )
     ]
     yield written(*(part for operation in brokers for part in (RAW, operation.encode())))

@@ -11,7 +11,7 @@ import re
 from collections.abc import Iterator
 
 from fuzz_targets.script import Script, pieces, written
-from liftbridge.native._wire import CollectingSink, NatsParser, ProtocolError
+from liftbridge.native._wire import MessageCollectingSink, NatsParser, ProtocolError
 
 INSTRUMENTED = ()
 MAX_LENGTH = 2048
@@ -46,7 +46,7 @@ class Receiver:
 
     def __init__(self) -> None:
         self.parser = NatsParser(chunk=CHUNK, max_payload=MAX_PAYLOAD)
-        self.sinks = {1: CollectingSink("1"), 2: CollectingSink("2")}
+        self.sinks = {1: MessageCollectingSink("1"), 2: MessageCollectingSink("2")}
         for sid, sink in self.sinks.items():
             self.parser.attach(sid, sink)
         self.events: list[Event] = []

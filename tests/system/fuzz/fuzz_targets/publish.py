@@ -15,7 +15,7 @@ from fuzz_targets.script import Script, pieces, written
 from liftbridge.client._publish.partitioners import partition_of_key
 from liftbridge.native._wire import (
     AckRouter,
-    PublishObstacle,
+    PublishWaitReason,
     ReadCycle,
     RouteTable,
     SendBuffer,
@@ -124,10 +124,10 @@ def feed(call, wire: bytes, cuts: bytes) -> bool:
         try:
             while at < end:
                 at += call.feed(memoryview(arrived)[at:end])
-                if call.obstacle is PublishObstacle.PARTITION_NOT_READY:
+                if call.obstacle is PublishWaitReason.PARTITION_NOT_READY:
                     assert at < end and call.blocked[:2] == ("closed", 1)
                     at += call.feed(memoryview(arrived)[at:end], "waited in vain")
-                call.limit_checked = call.obstacle is PublishObstacle.PAYLOAD_LIMIT
+                call.limit_checked = call.obstacle is PublishWaitReason.PAYLOAD_LIMIT
         except ValueError:
             return True
         arrived = arrived[end:]

@@ -23,10 +23,10 @@ from pathlib import Path
 from fuzz_targets.memory import scratch
 from fuzz_targets.script import Script, written
 from liftbridge._log import BatchBuilder, crc32c
-from liftbridge.cli.logs.dump import DumpOptions, dump
+from liftbridge.cli.logs.dump import LogDumpOptions, dump
 from liftbridge.log import CorruptBatchError, Log, LogError, LogOptions
-from liftbridge.log.inspect import Batch, Finding, LogInspector
-from liftbridge.log.layout import FormatError
+from liftbridge.log.inspect import InspectedBatch, InspectionFinding, LogInspector
+from liftbridge.log.layout import LogFormatError
 from liftbridge.proto import api_pb2
 
 INSTRUMENTED = ("liftbridge.log",)
@@ -150,7 +150,7 @@ def judge(directory: Path, *, power_lost: bool, forged: bool) -> None:
             dump(
                 directory,
                 False,
-                DumpOptions(
+                LogDumpOptions(
                     offset=0, count=None, values=True, batches_only=False, index=True, as_json=as_json
                 ),
             )
@@ -179,13 +179,13 @@ def inspect(directory: Path) -> Seen:
     found: Seen = {}
     findings = 0
     for item in LogInspector(directory).items():
-        if isinstance(item, Finding):
+        if isinstance(item, InspectionFinding):
             findings += 1
             assert item.text and item.advice
-        elif isinstance(item, Batch) and item.problem is None:
+        elif isinstance(item, InspectedBatch) and item.problem is None:
             try:
                 records = list(item.records() or ())
-            except FormatError:
+            except LogFormatError:
                 continue
             found |= {record.offset: (record.key or b"", record.value or b"") for record in records}
     assert findings < 1000
