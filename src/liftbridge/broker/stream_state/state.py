@@ -1,7 +1,8 @@
 """Exports and imports the state of a stream: its cursors, work queues and erasures (`kinds.py`).
 
 A server responds to `ExportStream` with `read_page`, and `export_stream` collects these pages for a backup or
-a mirror. `import_state` stores items, for `RestoreState` or for a mirror.
+a mirror. `import_state` stores items, for `RestoreState` or for a mirror. `__init__.py` lists everything that
+a stream consists of.
 
 Tests: tests/cli/transfer/test_cli_backup_state.py, tests/system/server/test_server_mirror_state.py.
 """
