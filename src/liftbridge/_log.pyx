@@ -952,7 +952,7 @@ cdef class LogSegment:
         elif info.base_timestamp < self.last_timestamp:
             wrong = b"its timestamp is older than the one before"
         elif self.end_offset < 0 and self.last_crc >= 0 and info.prev_crc not in (0, self.last_crc):
-            wrong = b"the batch it follows is another one"
+            wrong = b"it was written after a different batch than the one that precedes it"
         if wrong != NULL:
             window_bad(w, self.end, wrong)
             return True

@@ -38,9 +38,9 @@ def test_written_blocks_are_read_unchanged():
 def test_truncated_or_changed_backup_is_rejected():
     whole = written()
     for end in range(len(whole)):
-        with pytest.raises(BackupFileError, match=r"b is (incomplete|no backup)"):
+        with pytest.raises(BackupFileError, match=r"b is (incomplete|not a liftbridge backup)"):
             check_complete(io.BytesIO(whole[:end]), "b")
-        with pytest.raises(BackupFileError, match=r"b is (incomplete|no backup)"):
+        with pytest.raises(BackupFileError, match=r"b is (incomplete|not a liftbridge backup)"):
             list(read_blocks(io.BytesIO(whole[:end]), "b"))
         changed = bytearray(whole)
         changed[end] ^= 0x40
@@ -49,7 +49,7 @@ def test_truncated_or_changed_backup_is_rejected():
 
 
 def test_unknown_file_or_format_version_is_named():
-    with pytest.raises(BackupFileError, match="no backup"):
+    with pytest.raises(BackupFileError, match="not a liftbridge backup"):
         check_complete(io.BytesIO(b"PK" + bytes(100)), "b")
     with pytest.raises(BackupFileError, match=r"b is compressed: unpack it with `gzip -dc FILE"):
         check_complete(io.BytesIO(gzip.compress(written())), "b")

@@ -137,7 +137,7 @@ def test_message_above_nats_limit_is_reported(tmp_path):
     [
         (["--server", "127.0.0.1:1"], "no server answers at 127.0.0.1:1"),
         (["--server", "nowhere:port"], "write host:port"),
-        (["--data-dir", "missing"], "missing is no directory"),
+        (["--data-dir", "missing"], "missing is not a directory"),
     ],
 )
 def test_impossible_benchmark_is_explained(tmp_path, arguments, text):
@@ -153,7 +153,7 @@ def test_dead_server_is_reported_and_files_are_removed(tmp_path):
         os.kill(pid, signal.SIGKILL)
         _, err = process.communicate(timeout=60)
     assert process.returncode == 1
-    assert "the server ended by itself with status -9" in err
+    assert "the server exited unexpectedly with status -9" in err
     assert "Traceback" not in err
     assert list(tmp_path.iterdir()) == []
 

@@ -98,7 +98,7 @@ def test_dead_server_is_reported_as_cause(tmp_path, arguments):
         os.kill(server_of(process.pid), signal.SIGKILL)
         _, err = process.communicate(timeout=60)
     assert process.returncode == 1
-    assert "the server ended by itself with status -9" in err
+    assert "the server exited unexpectedly with status -9" in err
     assert "Traceback" not in err
     assert list(tmp_path.iterdir()) == []
 
@@ -120,7 +120,7 @@ async def test_lost_message_is_detected(monkeypatch):
             await subscriber.follow("orders", 2)
     (error,) = leaves(failed.value)
     assert isinstance(error, BenchError)
-    assert "broke off after 1 messages: nothing came from the server for 0.1 s" in str(error)
+    assert "failed after 1 messages: no data arrived from the server for 0.1 s" in str(error)
 
 
 def leaves(error: BaseException) -> "list[BaseException]":

@@ -157,7 +157,7 @@ async def test_heartbeats_are_not_counted(monkeypatch):
             server.join()
     (error,) = leaves(failed.value)
     assert isinstance(error, BenchError)
-    assert "broke off after 1 messages: nothing came from the server for 0.1 s" in str(error)
+    assert "failed after 1 messages: no data arrived from the server for 0.1 s" in str(error)
     assert cut_off  # the consumer went while there were still heartbeats
 
 

@@ -101,7 +101,7 @@ def test_a_plot_is_drawn(tmp_path):
     ("arguments", "text"),
     [
         (["--json", "--csv", "-"], "one of --json and --csv -"),
-        (["--csv", "missing/runs.csv"], "missing is no directory"),
+        (["--csv", "missing/runs.csv"], "missing is not a directory"),
         (["--plot", "runs.txt"], "ends with .png"),
     ],
 )

@@ -204,7 +204,7 @@ def test_empty_partition_read_to_latest_ends_at_once(shared, backend):
 
 def test_invalid_positions_are_rejected():
     client = lc.Client(None, lc.Options())
-    with pytest.raises(ValueError, match="start is"):
+    with pytest.raises(ValueError, match="start must be"):
         client.subscribe("s", start="newest")
     with pytest.raises(ValueError, match="time zone"):
         client.subscribe("s", start=datetime(2024, 1, 1))
@@ -516,7 +516,7 @@ def test_subscription_continues_after_an_oversized_message(shared, backend):
             for value in (b"first", bytes(20_000), b"last"):
                 await client.publish(name, value)
             read = []
-            with pytest.raises(lc.ResponseTooLargeError, match=r"behind offset 0.*max_message_bytes"):
+            with pytest.raises(lc.ResponseTooLargeError, match=r"after offset 0.*max_message_bytes"):
                 async with client.subscribe(name, start="earliest", stop="latest") as messages:
                     async for message in messages:
                         read.append(message.value)  # noqa: PERF401  # it ends with an error

@@ -41,7 +41,7 @@ def test_duration_setting_refuses_short_numbers_and_warns_of_others(name, caplog
     with pytest.raises(ValueError, match=rf"{name}=120 .* 0.12 seconds.*timedelta\(seconds=120\)"):
         requested({name: 120})
     for wrong in (86400.0, "7d"):
-        with pytest.raises(TypeError, match=f"{name} is a timedelta"):
+        with pytest.raises(TypeError, match=f"{name} must be a timedelta"):
             requested({name: wrong})
     for meant, milliseconds in [(0, 0), (-1, -1), (timedelta(microseconds=1), 1)]:
         assert requested({name: meant}) == {name: milliseconds}
@@ -58,7 +58,7 @@ def test_every_call_with_settings_refuses_seconds_before_it_changes_anything(cli
         lambda **settings: client.cluster.edit_stream(name, **settings),
         lambda **settings: client.cluster.create_mirror(name + "2", "source", **settings),
     ):
-        with pytest.raises(ValueError, match="too short to be meant"):
+        with pytest.raises(ValueError, match="too short to be intended"):
             call(retention_max_age=3600)
     assert client.cluster.streams([name])[name].settings.own == set()
     assert not client.metadata([name + "2"]).streams
@@ -74,14 +74,14 @@ def test_number_of_milliseconds_equals_the_setting_that_it_made(client, caplog):
 def test_other_times_of_the_wrong_type_are_refused(client):
     client.create_stream(name := fresh())
     second = timedelta(seconds=1)
-    with pytest.raises(TypeError, match=r"catch_up is a timedelta.*seconds=30"):
+    with pytest.raises(TypeError, match=r"catch_up must be a timedelta.*seconds=30"):
         client.cluster.promote(name, catch_up=30)
-    with pytest.raises(TypeError, match="a time is a datetime"):
+    with pytest.raises(TypeError, match="a time must be a datetime"):
         client.cluster.purge_stream(name, before_time=time.time())
-    with pytest.raises(TypeError, match="retry_timeout is a number of seconds"):
+    with pytest.raises(TypeError, match="retry_timeout must be a number of seconds"):
         lc.Options(retry_timeout=second)
     for argument in ("handover", "checkpoint_interval"):
-        with pytest.raises(TypeError, match=f"{argument} is a number of seconds"):
+        with pytest.raises(TypeError, match=f"{argument} must be a number of seconds"):
             client.consumer("group", streams=[name], **{argument: second}).__enter__()
     for wrong in (time.time(), second):
         for position in ("start", "stop"):

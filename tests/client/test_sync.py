@@ -144,7 +144,7 @@ def test_cluster_calls_are_available(client, server):
 def test_errors_are_those_of_the_async_client(client):
     with pytest.raises(sync.NotFoundError):
         client.publish(fresh(), b"")
-    with pytest.raises(ValueError, match="start is"):
+    with pytest.raises(ValueError, match="start must be"):
         client.subscribe("any", start="begin")
     with pytest.raises(lc.NotFoundError), client.subscribe(fresh()):
         pass

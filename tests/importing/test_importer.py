@@ -165,7 +165,7 @@ def test_import_does_not_continue_with_other_data(tmp_path):
     write_shop(old)
     interrupt(old, new)
     write_segment(old / "streams/frozen/0", 0, [Message(b"cold"), Message(b"later")])
-    assert "or they have changed since" in bring(old, to=new, key=KEY, status=1).err
+    assert "or have changed since" in bring(old, to=new, key=KEY, status=1).err
 
 
 def test_encrypted_values_require_the_original_key(tmp_path):

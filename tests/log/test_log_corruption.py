@@ -268,7 +268,9 @@ def test_batch_of_another_history_is_detected_by_the_checksum_chain(tmp_path):
     assert len(foreign) == positions[2]
     path.write_bytes(content[: positions[1]] + foreign[positions[1] :] + content[positions[2] :])
     log = open_log(tmp_path / "a")
-    assert [each.reason for each in log.damage] == ["the batch it follows is another one"] * 2
+    assert [each.reason for each in log.damage] == [
+        "it was written after a different batch than the one that precedes it"
+    ] * 2
     assert check_past_damage(log, 9) == set()
     log.close()
 

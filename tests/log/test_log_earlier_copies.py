@@ -109,7 +109,7 @@ def test_segment_from_an_earlier_copy_is_repaired_without_loss(tmp_path):
         index.unlink()
     log = open_log(tmp_path / "log", **LIMITS)
     (damage,) = log.damage
-    assert damage.reason == "the batch it follows is another one"
+    assert damage.reason == "it was written after a different batch than the one that precedes it"
     assert numbers(read_all(log)) == list(range(30))
     assert log.reader.damage_at(damage.first_offset) == [damage]
     assert log.maintenance.fill(damage.first_offset, []) == []

@@ -41,7 +41,7 @@ def test_segment_behind_an_earlier_copy_of_its_neighbour_is_found(tmp_path):
     log = open_log(tmp_path / "one", **LIMITS)
     behind = log.segments.sealed[1]
     (damage,) = log.reader.check(behind, 1000.0, ignore)
-    assert damage.reason == "the batch it follows is another one"
+    assert damage.reason == "it was written after a different batch than the one that precedes it"
     repair(log, log)
     assert log.reader.check(log.segments.sealed[1], 1000.0, ignore) == []
     log.close()

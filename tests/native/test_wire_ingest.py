@@ -324,7 +324,7 @@ def test_negative_ack_has_a_reason(receiver):
     receiver.receive(msg(envelope(value=b"v", ackInbox="a")))
     reasons = [ack.reason for _, ack in receiver.acks()]
     assert reasons == [
-        "the header Nats-TTL is no duration; write seconds, a duration such as 1h30m, or never",
+        "the header Nats-TTL is not a duration; write seconds, a duration such as 1h30m, or never",
         "the disk is full",
         "ä" * 512,
     ]

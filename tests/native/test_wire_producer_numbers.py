@@ -103,7 +103,7 @@ def test_message_with_a_known_id_does_not_stop_the_later_ones(tmp_path):
 
 
 def test_reason_of_a_refusal_does_not_depend_on_the_number(receiver):
-    reason = "the header Nats-TTL is no duration; write seconds, a duration such as 1h30m, or never"
+    reason = "the header Nats-TTL is not a duration; write seconds, a duration such as 1h30m, or never"
     assert publish(receiver, 1, 0, headers={"Nats-TTL": b"soon"}) == reason
 
 

@@ -566,7 +566,7 @@ def test_ack_on_the_inbox_of_a_client_has_to_be_of_the_stream(owner):
     call.deliver(ack_envelope(stream="other"))
     assert (inbox, call.outstanding) == (b"mine", 1)
     call.deliver(b"garbage")
-    assert failures(call) == [("", "what arrived on the ackInbox is not an ack")]
+    assert failures(call) == [("", "the message that arrived on the ackInbox is not an ack")]
 
 
 @pytest.mark.parametrize("error", ["OK", "UNKNOWN"])
@@ -620,9 +620,9 @@ def test_message_is_acked_only_by_its_own_stream(owner):
             "the partition is readonly; x",
         ),
         (
-            {"ackError": "UNKNOWN", "reason": "the header Nats-TTL is no duration"},
+            {"ackError": "UNKNOWN", "reason": "the header Nats-TTL is not a duration"},
             "BAD_REQUEST",
-            "the header Nats-TTL is no duration",
+            "the header Nats-TTL is not a duration",
         ),
         ({"ackError": "INCORRECT_OFFSET"}, "INCORRECT_OFFSET", "incorrect expected offset"),
         ({"ackError": "ENCRYPTION"}, "ENCRYPTION_FAILED", "the value could not be encrypted"),

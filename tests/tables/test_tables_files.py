@@ -119,9 +119,9 @@ def test_sources_that_are_none(tmp_path):
     (tmp_path / "text").write_text("some other file")
     os.mkfifo(tmp_path / "pipe")
     for name, text in [
-        ("text", "no backup"),
+        ("text", "not a liftbridge backup"),
         ("absent", "No such file"),
-        ("pipe", "no regular"),
+        ("pipe", "not a regular"),
         ("", "no directory"),
     ]:
         with pytest.raises(TableError, match=text):
@@ -166,7 +166,7 @@ def test_directory_of_a_crash_is_read_and_not_changed(copy, caplog):
     before = contents(data)
     assert offsets(table("plain", source=data, partitions=[0])) == list(range(200))
     assert contents(data) == before
-    assert "what follows offset 199 is left out" in caplog.text
+    assert "the data after offset 199 is left out" in caplog.text
 
 
 @pytest.mark.parametrize("harm", ["changed", "shortened", "first", "middle"])

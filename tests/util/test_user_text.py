@@ -96,8 +96,8 @@ def test_path_is_found_in_either_form_of_accents(tmp_path):
         ("{{ secret }}", "variable"),
         ('"correct horse"', "quotes"),
         ("\u201ccorrect horse\u201d", "quotes"),
-        ("correct horse\u200b", "cannot be seen"),
-        ("correct horse ", "blanks"),
+        ("correct horse\u200b", "invisible"),
+        ("correct horse ", "spaces"),
         (unicodedata.normalize("NFD", "Küche"), "accents"),
     ],
 )

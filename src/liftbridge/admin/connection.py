@@ -155,7 +155,9 @@ def _resolve_token(
 def _check_private(path: Path) -> None:
     """Raise ValueError if users outside the file's owner and group have access to it."""
     if path.stat().st_mode & 0o007:
-        raise ValueError(f"everybody on this machine may use this file; `chmod 600 {path}` keeps it private")
+        raise ValueError(
+            f"every user of this machine can access this file; `chmod 600 {path}` keeps it private"
+        )
 
 
 def _expand_path(file: str | None) -> str | None:

@@ -157,7 +157,7 @@ class StreamExporter:
         """Write the description and the state of a stream, and add its dead-letter stream to the export."""
         name = info.name
         if is_unfinished(info):
-            self._reporter.note(f"stream {name} is what an interrupted restore has left, and lacks messages")
+            self._reporter.note(f"stream {name} was left by an interrupted restore, and lacks messages")
         exported = await export_stream(self._client, name)
         if not exported.description.has_all_state and not self._servers_are_older:
             self._servers_are_older = True

@@ -154,7 +154,7 @@ def _no_backup(name: str, head: bytes) -> BackupFileError:
         (command for begin, command in _DECOMPRESS_COMMANDS.items() if head.startswith(begin)), None
     )
     if unpack is None:
-        return BackupFileError(f"{name} is no backup of liftbridge")
+        return BackupFileError(f"{name} is not a liftbridge backup")
     return BackupFileError(f"{name} is compressed: unpack it with `{unpack} FILE | liftbridge restore -`")
 
 

@@ -342,10 +342,12 @@ class StreamRestorer(RestoreDryRun):
                 return
             await self._client.delete_stream(stream.name)
         except lc.LiftbridgeError as error:
-            self._reporter.note(f"stream {stream.name} is restored in part, and is not deleted: {error}")
+            self._reporter.note(
+                f"stream {stream.name} is only partly restored, and could not be deleted: {error}"
+            )
         else:
             self._reporter.note(
-                f"the {self.plan.choices.what} has failed; stream {stream.name} is deleted again"
+                f"the {self.plan.choices.what} has failed; stream {stream.name} has been deleted"
             )
 
     async def _warn_of_retention(self, name: str) -> None:

@@ -126,7 +126,7 @@ cdef class BenchmarkPublisher:
         if failure == -1:
             raise ConnectionError("the server closed the connection")
         if failure == -2:
-            raise TimeoutError(f"nothing came from the server for {silence_ms / 1000.0:.1f} s")
+            raise TimeoutError(f"no data arrived from the server for {silence_ms / 1000.0:.1f} s")
         if failure:
             raise OSError(failure, os.strerror(failure))
 

@@ -86,7 +86,7 @@ cdef class BenchmarkReceiver:
                     failure = errno
         self.check(error)
         if ready == 0:
-            raise TimeoutError(f"nothing came from the server for {timeout_ms / 1000.0:.1f} s")
+            raise TimeoutError(f"no data arrived from the server for {timeout_ms / 1000.0:.1f} s")
         if ready < 0 or count < 0:
             raise OSError(failure, os.strerror(failure))
         if count == 0:

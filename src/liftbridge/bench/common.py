@@ -79,7 +79,7 @@ async def server_under_test(options: argparse.Namespace, sync: str) -> AsyncIter
 def check_data_dir(options: argparse.Namespace) -> None:
     """Raise BenchError if `--data-dir` is not a directory."""
     if not options.data_dir.is_dir():
-        raise BenchError(f"--data-dir {options.data_dir} is no directory; create it, or name another")
+        raise BenchError(f"--data-dir {options.data_dir} is not a directory; create it, or name another")
 
 
 async def disk_speed(server: ServerUnderTest) -> dict[str, float]:

@@ -65,7 +65,7 @@ class JetStreamSubscriber(BenchmarkSubscriber):
                 f"JetStream refuses: {error.detail.decode('utf-8', 'replace').strip()}"
             ) from error
         except (OSError, ProtocolError) as error:
-            raise BenchError(f"the consumer broke off after {self.messages} messages: {error}") from error
+            raise BenchError(f"the consumer failed after {self.messages} messages: {error}") from error
         end = time.monotonic_ns()
         cpu = time.thread_time_ns() - cpu
         self._check(messages, whole=not new)

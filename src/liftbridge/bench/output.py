@@ -30,7 +30,7 @@ def check(options: argparse.Namespace) -> None:
         plot.check(options.plot)
     for name in (options.csv if options.csv != "-" else None, options.plot):
         if name is not None and not Path(name).parent.is_dir():
-            raise BenchError(f"{Path(name).parent} is no directory; create it, or write elsewhere")
+            raise BenchError(f"{Path(name).parent} is not a directory; create it, or write elsewhere")
 
 
 def write(

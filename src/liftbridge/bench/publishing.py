@@ -101,7 +101,7 @@ def _running(publisher: Publisher, connection: socket.socket, load: PublishWorkl
             missing = f"{waiting:,} of {publisher.sent:,} messages have no ack: " if load.acked else ""
             raise BenchError(f"{missing}{error}") from error
         except (OSError, ProtocolError) as error:
-            raise BenchError(f"publishing broke off after {publisher.sent:,} messages: {error}") from error
+            raise BenchError(f"publishing failed after {publisher.sent:,} messages: {error}") from error
 
     return run
 

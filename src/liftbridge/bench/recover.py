@@ -95,7 +95,7 @@ async def _run_once(root: Path, number: int, stream: str, messages: int, options
             committed = (await api.offsets(stream))[0] + 1
             await life.kill()
     if committed > messages:
-        raise BenchError(f"{messages} messages were acked, but {committed} are there after the kill")
+        raise BenchError(f"{messages} messages were acked, but {committed} remain after the kill")
     return {
         "gib_per_second": logs / GIB / life.start_seconds,
         "cpu_seconds_per_gib": None if cpu is None else cpu / (logs / GIB),

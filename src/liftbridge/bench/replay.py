@@ -73,7 +73,7 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
             if ends:
                 counter.receive(fd, expected + 1, SILENCE_MS)
         except (OSError, ProtocolError) as error:
-            raise BenchError(f"the replay broke off after {self.messages} messages: {error}") from error
+            raise BenchError(f"the replay failed after {self.messages} messages: {error}") from error
         if ends or counter.messages < expected:
             self._check_end(expected)
         else:

@@ -254,7 +254,7 @@ class ServerOutputReader:
 
     def why_ended(self, status: int) -> str:
         """Return the error message for a server that exited unexpectedly."""
-        return f"the server ended by itself with status {status}"
+        return f"the server exited unexpectedly with status {status}"
 
     def look_at(self, line: str) -> None:
         """Handle one line of output. Subclasses override this."""

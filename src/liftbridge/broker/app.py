@@ -216,7 +216,7 @@ async def _watch_signals(signals: AsyncIterator[int], server: LiftbridgeServer) 
         if number == signal.SIGHUP:
             server.reload()
         elif stopping:
-            logger.warning("second signal: ending at once")
+            logger.warning("second signal: exiting immediately")
             os._exit(128 + number)
         else:
             stopping = True

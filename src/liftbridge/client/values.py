@@ -139,7 +139,7 @@ def ack_policy_of(given: AckPolicy) -> AckPolicy:
         return AckPolicy(int(given))
     except (TypeError, ValueError):
         known = ", ".join(f"AckPolicy.{each.name}" for each in AckPolicy)
-        raise ValueError(f"ack_policy is one of {known}, not {given!r}") from None
+        raise ValueError(f"ack_policy must be one of {known}, not {given!r}") from None
 
 
 def wrong_type(
@@ -152,7 +152,7 @@ def wrong_type(
         if not isinstance(content, bytes):
             kind = type(content).__name__
             return TypeError(
-                f"the {name} of a message is bytes, not {kind}: encode it, as text.encode() does"
+                f"the {name} of a message must be bytes, not {kind}: encode it, as text.encode() does"
             )
     return error
 
@@ -347,7 +347,9 @@ def nanoseconds_of(time: datetime | Timestamp) -> int:
                 _warn_of_unit(unit)
         return time.nanoseconds
     if not isinstance(time, datetime):
-        raise TypeError(f"a time is a datetime with a time zone, or Timestamp(nanoseconds), not {time!r}")
+        raise TypeError(
+            f"a time must be a datetime with a time zone, or Timestamp(nanoseconds), not {time!r}"
+        )
     if time.tzinfo is None:
         raise ValueError(f"{time!r} has no time zone: use datetime.now(timezone.utc) or .astimezone()")
     past = time - _EPOCH

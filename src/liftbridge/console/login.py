@@ -66,7 +66,8 @@ class PasswordAuthenticator:
             raise TokenFileError(f"cannot read {self._path}: {error.strerror or error}") from None
         if found.st_mode & 0o007:
             raise TokenFileError(
-                f"everybody on this machine may use {self._path}; `chmod 600 {self._path}` keeps it private"
+                f"every user of this machine can access {self._path}; `chmod 600 {self._path}` keeps it "
+                "private"
             )
         seen = found.st_mtime_ns, found.st_size, found.st_ino
         if seen != self._seen:

@@ -87,7 +87,7 @@ def new_state(
         for index, operation in operations:
             state.apply(index, operation)
     except MetadataError as error:
-        raise ImportingError(f"the metadata cannot be taken over: {error.text}") from error
+        raise ImportingError(f"the metadata cannot be imported: {error.text}") from error
     return state
 
 

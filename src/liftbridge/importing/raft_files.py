@@ -95,7 +95,7 @@ def _read_log(path: Path) -> Iterator[_RaftEntry]:
         for key, value in BoltFile(content).items(b"logs"):
             entry = _decode_entry(value)
             if int.from_bytes(key, "big") != entry.index:
-                raise BoltError(f"entry {entry.index} has the key of another one")
+                raise BoltError(f"entry {entry.index} is stored under the key of another entry")
             yield entry
     except ValueError as error:
         raise ImportingError(

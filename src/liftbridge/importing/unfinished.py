@@ -70,8 +70,8 @@ class ImportProgress:
             )
         if stored["origin"] != origin:
             raise ImportingError(
-                f"{directory} has a part of an import from other directories, or they have changed since; "
-                "delete it and run the command again"
+                f"{directory} contains an unfinished import whose source directories were different or have "
+                "changed since; delete it and run the command again"
             )
         partitions = {
             name: PartitionImportProgress(**copied) for name, copied in stored["partitions"].items()

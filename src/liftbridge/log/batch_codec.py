@@ -176,8 +176,7 @@ class BatchCodec:
             return self._cipher.decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], associated)
         except InvalidTag:
             raise ValueError(
-                "the batch does not authenticate: it was altered, or it belongs to another place or another "
-                "key"
+                "the batch does not authenticate: it was altered or moved, or was encrypted with another key"
             ) from None
 
 

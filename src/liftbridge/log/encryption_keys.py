@@ -85,7 +85,7 @@ class MasterKey:
         if len(secret) not in _KEY_SIZES:
             raise MasterKeyError(
                 f"{origin}: invalid AES key size: {len(secret)} bytes; "
-                "a key is a text of exactly 16 or 32 bytes"
+                "a key is a string of exactly 16 or 32 bytes"
             )
         (number,) = struct.unpack_from("<I", hashlib.sha256(_ID_DOMAIN + secret).digest())
         return cls(number or 1, secret)
@@ -126,7 +126,7 @@ class MasterKeyring:
         if not text:
             raise MasterKeyError(
                 f"{MASTER_KEY_VARIABLE} is not set (invalid AES key size: 0 bytes); "
-                "set it to a text of exactly 16 or 32 bytes, the same at every start"
+                "set it to a string of exactly 16 or 32 bytes, the same at every start"
             )
         doubt = suspicion(text)
         active = MasterKey.of(
@@ -161,8 +161,8 @@ class MasterKeyring:
         if len(data_key) != DATA_KEY_BYTES:
             raise DamagedKeyError(
                 f"{path}: the key of the segment does not unwrap with master key {key.key_id:08x}, which "
-                "its header names; restore the file from a copy, or delete the stream to give up what it "
-                "holds"
+                "its header names; restore the file from a copy, or delete the stream and lose its "
+                "messages"
             )
         return data_key
 
@@ -208,7 +208,9 @@ def _read_old_keys(path: Path) -> list[MasterKey]:
 
 
 def encode_slot(key: WrappedKey) -> bytes:
-    assert 0 < len(key.wrapped) <= _WRAPPED_ROOM, f"a wrapped key of {len(key.wrapped)} bytes has no room"
+    assert 0 < len(key.wrapped) <= _WRAPPED_ROOM, (
+        f"a wrapped key of {len(key.wrapped)} bytes does not fit into a key slot"
+    )
     fields = _FIELDS.pack(_MAGIC, _SLOT_VERSION, len(key.wrapped), key.key_id, key.sequence, key.wrapped)
     return (fields + _CHECKSUM.pack(crc32c(fields))).ljust(SLOT_BYTES, b"\0")
 
@@ -253,7 +255,7 @@ def key_of(block: bytes, path: Path) -> WrappedKey | None:
         raise LogError(f"{path}: {error}") from None
     except ValueError as error:
         raise DamagedKeyError(
-            f"{path}: {error}; restore the file from a copy, or delete the stream to give up what it holds"
+            f"{path}: {error}; restore the file from a copy, or delete the stream and lose its messages"
         ) from None
 
 

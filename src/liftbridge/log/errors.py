@@ -20,7 +20,7 @@ class LogDamagedError(LogError):
     def __init__(self, path: Path, position: int, reason: str) -> None:
         super().__init__(
             f"{path}: damaged at byte {position}: {reason}; "
-            "nothing was removed: restore the file from a copy, or delete the stream to give up what it holds"
+            "nothing was removed: restore the file from a copy, or delete the stream and lose its messages"
         )
         self.path = path
         self.position = position

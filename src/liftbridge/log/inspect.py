@@ -191,7 +191,7 @@ class LogInspector:
                 if not (is_segment_name(other) and first <= _base_of(Path(other)) < end)
             ]
             if not self.live:
-                text = f"a compaction was interrupted; this file stands for the offsets {first} to {end - 1}"
+                text = f"a compaction was interrupted; this file covers the offsets {first} to {end - 1}"
                 yield InspectionFinding("swap-pending", False, path, text, ADVICE_NOTHING)
         return names
 
@@ -243,7 +243,7 @@ class LogInspector:
         if start is None or base < start or base == self.next_offset:
             first, following = base, start if start is not None and base < start else None
         if (header.stream_id, header.partition) == (self.stream_id, self.partition):
-            text = f"its header says that it begins at offset {header.base_offset}; this is not its name"
+            text = f"its header says that it begins at offset {header.base_offset}, but its name does not"
             advice = "rename it to match its header if that name is free, or else move it away"
             return InspectionFinding(
                 "misplaced", True, segment.path, text, advice, 0, HEADER_BLOCK, first, following

@@ -55,7 +55,7 @@ if TYPE_CHECKING:
     from liftbridge._log import BodyCodec
 
 _MAX_EPOCH = (1 << 64) - 1
-MISSING = "what comes before the next file is missing"
+MISSING = "the data before the next file is missing"
 # Sync interval while a new file is written. One long sync at the end would delay the syncs of all logs.
 _SYNC_BYTES = 16 << 20
 

@@ -447,7 +447,7 @@ class _LogRecovery:
             self.damage.append(DamagedLogRange(path, segment.end, following, following, why))
         if segment.next_offset < following or reason:
             segment.add_final_hole(
-                following, max(size, segment.end), reason or "what comes before the next file is missing"
+                following, max(size, segment.end), reason or "the data before the next file is missing"
             )
         sync_data(segment.fileno())
         self._note_holes(segment)

@@ -71,7 +71,7 @@ class BatchContinuityChecker:
         if self.last_timestamp is not None and header.base_timestamp < self.last_timestamp:
             return "its timestamp is older than the one before"
         if self.state(header) == "bad":
-            return "the batch it follows is another one"
+            return "it was written after a different batch than the one that precedes it"
         return None
 
     def accept(self, header: BatchHeader) -> None:
@@ -273,7 +273,7 @@ class SegmentScan:
         header, expected = batch.header, self.chain.next_offset
         if not self.sparse and expected is not None and header.base_offset > expected:
             self.damaged = True
-            text = f"the batches in front of byte {self.position} are missing"
+            text = f"the batches before byte {self.position} are missing"
             yield self._hole("hole", text, self.position, expected, header.base_offset)
             self.chain.jump(header.base_offset)
         if not self.damaged:
@@ -304,7 +304,7 @@ class SegmentScan:
         if (tombstones and not attributes & layout.HAS_TOMBSTONES) or (
             expiring and not attributes & layout.HAS_EXPIRY
         ):
-            return "it has tombstones or records that expire, and does not say so"
+            return "it has tombstones or records that expire, but its header does not flag them"
         return None
 
     # ---- after damage ----
@@ -370,7 +370,7 @@ class SegmentScan:
         else:
             self.totals.tail_bytes += self.file.size - start
             if not self.may_be_growing:
-                text = f"the last write was not finished ({problem}); a stop without a shutdown leaves this"
+                text = f"the last write was not finished ({problem}); this is normal after a crash"
                 yield InspectionFinding(
                     "torn-tail",
                     False,
@@ -519,15 +519,15 @@ class _SegmentIndexChecker:
         if next_offsets is not None and content.next_offset not in next_offsets:
             return f"it names {content.next_offset} as the next offset"
         if (content.count, content.last_position) != (self._count, self._last_position):
-            return "it counts other batches"
+            return "it has a different batch count"
         if self._first_timestamp is not None and content.first_timestamp != self._first_timestamp:
-            return "it names another first timestamp"
+            return "it has a different first timestamp"
         stated, last = (content.last_timestamp, content.last_epoch), self._last
         if last is not None and stated != (last.max_timestamp, last.epoch):
-            return "it describes another last batch"
+            return "it describes a different last batch"
         unchained = self.sparse and content.last_crc == -1  # a sparse segment's index need not store a CRC
         if last is not None and content.last_crc != last.crc and not unchained:
-            return "it describes another last batch"
+            return "it describes a different last batch"
         if (content.attributes, list(content.epochs)) != (self._attributes, self._epochs):
-            return "it names other leader epochs or attributes"
+            return "it has different leader epochs or attributes"
         return None

@@ -121,7 +121,7 @@ class LogTruncationOperation:
         truncate_segment(sealed.path, position, following, lost=lost)
         summary_path(sealed.path).unlink(missing_ok=True)
         segment, _ = open_segment(sealed.path, os.O_RDWR, self.log.codecs, before)
-        scan_to(segment, segment.size, following, "what was there is missing")
+        scan_to(segment, segment.size, following, "the data at these offsets is missing")
         if not segment.holes:
             self.log.try_write_index(segment)
         return SealedSegment.of(segment, self.log.codecs)

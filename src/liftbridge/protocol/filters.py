@@ -168,7 +168,7 @@ def _choices(name: str, given: Iterable[_T] | None, kind: type[_T]) -> frozenset
 
 def _check_count(what: str, count: int, limit: int) -> None:
     if count > limit:
-        raise ValueError(f"the filter has {count:,} {what}, and {limit:,} are the most; use fewer")
+        raise ValueError(f"the filter has {count:,} {what}, but at most {limit:,} are allowed; use fewer")
 
 
 def _check_subject(subject: str) -> None:

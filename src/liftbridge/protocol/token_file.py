@@ -113,7 +113,7 @@ def with_password(name: str, expires: float, password: str) -> tuple[TokenEntry,
     Raises ValueError for an invalid name, and for a password that is too short or cannot be sent.
     """
     if len(password) < MIN_PASSWORD:
-        raise ValueError(f"the password has {len(password)} characters; {MIN_PASSWORD} are the least")
+        raise ValueError(f"the password has {len(password)} characters; at least {MIN_PASSWORD} are required")
     credentials = check_credentials(f"{_check_name(name)}:{password}")
     salt = secrets.token_bytes(16)
     return TokenEntry(name, expires, salt=salt, key=_derive_key(password, salt, _SCRYPT_COST)), credentials

@@ -39,7 +39,7 @@ class BackupFileSource:
         path = self._path
         try:
             if not stat.S_ISREG(path.stat().st_mode):
-                raise TableError(f"{path} is no regular file, so queries cannot reread it: save it first")
+                raise TableError(f"{path} is not a regular file, so queries cannot reread it: save it first")
             with path.open("rb") as file:
                 found = os.fstat(file.fileno())
                 identity = found.st_ino, found.st_size, found.st_mtime_ns

@@ -121,7 +121,7 @@ class PartitionSegmentReader:
         if following is None:
             if reason := scan_through(segment, segment.size):
                 logger.warning(
-                    "%s: what follows offset %d is left out (%s). A server is writing it, or has crashed; "
+                    "%s: the data after offset %d is left out (%s). A server is writing it, or has crashed; "
                     "`liftbridge log verify` tells whether it is damage",
                     *(path, segment.next_offset - 1, reason),
                 )

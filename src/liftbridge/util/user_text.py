@@ -204,7 +204,7 @@ def suspicion(value: str) -> str:
     if len(value) > 1 and _is_quoted(value):
         return "has quotes around it, which are a part of it"
     if _UNSEEN.search(value) or value != value.strip():
-        return "has blanks or characters that cannot be seen, which are a part of it"
+        return "has spaces or invisible characters, which are a part of it"
     if not unicodedata.is_normalized("NFC", value):
         return "has letters and accents as separate characters, unlike the same text from most keyboards"
     return ""

@@ -207,11 +207,15 @@ def test_priority_field_orders_the_rules(load):
         (matcher("r.sub =="), 12, "its end stands where a value is expected"),
         (matcher("system(r.sub, p.sub)"), 12, "no function system"),
         (matcher("g(r.sub, p.sub)"), 12, "no function g"),
-        (matcher("keyMatch(r.sub)"), 12, "takes 2 texts, not 1"),
-        (matcher("keyMatch(true, p.sub)"), 12, "takes texts"),
+        (matcher("keyMatch(r.sub)"), 12, "takes 2 strings, not 1"),
+        (matcher("keyMatch(true, p.sub)"), 12, "takes strings"),
         (matcher("regexMatch(p.obj, r.obj)"), 12, "the pattern of regexMatch"),
-        (matcher("regexMatch(r.obj, '(')"), 12, "no regular expression"),
-        (matcher("regexMatch(r.obj, 'a{99999999999}')"), 12, "no regular expression: the repetition"),
+        (matcher("regexMatch(r.obj, '(')"), 12, "not a valid regular expression"),
+        (
+            matcher("regexMatch(r.obj, 'a{99999999999}')"),
+            12,
+            "not a valid regular expression: the repetition",
+        ),
         (matcher(f"regexMatch(r.obj, '{'(' * 3000}{')' * 3000}')"), 12, "nested too deep"),
         (matcher("r.sub.__class__ == p.sub"), 12, "not a field"),
         (matcher("!" * 100 + "true"), 12, "nested too deep"),
@@ -229,7 +233,7 @@ def test_invalid_model_is_rejected(load, model, line, complaint):
     [
         ("p, ann, orders\n", 1, r"has 3 fields \(sub, obj, act\), this one 2"),
         (RULES + "\np, ann, orders, Publish, allow\n", 3, "this one 4"),
-        (RULES + "P, ann, orders, Publish\n", 2, "'P' is nothing that the model"),
+        (RULES + "P, ann, orders, Publish\n", 2, "'P' is not defined by the model"),
         ("g, ann, admins\n", 1, "'g' is nothing"),
         ("p, ann,, orders, Publish\n", 1, "this one 4"),
         ('p, "ann, orders, Publish\n', 1, "unexpected end of data"),
@@ -245,7 +249,7 @@ def test_invalid_policy_is_rejected(load, rules, line, complaint):
 
 def test_invalid_pattern_is_reported_with_its_line(load):
     text = matcher("r.sub == p.sub && regexMatch(r.obj, p.obj)")
-    with pytest.raises(AuthzFileError, match=r"policy\.csv line 2: '\[' is no regular expression"):
+    with pytest.raises(AuthzFileError, match=r"policy\.csv line 2: '\[' is not a valid regular expression"):
         load(text, "p, ann, ok, Publish\np, ann, [, Publish\n")
 
 

@@ -39,8 +39,8 @@ def _idle(tmp_path):
         ("ann, *, Publish", "'*' cannot be a resource of Publish"),
         ("ann, or ders, Publish", "'or ders' cannot be a resource of Publish"),
         (", orders, Publish", "it has an empty field"),
-        ("an\u200bn, orders, Publish", "has a character that cannot be seen"),
-        ("an\tn, orders, Publish", "has a character that cannot be seen"),
+        ("an\u200bn, orders, Publish", "contains an invisible character"),
+        ("an\tn, orders, Publish", "contains an invisible character"),
         ("ann, , JoinConsumerGroup", "it has an empty field"),
     ],
 )

@@ -138,7 +138,7 @@ async def test_failed_handler_is_reported_to_the_caller(caplog):
         with pytest.raises(ResponseLostError, match="KeyError") as caught:
             await one.peers.ask(2, "kind", b"")
         assert "a secret of the server" not in str(caught.value)
-    assert "a question of server s1 of kind kind failed" in caplog.text
+    assert "a request from server s1 of kind kind failed" in caplog.text
 
 
 async def test_request_without_link_is_not_sent(autojump_clock):
@@ -238,7 +238,7 @@ async def test_server_with_too_many_requests_gets_an_error(monkeypatch):
                 question = b"\x02" + number.to_bytes(8, "little") + b"\x01k"
                 await pipe.send(message_frame(b"\x81" + question))
             failed = [message async for message in _messages(messages, 1)]
-            assert failed == [b"\x81\x04" + (3).to_bytes(8, "little") + b"\x01too many questions at a time"]
+            assert failed == [b"\x81\x04" + (3).to_bytes(8, "little") + b"\x01too many requests at a time"]
         assert len(node.asked) == 2
 
 
@@ -304,7 +304,7 @@ async def test_duplicate_request_number_ends_the_link():
         async with stranger(node, PeerLinkKind.CONTROL) as (messages, pipe):
             await greet(messages, PeerLinkKind.CONTROL, own(1), node)
             await pipe.send(2 * message_frame(b"\x81\x02" + HEAD + b"\x01k"))
-            with pytest.raises(LinkError, match="asked twice"):
+            with pytest.raises(LinkError, match="sent twice"):
                 while True:
                     await messages.receive_one()
 
@@ -343,7 +343,7 @@ async def test_silent_server_loses_its_link(monkeypatch):
         node = await made.add(Node(own(2), timeouts=FailureDetectionTimeouts(session=0.6)), dials=False)
         async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
             await greet(messages, PeerLinkKind.CONTROL, own(1), node)
-            with pytest.raises(LinkError, match=r"nothing has come for 0\.3 seconds"):
+            with pytest.raises(LinkError, match=r"nothing was received for 0\.3 seconds"):
                 while True:
                     await messages.receive_one()
 

@@ -257,7 +257,7 @@ async def test_follower_that_returns_excess_credit_loses_the_link():
         await declare(follow, lead)
         follow.dealt_with(1)
         await ends.next()
-        assert "did not get" in lead.lost
+        assert "was never sent" in lead.lost
 
 
 async def test_waiting_request_fails_when_its_link_is_lost():
@@ -265,7 +265,7 @@ async def test_waiting_request_fails_when_its_link_is_lost():
         async with trio.open_nursery() as nursery:
 
             async def wait(link):
-                with pytest.raises(LinkError, match="is over: the test"):
+                with pytest.raises(LinkError, match="is closed: the test"):
                     await link.receive()
 
             nursery.start_soon(wait, follow)
@@ -479,7 +479,7 @@ async def test_newer_link_of_a_follower_replaces_the_older():
             nursery.start_soon(again.run)
             newer, _ = await again.next()
             await wait_idle()
-            assert lead.lost == "the other server has opened another"
+            assert lead.lost == "the other server has opened a new link"
             nursery.cancel_scope.cancel()
         assert newer
 
@@ -492,7 +492,7 @@ async def test_send_cancelled_in_the_middle_closes_the_link():
             while not lead._in_flight:
                 await trio.lowlevel.checkpoint()
             nursery.cancel_scope.cancel()
-        assert lead.lost == "sending was ended in the middle"
+        assert lead.lost == "sending was interrupted in the middle of a message"
         await ends.next()
 
 

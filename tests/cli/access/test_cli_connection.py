@@ -244,7 +244,7 @@ def test_tls_failure_is_reported_as_such(tmp_path):
     with Server(tmp_path / "server", files.config(authz=False)) as server:
         for name, cause, logged in (
             (None, "the server wants TLS", "it does not use TLS"),
-            ("nobody", "the server wants a certificate", "it shows no certificate"),
+            ("nobody", "the server wants a certificate", "it presents no certificate"),
             ("foreign", "the server does not know the CA", "unable to get local issuer certificate"),
             ("expired", "the certificate of this client has expired", "certificate has expired"),
         ):

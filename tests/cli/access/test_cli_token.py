@@ -45,7 +45,7 @@ def test_password_is_read_from_standard_input(path):
     assert entry.has_password(password)
     assert password not in done.out + done.err + path.read_text()
     done = cli(None, *arguments, stdin=b"short\n", status=2)
-    assert "12 are the least" in done.err
+    assert "at least 12 are required" in done.err
 
 
 def test_invalid_name_or_file_changes_nothing(path):

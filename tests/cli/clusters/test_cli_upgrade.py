@@ -87,7 +87,9 @@ def test_request_for_a_new_feature_finishes_the_upgrade_unless_it_is_held(tmp_pa
         assert "is held" in cli(server, "cluster", "upgrade", "hold").out
         server.config["clustering.upgrade.finish.delay"] = "100ms"
         restart(server)
-        with pytest.raises(RpcError, match=r"an operator holds it. `liftbridge cluster upgrade finish`"):
+        with pytest.raises(
+            RpcError, match=r"an operator has put it on hold. `liftbridge cluster upgrade finish`"
+        ):
             client.create_stream("two", ["a", "b"])
         client.cluster.edit_stream("s", retention_max_age=timedelta(days=1))  # the old release knows that
         (document,) = cli(server, "cluster", "status", "--json").documents
@@ -154,7 +156,7 @@ def test_restore_of_a_queue_finishes_the_upgrade_unless_it_is_held(tmp_path):
         restart(server)
         cli(server, "backup", "s", "-o", backup)
         client.cluster.hold_upgrade()
-        assert "an operator holds it" in cli(server, "restore", backup, "--as", "held").err
+        assert "an operator has put it on hold" in cli(server, "restore", backup, "--as", "held").err
         assert not client.cluster.status().upgrade.finished
         (server.data_dir / "upgrade").unlink()
         restart(server)
@@ -176,7 +178,7 @@ def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):
         restart(second)
         first.wait_log("all servers run")
         assert third.stop() == 0
-        with pytest.raises(RpcError, match="an operator holds it"):
+        with pytest.raises(RpcError, match="an operator has put it on hold"):
             client.create_stream("two", ["a", "b"])
         until(lambda: client.cluster.status().broker("s2").state.value == "fenced")
         cli(first, "cluster", "upgrade", "finish")

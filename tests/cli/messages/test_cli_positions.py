@@ -78,7 +78,7 @@ def test_unix_time_without_at_sign_is_rejected(shared, numbers, flag, factor):
 def test_start_offset_beyond_the_log_end_is_reported(shared, numbers):
     assert read(shared, numbers, "--from", "100") == (
         [],
-        "liftbridge: offset 100 is still to come: the newest message has offset 9\n",
+        "liftbridge: offset 100 does not exist yet: the newest message has offset 9\n",
     )
     assert read(shared, numbers, "--from", "10") == ([], "")
 

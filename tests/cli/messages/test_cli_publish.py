@@ -327,9 +327,9 @@ def test_invalid_json_message_is_rejected(shared, stubs, line, text):
 @pytest.mark.parametrize(
     ("arguments", "text"),
     [
-        (("s", "x", "--partition", "1"), "--partition goes with --stream"),
-        (("s", "x", "--expected-offset", "0"), "--expected-offset goes with --stream"),
-        (("s", "x", "--partitioner", "key"), "--partitioner goes with --stream"),
+        (("s", "x", "--partition", "1"), "--partition requires --stream"),
+        (("s", "x", "--expected-offset", "0"), "--expected-offset requires --stream"),
+        (("s", "x", "--partitioner", "key"), "--partitioner requires --stream"),
         (("s", "x", "--file", "f"), "VALUE"),
         (("s", "--stream", "--expected-offset", "1"), "one message"),
         (("s", "--stream", "-p", "1", "--partitioner", "key"), "cannot be combined with --partitioner"),

@@ -79,7 +79,7 @@ def test_other_cluster_gets_no_settings_of_the_source(shared, other, orders):
 def test_copy_that_fails_is_deleted(shared, client, other, orders):
     client.publish(orders, bytes(300_000), partition=1)
     done = cli(shared, "stream", "copy", orders, orders, "--to-server", other.address, status=1)
-    assert f"the copy has failed; stream {orders} is deleted again" in done.err
+    assert f"the copy has failed; stream {orders} has been deleted" in done.err
     with sync.connect(other.address) as there:
         assert orders not in there.metadata().streams
 

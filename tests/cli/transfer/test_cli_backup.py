@@ -361,9 +361,9 @@ def test_truncated_backup_is_refused_and_leaves_no_stream(shared, stubs, tmp_pat
     # From a pipe that is only known at its end.
     done = cli(shared, "restore", "-", "--as", copy, stdin=whole[:-100], status=1)
     assert "standard input is incomplete" in done.err
-    assert f"stream {copy} is deleted again" in done.err
+    assert f"stream {copy} has been deleted" in done.err
     file.write_bytes(b"something else")
-    assert "no backup" in cli(shared, "restore", str(file), status=1).err
+    assert "not a liftbridge backup" in cli(shared, "restore", str(file), status=1).err
     cli(shared, "restore", "-", "--as", copy, stdin=whole)
     assert len(read_all(stubs, copy)) == 3000
 

@@ -173,7 +173,7 @@ def test_encrypted_stream_is_not_stored_as_plain_text_unasked(shared, client, ot
     cli(other, "backup", plain, name, "-o", file)
     for arguments in (["restore", file], ["restore", file, "--dry-run"]):
         said = cli(shared, *arguments, status=1).err
-        assert ("no master key" in said, "--no-encryption" in said, "deleted again" in said) == (
+        assert ("no master key" in said, "--no-encryption" in said, "has been deleted" in said) == (
             True,
             True,
             False,

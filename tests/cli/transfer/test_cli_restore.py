@@ -20,7 +20,7 @@ def test_an_interrupted_restore_leaves_nothing_though_its_input_hangs(shared, st
         until(lambda: copy in cli(shared, "stream", "list").out)
         process.send_signal(number)
         assert process.wait(TIMEOUT) == 128 + number
-        assert f"stream {copy} is deleted again".encode() in process.stderr.read()
+        assert f"stream {copy} has been deleted".encode() in process.stderr.read()
     assert copy not in cli(shared, "stream", "list").out
 
 

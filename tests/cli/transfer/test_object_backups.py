@@ -184,7 +184,7 @@ def test_second_backup_at_a_time_is_refused(shared, stubs, s3, url):
     name = create(stubs)
     publish(stubs, name, b"x")
     with held(s3, shared, "PUT", "/data/", "backup", name, "-o", url) as finish:
-        assert "runs; try again" in cli(shared, "backup", name, "-o", url, status=4).err
+        assert "is running; try again" in cli(shared, "backup", name, "-o", url, status=4).err
         assert finish() == (0, "")
     assert listed(url) == [1]
 
@@ -204,7 +204,7 @@ def test_backup_that_stood_still_loses_to_later_ones(shared, stubs, s3, url, par
             publish(stubs, name, b"new")
             back_up(shared, url, name, "--keep", "1")
         status, said = finish()
-    assert (status, "has ended first" in said) == (4, True)
+    assert (status, "finished first" in said) == (4, True)
     assert listed(url) == [others]
     assert restored(shared, url) == contents(stubs, name)
     back_up(shared, url, name)
@@ -281,7 +281,7 @@ def test_few_rights_are_enough(shared, stubs, s3, url):
     allow("GET", "PUT")
     back_up(shared, url, name)
     s3.age(url, 60)
-    assert "#2 is made, but --keep" in cli(shared, "backup", name, "-o", url, "--keep", "1", status=6).err
+    assert "#2 was created, but --keep" in cli(shared, "backup", name, "-o", url, "--keep", "1", status=6).err
     allow("GET")
     assert restored(shared, url) == contents(stubs, name)
 

@@ -44,7 +44,7 @@ def refusal(status, url=URL, **variables):
         (error(301, "PermanentRedirect"), 2, "another region; set AWS_REGION"),
         (Response(f"<Code>Odd</Code><Message>{TOKEN}?</Message>", 400), 1, "Odd: $AWS_SESSION_TOKEN?"),
         (Response("<html>nginx</html>", 502), 5, "502 Bad Gateway; check AWS_ENDPOINT_URL"),
-        (Response("<html><body><p>a console</body></html>", 200), 5, "is no object storage"),
+        (Response("<html><body><p>a console</body></html>", 200), 5, "is not an object storage service"),
     ],
 )
 def test_answers_of_the_storage_are_explained(s3, answer, status, advice):
@@ -55,9 +55,9 @@ def test_answers_of_the_storage_are_explained(s3, answer, status, advice):
 def test_wrong_settings_are_explained(s3):
     assert "has no bucket 'other'; create it" in refusal(3, "s3://other/path")
     assert "does not answer (Connection refused)" in refusal(5, AWS_ENDPOINT_URL=f"http://{NOBODY}")
-    assert "AWS_ENDPOINT_URL is no endpoint" in refusal(2, AWS_ENDPOINT_URL=NOBODY)
+    assert "AWS_ENDPOINT_URL is not an endpoint" in refusal(2, AWS_ENDPOINT_URL=NOBODY)
     assert "without credentials" in refusal(2, AWS_ENDPOINT_URL=f"http://me:hunter2@{NOBODY}")
-    assert "AWS_SECRET_ACCESS_KEY has a blank" in refusal(2, AWS_SECRET_ACCESS_KEY=f"{SECRET}\r")
+    assert "AWS_SECRET_ACCESS_KEY contains a space" in refusal(2, AWS_SECRET_ACCESS_KEY=f"{SECRET}\r")
     for url in (
         "s3://me:hunter2@bucket/path",
         "s3://bucket/path?secret=hunter2",

@@ -46,7 +46,7 @@ def test_group_continues_at_its_reset_position(shared, backend):
                 assert refused.value.code is lc.StatusCode.FAILED_PRECONDITION
                 (member,) = (await client.cluster.groups([group])).groups[group].members
                 assert member == lc.ConsumerMember("one", {stream: (0,)})
-            with pytest.raises(ValueError, match="is no place"):
+            with pytest.raises(ValueError, match="is not a valid position"):
                 await client.cluster.reset_group(group, "newest")
 
     run(backend, scenario)

@@ -137,8 +137,8 @@ def test_goaway_fails_only_calls_beyond_its_last_id(backend):
         (http2.frame(http2.DATA, 0, 1, b"\0\xff\0\0\0"), "max_message_bytes"),
         (http2.frame(http2.DATA, http2.END_STREAM, 1, b"\0\0\0\0\2x"), "without a status"),
         (http2.rst_stream(1, 2), "INTERNAL_ERROR"),
-        (b"\xff\xff\xff\0\0\0\0\0\1", "breaks HTTP/2"),
-        (headers(b"\xff" * 40), "breaks HTTP/2"),
+        (b"\xff\xff\xff\0\0\0\0\0\1", "violates HTTP/2"),
+        (headers(b"\xff" * 40), "violates HTTP/2"),
         (http2.frame(http2.PUSH_PROMISE, 0, 1, b"1234"), "push"),
     ],
 )

@@ -204,7 +204,9 @@ def test_unusable_sources_are_errors(files, server, tmp_path):
     write(tmp_path / "empty", "\n")
     with pytest.raises(ValueError, match="characters"):
         connect(tmp_path / "empty")
-    with pytest.raises(lc.UnauthenticatedError, match="function that gives the token has failed: KeyError"):
+    with pytest.raises(
+        lc.UnauthenticatedError, match="function that supplies the token has failed: KeyError"
+    ):
         connect(lambda: {}["token"])
     with pytest.raises(lc.UnauthenticatedError, match="wrong"):
         connect(lambda: "wrong")

@@ -159,12 +159,12 @@ def test_text_instead_of_bytes_is_refused(shared, backend):
     async def scenario():
         async with lc.connect(shared.address) as client:
             await client.create_stream(name := fresh())
-            with pytest.raises(TypeError, match="the value of a message is bytes, not str"):
+            with pytest.raises(TypeError, match="the value of a message must be bytes, not str"):
                 await client.publish(name, "text")
-            with pytest.raises(TypeError, match="the key of a message is bytes, not int"):
+            with pytest.raises(TypeError, match="the key of a message must be bytes, not int"):
                 await client.publish_to_subject(name, b"", key=7)
             async with client.publisher(name) as publisher:
-                with pytest.raises(TypeError, match="the header 'b' of a message is bytes, not str"):
+                with pytest.raises(TypeError, match="the header 'b' of a message must be bytes, not str"):
                     await publisher.send(b"", headers={"a": b"1", "b": "2"})
                 await publisher.send(b"good")
             async with client.subscribe(name, start="earliest", stop="latest") as messages:

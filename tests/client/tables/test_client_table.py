@@ -282,7 +282,7 @@ def test_text_that_is_no_utf8_is_null(client):
 @pytest.mark.parametrize(
     ("arguments", "error", "text"),
     [
-        ({"start": "new"}, ValueError, 'start of a table is "earliest"'),
+        ({"start": "new"}, ValueError, 'start of a table must be "earliest"'),
         ({"start": -5}, ValueError, "not -5"),
         ({"stop": datetime(2026, 1, 1)}, ValueError, "no time zone"),
         ({"keys": b"eu"}, TypeError, r"write \[b'eu'\]"),

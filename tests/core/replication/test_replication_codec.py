@@ -191,8 +191,8 @@ def _first_data():
     [
         (b"\x09", "kind 9"),
         (b"\x02\x00\x00", "is incomplete"),
-        (b"\x01" + bytes(4) + KEYS[1][0].bytes + bytes(4), "out of turn"),
-        (b"\x01\x01\0\0\0" + KEYS[0][0].bytes + bytes(4), "out of turn"),
+        (b"\x01" + bytes(4) + KEYS[1][0].bytes + bytes(4), "out of sequence"),
+        (b"\x01\x01\0\0\0" + KEYS[0][0].bytes + bytes(4), "out of sequence"),
         (b"\x02\x05\0\0\0" + bytes(56), "not declared"),
         (b"\x03\0\0\0\0\x10", "not begun"),
         (b"\x03\x05\0\0\0\x00", "not begun"),

@@ -45,8 +45,8 @@ def test_file_is_read_in_any_text_encoding(tmp_path, seed, save):
 @pytest.mark.parametrize(
     ("damage", "reason"),
     [
-        (lambda text: text[text.index("***") :], "has no part 'NATS USER JWT'"),
-        (lambda text: text[: text.index("***")], "has no part 'USER NKEY SEED'"),
+        (lambda text: text[text.index("***") :], "has no section 'NATS USER JWT'"),
+        (lambda text: text[: text.index("***")], "has no section 'USER NKEY SEED'"),
         (lambda text: text.replace("SEED-----\nS", "SEED-----\nX"), "the seed .* is damaged"),
         (lambda text: "x" * (1 << 20) + text, "more than 1,048,576 bytes"),
     ],

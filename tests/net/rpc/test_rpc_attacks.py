@@ -321,7 +321,7 @@ async def test_missing_request_ends_the_call(nursery, connect, autojump_clock):
     attacker = await connect(port)
     await flood(attacker, open_call(1, "Publish") + frame(0, 0, 1, b"\0\0\0\0\5ab"))
     trailers = await attacker.trailers(1)
-    assert (trailers["grpc-status"], "was not there as a whole" in trailers["grpc-message"]) == ("8", True)
+    assert (trailers["grpc-status"], "had not arrived completely" in trailers["grpc-message"]) == ("8", True)
     assert trio.current_time() < 120
 
 

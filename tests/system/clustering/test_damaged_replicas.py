@@ -99,7 +99,7 @@ def test_unreadable_log_is_copied_from_another_replica(tmp_path):
         file.rename(file.with_name("00000000000000000007.log"))
         follower.start()
         until(lambda: not Operator(servers[0]).Status().troubled)
-        assert "is deleted, and copied anew" in follower.log
+        assert "is deleted, and copied again" in follower.log
         check_readers(servers)
 
 

@@ -117,7 +117,7 @@ def test_old_copy_is_replaced_after_the_metadata_has_forgotten_its_erasures(thre
     shutil.rmtree(directory)
     shutil.copytree(tmp_path / "copy", directory)
     other.start()
-    until(lambda: "its log is deleted, and copied anew" in other.log, 30)
+    until(lambda: "its log is deleted, and copied again" in other.log, 30)
     assert read_from(three, other, name) == list(range(2500, 2600))
     assert not files_with(other, values[0]) and not erase(leader, name, 0, 2499).pending
 

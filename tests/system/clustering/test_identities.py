@@ -171,7 +171,8 @@ def test_only_copy_of_a_replica_is_never_deleted(tmp_path):
         server.start()
         assert server.server_id == "two"
         assert (
-            "orders/0, which no other running server has whole, maybe the only copy: it is kept" in server.log
+            "orders/0, which is complete on no other running server, maybe the only copy: it is kept"
+            in server.log
         )
         assert files(server) == before
         (directory,) = (server.data_dir / "streams").iterdir()

@@ -28,7 +28,7 @@ def test_stall_shorter_than_the_session_timeout_changes_nothing(tmp_path):
         for server in servers.all:
             partition = described(server.api(), "orders")
             assert (partition.leader, len(partition.isr)) == (leader.server_id, 3)
-            assert "nothing has come" not in server.log
+            assert "nothing was received" not in server.log
 
 
 def test_servers_with_different_timeouts_fail_over_and_leadership_moves_back(tmp_path):

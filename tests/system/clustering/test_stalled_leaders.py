@@ -58,7 +58,7 @@ def test_follower_disconnected_only_from_its_leader_takes_over(network):
     found = values(network.named(follower).api(), "orders", 2, number)
     assert found == [b"before", b"after"]
     # Under load the metadata may have got another controller than s0.
-    reason = f"{leader} lives, and its followers get nothing from it"
+    reason = f"{leader} is alive, but its followers receive nothing from it"
     assert any(reason in network[number].log for number in range(3))
 
 

@@ -131,9 +131,9 @@ async def test_a_filter_with_many_comparisons_reads_outside_of_the_event_loop():
         ({"subjects": ["a.>.b"]}, "before its last token"),
         ({"subjects": ["a b"]}, "no blanks"),
         ({"subjects": ["a" * 2049]}, "longer than 2048"),
-        ({"subjects": [f"{number}.*" for number in range(257)]}, "256 are the most"),
-        ({"keys": [b"k"] * 10_001}, "10,000 are the most"),
-        ({"headerNames": [str(number) for number in range(65)]}, "64 are the most"),
+        ({"subjects": [f"{number}.*" for number in range(257)]}, "at most 256 are allowed"),
+        ({"keys": [b"k"] * 10_001}, "at most 10,000 are allowed"),
+        ({"headerNames": [str(number) for number in range(65)]}, "at most 64 are allowed"),
     ],
 )
 def test_an_invalid_filter_is_refused_before_the_handshake(api, long, fields, text):

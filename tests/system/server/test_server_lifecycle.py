@@ -331,7 +331,7 @@ def test_second_signal_ends_the_server_at_once(make):
     os.kill(server.pid, signal.SIGCONT)
     status = server.wait_end()
     assert status in (128 + signal.SIGTERM, 128 + signal.SIGINT)
-    server.wait_log("second signal: ending at once")
+    server.wait_log("second signal: exiting immediately")
 
 
 def test_sighup_without_reloadable_files_changes_nothing(make):
@@ -378,8 +378,8 @@ def test_used_port_is_reported(make, key, advice):
 @pytest.mark.parametrize(
     ("number", "advice"),
     [
-        (errno.EADDRINUSE, "stop what uses the port, or choose another with --port"),
-        (errno.EACCES, "ports below 1024 need a right of their own"),
+        (errno.EADDRINUSE, "stop the program that uses the port, or choose another with --port"),
+        (errno.EACCES, "ports below 1024 require a special privilege"),
         (errno.EADDRNOTAVAIL, "name an address that this machine has"),
         (errno.EAFNOSUPPORT, "choose another address with --port"),
     ],

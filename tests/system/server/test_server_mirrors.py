@@ -239,7 +239,7 @@ def test_mirror_never_continues_with_another_stream_of_the_same_name(pair):
     there.DeleteStream(api_pb2.DeleteStreamRequest(name=name), timeout=TIMEOUT)
     publish_many(there, create(there, name), [b"second life"] * 3)
     found = problem(pair.target, name, "mirror_source_gone")
-    assert "another one has its name" in found.reason
+    assert "a new one has its name" in found.reason
     assert "promote" in found.advice
     assert column(pair.target, name, "mirror_lag") == {0: -1}
     with refused(PRECONDITION, "cannot catch up"):

@@ -98,7 +98,7 @@ def test_long_delays_of_nats_publishers_are_reported(server, api):
         == 0
     )
     assert f"stream edit {stream} --retention-max-age" in problems(api, "delay_beyond_retention")
-    assert f"stream '{expiring}' has got jobs" in problems(api, "delay_beyond_retention")
+    assert f"stream '{expiring}' has received jobs" in problems(api, "delay_beyond_retention")
     keep_for(api, stream, 3 * DAY)
     assert f"'{stream}'" not in problems(api, "delay_beyond_retention")
 

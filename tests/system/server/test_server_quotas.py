@@ -166,7 +166,7 @@ def test_unary_calls_that_wait_are_limited(api):
     request = PublishRequest(stream=stream, value=bytes(600_000))
     calls = [api.Publish.future(request) for _ in range(3)]
     (first,) = until(lambda: [call for call in calls if call.done()])
-    assert "too many messages wait already; publish again" in first.exception().details()
+    assert "too many messages are already waiting; publish again" in first.exception().details()
     for call in calls:
         call.cancel()
 

@@ -177,7 +177,7 @@ def test_client_gets_what_its_rights_allow(tmp_path):
     assert [each.client for each in everything.subscriptions] == ["admin"]
     assert (some.groups, list(some.cursors), some.subscriptions) == (everything.groups, ["c"], ())
     assert some.incomplete == (
-        "subscriptions and work queues are not known: this client lacks the right DescribeReaders",
+        "subscriptions and work queues are not known: this client lacks the permission DescribeReaders",
     )
     assert nothing == sync.StreamReaders(incomplete=nothing.incomplete)
     assert [each.split()[0] for each in nothing.incomplete] == ["subscriptions", "groups", "cursors"]

@@ -108,7 +108,7 @@ class ObjectBackupReader:
             if error.failure is not BackupFailureKind.DENIED:
                 raise
             self._tell(
-                f"without the right to write to {self.store}, `backup --keep` does not see this restore"
+                f"without permission to write to {self.store}, `backup --keep` does not see this restore"
             )
 
     def _load(self, number: int) -> BackupManifest:

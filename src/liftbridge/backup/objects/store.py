@@ -277,7 +277,7 @@ class ObjectStore:
                 BackupFailureKind.UNAVAILABLE,
             )
         if "invalid list response" in text:
-            return f"{endpoint} is no object storage; {check}", BackupFailureKind.UNAVAILABLE
+            return f"{endpoint} is not an object storage service; {check}", BackupFailureKind.UNAVAILABLE
         return f"{text.splitlines()[0]}; check the variables {provider.prefix}*", BackupFailureKind.FAILED
 
     def _refusal(self, text: str, status: int) -> tuple[str, BackupFailureKind]:
@@ -337,7 +337,7 @@ _ADVICE = {
     "ExpiredToken": ("get new credentials, and set AWS_SESSION_TOKEN", BackupFailureKind.DENIED),
     "RequestTimeTooSkewed": ("set the clock of this machine", BackupFailureKind.DENIED),
     "InvalidObjectState": (
-        "the object is in an archive: have the storage bring it back first",
+        "the object is in an archive: restore it from the archive tier first",
         BackupFailureKind.FAILED,
     ),
     "NotImplemented": (
@@ -359,10 +359,12 @@ def _check_variables(variables: Mapping[str, str], provider: _ProviderEnvVariabl
         # Skip the key of a service account: it is a JSON document, with spaces and quotes.
         in_requests = re.search(r"KEY|TOKEN|REGION|ENDPOINT|URL", name) and "SERVICE_ACCOUNT" not in name
         if in_requests and not name.endswith("_FILE") and not re.fullmatch(r"[!#-&(-~]*", text):
-            text = f"{name} has a blank, a quote, a line end or another character that it cannot have"
+            text = f"{name} contains a space, a quote, a line break or another invalid character"
             raise ObjectStoreError(f"{text}; set it again", BackupFailureKind.USAGE)
         if name in provider.endpoints and not _is_endpoint(text):
-            text = f"{name} is no endpoint URL; write https://HOST or http://HOST:PORT, without credentials"
+            text = (
+                f"{name} is not an endpoint URL; write https://HOST or http://HOST:PORT, without credentials"
+            )
             raise ObjectStoreError(text, BackupFailureKind.USAGE)
 
 

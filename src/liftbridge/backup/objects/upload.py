@@ -89,10 +89,12 @@ async def _wait_for_others(store: ObjectStore, lease: StorageLease, reporter: Ba
         if not earlier:
             return
         if not first:
-            reporter.note(f"another backup to {store} runs or was killed; waiting some seconds to see which")
+            reporter.note(
+                f"another backup to {store} is running or was killed; waiting a few seconds to find out which"
+            )
         if any(first.setdefault(name, written) != written for name, written in earlier.items()):
             raise BackupError(
-                f"another backup to {store} runs; try again when it has ended", BackupFailureKind.EXISTS
+                f"another backup to {store} is running; try again when it has ended", BackupFailureKind.EXISTS
             )
         await trio.sleep(LEASE_POLL_INTERVAL)
 
@@ -130,7 +132,8 @@ class BackupAttempt:
         if lost:
             self._reporter.note(
                 f"{store} has lost {counted(lost, 'object')} of backup {base.summary.number}; this backup "
-                "sends again what the streams still have. Check the lifecycle rules of the bucket"
+                "uploads the messages again if the streams still have them. Check the lifecycle rules of "
+                "the bucket"
             )
         async with trio.open_nursery() as tasks:
             uploads = ObjectUploader(store, summary.number, listed, tasks)
@@ -218,7 +221,7 @@ class BackupAttempt:
             return False
 
     def _overtaken(self) -> BackupError:
-        text = f"another backup to {self.store} has ended first, and this one is dropped; run it again"
+        text = f"another backup to {self.store} finished first, so this one is discarded; run it again"
         return BackupError(text, BackupFailureKind.EXISTS)
 
     def clean_up(self, lease: StorageLease, keep: int | None) -> list[int]:
@@ -230,7 +233,7 @@ class BackupAttempt:
             store.delete(self._left + [name for name, each in lease.others().items() if each.expired])
         except BackupError as error:
             if keep is not None:
-                text = f"{store}#{number} is made, but --keep has failed: {error}"
+                text = f"{store}#{number} was created, but --keep has failed: {error}"
                 raise BackupError(text, error.failure) from None
             self._reporter.note(f"the leftovers of earlier backups could not be deleted: {error}")
         return []

@@ -95,7 +95,7 @@ class EraseHandler:
             if answer.erased:
                 response.erased_on.append(broker)
             else:
-                reason = answer.hindrance or "it is still writing the segment again"
+                reason = answer.hindrance or "it is still rewriting the segment"
                 response.pending.add(broker=broker, reason=reason, working=not answer.hindrance)
         return response
 
@@ -220,7 +220,7 @@ class EraseHandler:
 
     async def _decode_request(self, payload: bytes) -> internal_pb2.ErasureQuestion:
         """Decode a request, and wait until this server's metadata is as new as the sender's."""
-        question = decode_message(internal_pb2.ErasureQuestion, payload, "a question about an erasure")
+        question = decode_message(internal_pb2.ErasureQuestion, payload, "a request about an erasure")
         await self._controller.consensus.wait_applied(question.applied)
         return question
 

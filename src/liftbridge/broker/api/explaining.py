@@ -92,7 +92,7 @@ class ExplainHandler:
 
     async def answer(self, payload: bytes) -> bytes:
         """Report what the local replica holds at an offset. Raises OperationError for an invalid request."""
-        question = decode_message(internal_pb2.ExplainQuestion, payload, "a question about a message")
+        question = decode_message(internal_pb2.ExplainQuestion, payload, "a request about a message")
         partition = self._streams.replica((decode_stream_id(question.stream_id), question.partition))
         if partition is None:
             return _unknown("it has not opened the partition yet").SerializeToString()

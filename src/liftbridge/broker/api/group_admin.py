@@ -170,7 +170,7 @@ class GroupAdmin:
             if not before:
                 raise MetadataError(
                     MetadataErrorCode.NOT_FOUND,
-                    f"group {shown(request.group)} has no positions; name a stream to give it some",
+                    f"group {shown(request.group)} has no positions; name a stream to set positions in",
                 )
             return sorted(with_unread(self._state, before))
         if request.stream in RESERVED_NAMES:

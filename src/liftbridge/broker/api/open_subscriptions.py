@@ -87,7 +87,7 @@ class SubscriptionRegistry:
 
     async def answer(self, payload: bytes) -> bytes:
         """List local subscriptions for another server. Raises OperationError for an invalid request."""
-        request = decode_message(cluster_pb2.DescribeReadersRequest, payload, "a question about readers")
+        request = decode_message(cluster_pb2.DescribeReadersRequest, payload, "a request about readers")
         return (await self.describe(request)).SerializeToString()
 
     async def describe(

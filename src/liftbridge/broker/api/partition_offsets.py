@@ -161,7 +161,7 @@ class PartitionOffsetLookup:
 
         Raises OperationError for an invalid request.
         """
-        query = decode_message(internal_pb2.CursorPage, payload, "a question about positions")
+        query = decode_message(internal_pb2.CursorPage, payload, "a request about positions")
         positions = [((each.stream, each.partition), each.offset) for each in query.cursors]
         counts = await self._count(positions)
         return _encoded((position, counts.get(position, -1)) for position in positions)
@@ -213,7 +213,7 @@ class PartitionOffsetLookup:
 
     async def answer_find_time(self, payload: bytes) -> bytes:
         """Search a local replica by time for any server. Raises OperationError for an invalid request."""
-        query = decode_message(internal_pb2.OffsetQuery, payload, "a question about a time")
+        query = decode_message(internal_pb2.OffsetQuery, payload, "a request about a time")
         return (await self._find_own(query)).SerializeToString()
 
     async def _find_own(self, query: internal_pb2.OffsetQuery) -> internal_pb2.OffsetAnswer:

@@ -214,8 +214,8 @@ class RestoreHandler:
             await self._delete(stream)
         raise MetadataError(
             MetadataErrorCode.FAILED_PRECONDITION,
-            f"messages arrive on subject {' or '.join(map(shown, subjects))} all the time, and would get "
-            "offsets of the backup; stop their publishers for a moment",
+            f"messages arrive on subject {' or '.join(map(shown, subjects))} all the time, and would take "
+            "offsets that the backup needs; stop their publishers for a moment",
         )
 
     async def _close_while_empty(self, stream: StreamRecord, *, replaceable: bool) -> bool:
@@ -334,7 +334,7 @@ def _check_restore(stream: StreamRecord, restore_id: bytes, created: int) -> Non
     """
     is_random = stream.stream_id.version == 4
     if stream.stream_id not in stream_ids(restore_id) and not (is_random and stream.creation_ns == created):
-        text = f"another restore of stream {shown(stream.name)} has begun, and this one cannot go on"
+        text = f"another restore of stream {shown(stream.name)} has begun, so this one cannot continue"
         raise rpc_error(StatusCode.ABORTED, text)
 
 

@@ -114,7 +114,7 @@ class ClusterHealthCollector:
 
     async def answer_describe(self, payload: bytes) -> bytes:
         """Describe the locally led partitions to another server. Raises OperationError for a bad request."""
-        request = decode_message(cluster_pb2.DescribeStreamsRequest, payload, "a question about streams")
+        request = decode_message(cluster_pb2.DescribeStreamsRequest, payload, "a request about streams")
         return (await self._describe_own(request)).SerializeToString()
 
     async def _describe_own(

@@ -278,7 +278,7 @@ class StreamAdmin:
 
     async def answer_plan(self, payload: bytes) -> bytes:
         """Report the purge limits of locally led partitions. Raises OperationError if malformed."""
-        question = decode_message(internal_pb2.PurgeQuestion, payload, "a question about a purge")
+        question = decode_message(internal_pb2.PurgeQuestion, payload, "a request about a purge")
         await self._controller.consensus.wait_applied(question.applied)
         stream_id = decode_stream_id(question.stream_id)
         answer = internal_pb2.PurgeAnswer()

@@ -189,7 +189,7 @@ def read_rules(path: Path, model: CasbinModel) -> PolicyRules:
         else:
             known = ", ".join(["p", *model.roles])
             raise AuthzFileError(
-                f"{where}: the line type {kind!r} is nothing that the model {model.path} defines; use one "
+                f"{where}: the line type {kind!r} is not defined by the model {model.path}; use one "
                 f"of {known}"
             )
     return PolicyRules(tuple(rules), links)

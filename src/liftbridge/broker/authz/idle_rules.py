@@ -45,7 +45,7 @@ def idle_lines(
             yield line, f"the effect of the model, {model.effect.value}, ignores rules that deny"
             continue
         if unseen := next(filter(has_unseen, rule), ""):
-            yield line, f"{unseen!r} has a character that cannot be seen"
+            yield line, f"{unseen!r} contains an invisible character"
             continue
         action = rule[act] if act >= 0 else ""
         if _may_apply(matcher, rule, action):

@@ -140,7 +140,7 @@ class _ExpressionParser:
     @staticmethod
     def _text(node: _ExpressionNode, where: str) -> _ExpressionNode:
         if not node.is_text:
-            raise MatcherError(f"{where} takes texts as arguments, but {node.source} is a boolean")
+            raise MatcherError(f"{where} takes strings as arguments, but {node.source} is a boolean")
         return node
 
     def _either(self) -> _ExpressionNode:
@@ -239,7 +239,7 @@ class _ExpressionParser:
             raise MatcherError(f"there is no function {name}; the functions are {known}")
         arguments = self._arguments(name)
         if len(arguments) != 2:
-            raise MatcherError(f"{name} takes 2 texts, not {len(arguments)}")
+            raise MatcherError(f"{name} takes 2 strings, not {len(arguments)}")
         if function in PATTERN_FUNCTIONS:
             self._check_pattern(name, function, arguments[1])
         first, second = arguments
@@ -255,7 +255,7 @@ class _ExpressionParser:
             try:
                 function("", pattern.constant)
             except re.error as error:
-                raise MatcherError(f"{pattern.source} is no regular expression: {error}") from None
+                raise MatcherError(f"{pattern.source} is not a valid regular expression: {error}") from None
         else:
             raise MatcherError(
                 f"the pattern of {name} (its second argument) must be a field of p or a quoted string"

@@ -149,7 +149,7 @@ class AuthorizationPolicy:
                     where = f"{name} line {line}: {rule[field]!r}"
                     function("", rule[field])
         except re.error as error:
-            raise AuthzFileError(f"{where} is no regular expression: {error}") from None
+            raise AuthzFileError(f"{where} is not a valid regular expression: {error}") from None
 
 
 def _by_priority(model: CasbinModel, rules: PolicyRules, name: str) -> Sequence[tuple[int, tuple[str, ...]]]:

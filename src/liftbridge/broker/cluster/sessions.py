@@ -320,8 +320,8 @@ class BrokerSessionManager:
                 for each in deposed:
                     control.stalled(each.broker, now)
                     logger.warning(
-                        "stalled leader: %s lives, and its followers get nothing from it; moving %d of its "
-                        "partitions to other leaders",
+                        "stalled leader: %s is alive, but its followers receive nothing from it; moving %d "
+                        "of its partitions to other leaders",
                         each.broker,
                         len(each.replicas),
                     )

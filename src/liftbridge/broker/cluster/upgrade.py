@@ -183,7 +183,7 @@ class UpgradeManager:
         if _any_sealed(reports.values()):
             return ""
         if any(report.held for report in reports.values()):
-            return "an operator holds it"
+            return "an operator has put it on hold"
         silent = [broker.id for broker in self._brokers() if broker.id not in reports]
         return f"there is no answer from {', '.join(silent)}" if silent else ""
 
@@ -249,7 +249,7 @@ class UpgradeManager:
         """Ask the servers to store the new format version, which rules out a rollback."""
         for broker in brokers:
             if (await self._request(broker, request)).format_version < request.seal:
-                raise _refusal("the upgrade was not finished, because an operator has just held it")
+                raise _refusal("the upgrade was not finished, because an operator has just put it on hold")
 
     async def _request(self, broker: str, request: UpgradeRequest) -> UpgradeReport:
         with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoResponseError):

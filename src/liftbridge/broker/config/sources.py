@@ -129,7 +129,7 @@ class _YamlWalker:
             line = key_node.start_mark.line + 1
             self._count(line, depth)
             if not isinstance(key_node, yaml.ScalarNode):
-                raise ConfigError(f"{self._origin}, line {line}: a key must be a plain text")
+                raise ConfigError(f"{self._origin}, line {line}: a key must be a plain string")
             key = prefix + key_node.value.strip().lower()
             if len(key) > MAX_KEY_LENGTH:
                 raise ConfigError(f"{self._origin}, line {line}: unknown configuration key {shown(key)}")
@@ -144,7 +144,7 @@ class _YamlWalker:
         for node in sequence.value:
             self._count(line, depth)
             if not isinstance(node, yaml.ScalarNode) or node.tag == _NULL_TAG:
-                raise ConfigError(f"{self._origin}, line {line}: {key}: a list holds texts only")
+                raise ConfigError(f"{self._origin}, line {line}: {key}: a list may contain only strings")
             yield node.value
 
     def _count(self, line: int, depth: int) -> None:

@@ -170,7 +170,7 @@ def duration(shortest: int, minimum: int = 0) -> ConfigValueParser[int]:
             raise ValueError
         if 0 < nanoseconds < shortest and text[-1].isdigit():
             raise ValueError(
-                "without a unit it is nanoseconds, which is probably too short to be meant; write "
+                "without a unit it is nanoseconds, which is probably too short to be intended; write "
                 f"{nanoseconds}s for seconds, {nanoseconds}ms for milliseconds"
             )
         return nanoseconds

@@ -47,11 +47,11 @@ def cannot_listen(error: OSError, host: str, port: int, setting: str) -> ServerS
 def bind_advice(error: OSError, setting: str) -> str:
     """Return advice for a failed bind. `setting` names the flag or key that sets the address."""
     if error.errno == errno.EADDRINUSE:
-        return f"stop what uses the port, or choose another with {setting}"
+        return f"stop the program that uses the port, or choose another with {setting}"
     if error.errno in (errno.EACCES, errno.EPERM):
         return (
-            "ports below 1024 need a right of their own (on Linux CAP_NET_BIND_SERVICE): choose another with "
-            f"{setting}"
+            "ports below 1024 require a special privilege (on Linux CAP_NET_BIND_SERVICE): choose another "
+            f"with {setting}"
         )
     if _is_foreign(error):
         return f"name an address that this machine has, or only a port to use all addresses, with {setting}"

@@ -63,7 +63,7 @@ class ClusterCursorLister:
 
     async def answer(self, payload: bytes) -> bytes:
         """Return a page of cursors to another server. Raises OperationError for an invalid request."""
-        query = decode_message(internal_pb2.CursorQuery, payload, "a question about cursors")
+        query = decode_message(internal_pb2.CursorQuery, payload, "a request about cursors")
         return (await self._own_page(query)).SerializeToString()
 
     async def of_groups(self, groups: Collection[str] = ()) -> ConsumerGroupPositions:

@@ -113,7 +113,9 @@ class MirrorMessageCopier:
                     await self._fail(error)
                 except (OSError, LogError, MetadataError, DecodeError) as error:
                     await self._fail(
-                        MirrorError(PartitionProblemCause.MIRROR_STOPPED, f"the mirror cannot go on: {error}")
+                        MirrorError(
+                            PartitionProblemCause.MIRROR_STOPPED, f"the mirror cannot continue: {error}"
+                        )
                     )
 
     async def _fail(self, error: MirrorError) -> None:

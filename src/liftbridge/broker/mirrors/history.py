@@ -61,11 +61,15 @@ class LogDivergenceCheck:
             return
         first, anchor = messages[0], self._anchor
         if first.offset < self._start:
-            raise SourceDivergedError(f"has lost messages, and gives offset {first.offset} to another one")
+            raise SourceDivergedError(
+                f"has lost messages, and has assigned offset {first.offset} to a different message"
+            )
         if anchor is None or first.offset > anchor.offset:
             self._continue_without_anchor()
         elif _content(first) != _content(anchor):
-            raise SourceDivergedError(f"has lost messages, and has another one at offset {anchor.offset}")
+            raise SourceDivergedError(
+                f"has lost messages, and has a different message at offset {anchor.offset}"
+            )
         self.confirmed = True
 
     def check_gap(self, following: int) -> None:

@@ -52,7 +52,7 @@ POLL_INTERVAL = 0.1
 # The timeout for the final copy of the consumer state. It is short, because the source may be gone.
 LAST_STATE_TIMEOUT = 5.0
 
-_STILL_COPIES = "is still a mirror, and goes on copying"
+_STILL_COPIES = "is still a mirror, and continues copying"
 _HAS_STOPPED = "has stopped copying, but is not writable yet: promote it again"
 _NO_STATE = (
     "the consumer state was never copied completely. A group without a position skips its backlog, so check "

@@ -273,7 +273,7 @@ class SourceStreamHandle:
     def _check_identity(self, creation_ns: int) -> None:
         if creation_ns != self._creation_ns:
             reason = (
-                f"stream {self.name!r} of source {self.source.name} was deleted, and another one has its name"
+                f"stream {self.name!r} of source {self.source.name} was deleted, and a new one has its name"
             )
             raise MirrorError(PartitionProblemCause.MIRROR_SOURCE_GONE, reason, RECREATE_ADVICE)
 

@@ -260,7 +260,7 @@ class ReplicaLifecycle:
         """Delete a replaceable log, so that the replica copies the leader's. Returns False if it is kept."""
         if not self._is_replaceable(partition, offline):
             return False
-        logger.warning("%s: its log is deleted, and copied anew from %s", partition, partition.model.leader)
+        logger.warning("%s: its log is deleted, and copied again from %s", partition, partition.model.leader)
         try:
             await trio.to_thread.run_sync(delete_log, partition.data.directory)
         except OSError as error:

@@ -73,7 +73,7 @@ def problems_of_delays(partitions: Iterable[PartitionReplica]) -> Iterator[Serve
         if now < delays.expiring_until:
             yield ServerProblem(
                 DELAY_BEYOND_RETENTION,
-                f"stream {partition.stream.name!r} has got jobs whose delay is longer than their Nats-TTL, "
-                "so they expire before they are due",
+                f"stream {partition.stream.name!r} has received jobs whose delay is longer than their "
+                "Nats-TTL, so they expire before they are due",
                 "let their NATS publisher set a longer Nats-TTL, or none",
             )

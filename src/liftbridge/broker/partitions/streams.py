@@ -773,7 +773,9 @@ class ReplicaManager:
                 ):
                     await trio.to_thread.run_sync(self._files.delete, directory)
                 else:
-                    what = f"{local.name.decode()}/{partition_id}, which no other running server has whole"
+                    what = (
+                        f"{local.name.decode()}/{partition_id}, which is complete on no other running server"
+                    )
                     await trio.to_thread.run_sync(self._files.keep, directory, what)
         local.release(partition_id)
 

@@ -118,14 +118,14 @@ class IncomingPeerCall:
         except RpcFailedError as error:
             raise LinkError(f"the other server sends no messages: {error}") from error
         if not messages:
-            raise LinkError("the other server has ended it")
+            raise LinkError("the other server closed it")
         return messages
 
     async def send(self, data: bytes | memoryview) -> None:
         try:
             await self._call.send(data)
         except trio.ClosedResourceError as error:
-            raise LinkError("the other server has ended it") from error
+            raise LinkError("the other server closed it") from error
 
 
 class OutgoingPeerCall:
@@ -156,7 +156,7 @@ class OutgoingPeerCall:
         except RpcError as error:
             raise LinkError(error.message, refused=error.code in _REFUSALS) from error
         if not messages:
-            raise LinkError("the other server has ended it")
+            raise LinkError("the other server closed it")
         return messages
 
     async def send(self, data: bytes | memoryview) -> None:

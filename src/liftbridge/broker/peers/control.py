@@ -98,7 +98,9 @@ class PeerControlLink(PeerLink):
         if self.lost is not None:
             raise UnreachableError(f"the link to server {self.other.server_id} is lost: {self.lost}")
         if len(self._asked) >= link_limits.MAX_UNANSWERED:
-            raise UnreachableError(f"{len(self._asked)} questions to {self.other.server_id} are open already")
+            raise UnreachableError(
+                f"{len(self._asked)} requests to {self.other.server_id} are already pending"
+            )
         number = self._next_id
         self._next_id += 1
         message = _REQUEST_HEAD.pack(_REQUEST, number, len(name)) + name + payload
@@ -190,13 +192,13 @@ class PeerControlLink(PeerLink):
         if not kind or end - begin > link_limits.MAX_KIND_BYTES or end > len(message):
             raise LinkError("received a request without a kind, or with an invalid one")
         if number in self._answering:
-            raise LinkError(f"duplicate request id: request {number} was asked twice")
+            raise LinkError(f"duplicate request id: request {number} was sent twice")
         if self._answers is None:
             return  # the link is closed, and the other server is about to notice
         if len(self._answering) >= link_limits.MAX_UNANSWERED:
             # The sender observes MAX_UNANSWERED too, but does not count the requests that it has cancelled.
             # Their handlers may still be running here, so reject this request without closing the link.
-            self._put(_ID.pack(_FAILED, number) + bytes((_NOT_HANDLED,)) + b"too many questions at a time")
+            self._put(_ID.pack(_FAILED, number) + bytes((_NOT_HANDLED,)) + b"too many requests at a time")
             return
         scope = self._answering[number] = trio.CancelScope()
         self._answers.start_soon(self._answer_one, scope, number, kind, message[end:])
@@ -222,7 +224,7 @@ class PeerControlLink(PeerLink):
         except RequestDeclinedError as error:
             failure = bytes((_NOT_HANDLED,)) + str(error).encode()[:1024]
         except Exception as error:
-            logger.exception("a question of server %s of kind %s failed", self.other.server_id, kind)
+            logger.exception("a request from server %s of kind %s failed", self.other.server_id, kind)
             failure = bytes((_UNKNOWN_OUTCOME,)) + type(error).__name__.encode()
         if answered is not None and len(answered) + _ID.size > link_limits.MAX_REQUEST_BYTES:
             answered, failure = None, bytes((_UNKNOWN_OUTCOME,)) + _TOO_LONG.encode()

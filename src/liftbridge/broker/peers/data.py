@@ -459,7 +459,7 @@ class LinkToFollower(ReplicationLink[tuple[PartitionKey, FetchPosition]]):
             whole = True
         finally:
             if not whole:
-                self.lose("sending was ended in the middle")
+                self.lose("sending was interrupted in the middle of a message")
 
     def forget(self, key: PartitionKey) -> None:
         """Stop using the link for a partition. Its waiting data and answers are dropped."""
@@ -505,7 +505,7 @@ class LinkToFollower(ReplicationLink[tuple[PartitionKey, FetchPosition]]):
             self._in_flight -= update.granted
             if self._in_flight < 0:
                 raise LinkError(
-                    f"a follower gives {-self._in_flight} bytes of credit back that it did not get"
+                    f"a follower returns {-self._in_flight} bytes of credit for data that it was never sent"
                 )
             self.turns.grant(update.granted)
         self._has_updates = self._has_updates or bool(update.fetches or update.forgotten or update.granted)

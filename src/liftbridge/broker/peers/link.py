@@ -56,9 +56,9 @@ class PeerLink:
                     nursery.start_soon(self._watch, max_silence)
                     if work is not None:
                         await self._guarded(work)
-                        self.lose("this server has ended it")
+                        self.lose("this server closed it")
         finally:
-            self.lose("this server has ended it")
+            self.lose("this server closed it")
             self._ended()
 
     async def _guarded(self, part: Callable[[], Awaitable[None]]) -> None:
@@ -82,7 +82,7 @@ class PeerLink:
             due = max(self._pipe.last_received, excused) + max_silence
             now = trio.current_time()
             if now >= due:
-                self.lose(f"nothing has come for {max_silence:g} seconds")
+                self.lose(f"nothing was received for {max_silence:g} seconds")
                 return
             await trio.sleep_until(due)
             now = trio.current_time()
@@ -104,7 +104,7 @@ class PeerLink:
 
     def _check_open(self) -> None:
         if self.lost is not None:
-            raise LinkError(f"the link with server {self.other.server_id} is over: {self.lost}")
+            raise LinkError(f"the link with server {self.other.server_id} is closed: {self.lost}")
 
     def _ended(self) -> None:
         """Wake the callers that wait for this link."""

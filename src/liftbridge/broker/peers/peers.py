@@ -442,7 +442,7 @@ class PeerLinkManager:
             assert self._accept is not None, "`_accept_link` refuses data links without a handler"
             work = partial(self._accept, link)
         await self._run(link, work, answered=True)
-        raise rpc_error(StatusCode.UNAVAILABLE, f"the link is over: {link.lost}")
+        raise rpc_error(StatusCode.UNAVAILABLE, f"the link is closed: {link.lost}")
 
     def _check_handshakes(self, address: str) -> None:
         """Limit the number of concurrent handshakes, so that an unauthenticated client cannot
@@ -509,7 +509,7 @@ class PeerLinkManager:
             await link.run(self._timeouts.link_silence, work)
         finally:
             self._links.remove(link, answered=answered)
-            logger.info("%s link with server %s is over: %s", kind, link.other.server_id, link.lost)
+            logger.info("%s link with server %s is closed: %s", kind, link.other.server_id, link.lost)
 
     def _record_failure(self, who: str, error: HandshakeError) -> None:
         """Count a failed handshake, and log it unless the same failure has occurred recently."""

@@ -85,7 +85,7 @@ class PeerLinkRegistry:
         same = [each for each in opened if type(each) is type(link) and each.lost is None]
         most = 1 if isinstance(link, LinkToFollower) else link_limits.MAX_CONTROL_LINKS
         if len(same) >= most:
-            same[0].lose("the other server has opened another")
+            same[0].lose("the other server has opened a new link")
         if self.count >= link_limits.MAX_LINKS:
             raise HandshakeError(
                 LinkRefusalReason.TOO_MANY,

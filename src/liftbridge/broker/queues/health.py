@@ -67,7 +67,7 @@ def _problems_of(queue: RunningQueue) -> Iterator[ServerProblem]:
             f"{queue} has lost {state.counts.lost} job{'s' * (state.counts.lost > 1)}: retention removed the "
             "messages before they were done",
             "add workers, raise the retention, or delete the queue if it is not used; "
-            f"`liftbridge queue purge {names} --lost` ends this report",
+            f"`liftbridge queue purge {names} --lost` clears this report",
         )
     if problem := delay_beyond_retention(queue.partition, longest_delay(state, time.time_ns())):
         yield problem

@@ -138,7 +138,7 @@ class QueueManager:
         if HEAD not in answer.parts:
             core.changed = True
         elif core.check_log(log.epochs, log.next_offset):
-            text = "%s has lost messages that queue %s had read; the queue goes on at offset %d"
+            text = "%s has lost messages that queue %s had read; the queue continues at offset %d"
             logger.warning(text, partition, shown(key[2]), state.next)
         queue = self._running[key] = RunningQueue(partition, leading, fence, core, self._services)
         self._tasks.start_soon(self._run, key, queue)

@@ -381,7 +381,9 @@ class RunningQueue:
         core, jobs, congestion = self.core, self.core.state.jobs, self.core.congestion
         if not self.limit and congestion >= 1:
             if len(jobs.delayed) >= MAX_DELAYED:
-                reason = f"{len(jobs.delayed)} jobs wait for a retry or a delay, which is the most it keeps"
+                reason = (
+                    f"{len(jobs.delayed)} jobs wait for a retry or a delay, which is the maximum for a queue"
+                )
             else:
                 reason = (
                     f"it has {len(jobs) - len(jobs.delayed)} open jobs that are not delayed, and "

@@ -99,7 +99,7 @@ class PublishQuotas:
             self._held[client] >= self._limits.inflight_connection_max_bytes
             or self._all_held >= self._limits.inflight_max_bytes
         ):
-            raise self._refusal(charge, "too many messages wait already")
+            raise self._refusal(charge, "too many messages are already waiting")
         self._hold(client, size)
         try:
             with trio.move_on_after(

@@ -128,4 +128,4 @@ def check_offsets(start: object, stop: object, ends: Mapping[int, int], warn: Ca
             text = f"{flag} {position}: {shown}; if this is a Unix time, write {flag} @{position}"
             raise CommandError(text, ExitStatus.USAGE)
         if flag == "--from":
-            warn(f"offset {position} is still to come: {shown}")
+            warn(f"offset {position} does not exist yet: {shown}")

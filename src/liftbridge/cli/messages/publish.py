@@ -180,7 +180,7 @@ def _check(options: argparse.Namespace) -> None:
         given = options.expected_offset is not None if name == "expected_offset" else getattr(options, name)
         if given and not options.stream:
             flag = "--" + name.replace("_", "-")
-            raise CommandError(f"{flag} goes with --stream: a subject has no partitions", ExitStatus.USAGE)
+            raise CommandError(f"{flag} requires --stream: a subject has no partitions", ExitStatus.USAGE)
     wrong = ""
     if options.value is not None and (options.file is not None or options.input is not None):
         wrong = "a VALUE on the command line cannot be combined with --file or --input"

@@ -189,4 +189,4 @@ def set_target(request: Any, to: ResetTarget) -> None:
     elif isinstance(to, (datetime, Timestamp)):
         request.time = nanoseconds_of(to)
     else:
-        raise ValueError(f"{to!r} is no place to continue: use 'earliest', 'latest', an offset or a time")
+        raise ValueError(f"{to!r} is not a valid position: use 'earliest', 'latest', an offset or a time")

@@ -179,5 +179,5 @@ def _unknown(what: str, method: str, error: RpcError) -> str:
     if isinstance(error, UnsupportedError):
         return f"{what} are not known: the responding server is too old to report them"
     if isinstance(error, PermissionDeniedError):
-        return f"{what} are not known: this client lacks the right {method}"
+        return f"{what} are not known: this client lacks the permission {method}"
     return f"{what} are not known: {error}"

@@ -442,7 +442,7 @@ class GrpcClientConnection:
         """Close the connection and fail every call on it."""
         if self.lost is not None:
             return
-        self.lost = f"the connection to {self.address} is over: {reason}"
+        self.lost = f"the connection to {self.address} is closed: {reason}"
         for call in list(self._calls.values()):
             call.end(UnavailableError(StatusCode.UNAVAILABLE, self.lost, may_have_run=True))
         self._handshake_done.set()
@@ -473,7 +473,7 @@ class GrpcClientConnection:
             reason = words(error)
             self._tls_failed = is_tls(error)
         except Http2ConnectionFailure as failure:
-            reason = f"the server breaks HTTP/2: {failure}"
+            reason = f"the server violates HTTP/2: {failure}"
         self.close(reason)
 
     def _on_received(self, received: bytes) -> None:

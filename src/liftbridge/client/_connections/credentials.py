@@ -114,7 +114,7 @@ class AuthTokenProvider:
             given = function()
             return check_credentials(await given if inspect.isawaitable(given) else given)
         except Exception as error:
-            text = f"the function that gives the token has failed: {type(error).__name__}: {error}"
+            text = f"the function that supplies the token has failed: {type(error).__name__}: {error}"
             raise UnauthenticatedError(StatusCode.UNAUTHENTICATED, text) from error
 
 

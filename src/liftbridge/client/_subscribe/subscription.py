@@ -119,7 +119,9 @@ class SubscriptionSpec:
     def __post_init__(self) -> None:
         exact = (int, datetime, Timestamp)  # a float, as from time.time(), is neither an offset nor a time
         if not isinstance(self.start, exact) and self.start not in ("new", "earliest", "latest", None):
-            raise ValueError(f'start is "new", "earliest", "latest", an offset or a time, not {self.start!r}')
+            raise ValueError(
+                f'start must be "new", "earliest", "latest", an offset or a time, not {self.start!r}'
+            )
         if not isinstance(self.stop, exact) and self.stop not in ("latest", None):
             raise ValueError(f'stop must be None, "latest", an offset or a time, not {self.stop!r}')
         for time in (self.start, self.stop):
@@ -377,7 +379,8 @@ class Subscription:
             self._last = following - 1
         logger.warning(
             "%s: %d messages from offset %d on were removed by retention or a purge before they were read; "
-            "reading goes on at offset %d. Unless the stream was purged, read faster or raise its retention",
+            "reading continues at offset %d. Unless the stream was purged, read faster or raise its "
+            "retention",
             self._name,
             gap.count,
             gap.first,
@@ -535,7 +538,7 @@ class Subscription:
         wanted = self._wanted
         if isinstance(error, ResponseTooLargeError):
             self.close()
-            where = "at its beginning" if self._last is None else f"behind offset {self._last}"
+            where = "at its beginning" if self._last is None else f"after offset {self._last}"
             text = f"{self._name} {where}: {error.message}"
             raise ResponseTooLargeError(error.code, text, may_have_run=True) from error
         if error.code is StatusCode.RESOURCE_EXHAUSTED and call.trailing:

@@ -34,7 +34,7 @@ class ColumnTypeMismatch:
     @property
     def summary(self) -> str:
         effect = {
-            NO_OBJECT: "messages that are no JSON objects have only nulls",
+            NO_OBJECT: "messages that are not JSON objects have only nulls",
             OTHER_FIELDS: "fields that have no column are left out",
         }.get(self.name, f"values that do not fit column {self.name!r} are null")
         return (

@@ -103,7 +103,7 @@ def _position(name: str, given: object, word: str) -> tuple[int | None, int | No
     if isinstance(given, int) and given >= 0:
         return min(given, LATEST), None
     if given != word:
-        raise ValueError(f'{name} of a table is "{word}", an offset or a time, not {given!r}')
+        raise ValueError(f'{name} of a table must be "{word}", an offset or a time, not {given!r}')
     return None, None
 
 

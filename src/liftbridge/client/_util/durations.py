@@ -23,7 +23,7 @@ def milliseconds_of(name: str, duration: object) -> int:
     """Convert a `timedelta`, rounding up because 0 would mean no limit. Raises TypeError for other types."""
     if not isinstance(duration, timedelta):
         seconds = duration if isinstance(duration, (int, float)) else "..."
-        raise TypeError(f"{name} is a timedelta, not {duration!r}: write timedelta(seconds={seconds})")
+        raise TypeError(f"{name} must be a timedelta, not {duration!r}: write timedelta(seconds={seconds})")
     return -(-duration // timedelta(milliseconds=1))
 
 
@@ -40,7 +40,7 @@ def setting_milliseconds(setting: StreamSettingSpec, duration: object) -> int:
     if number <= 0:  # in any unit, such a value either means no limit or is invalid
         return number
     if number * MILLISECOND < setting.shortest:
-        raise ValueError(f"{_meaning(setting.name, number)}, too short to be meant; {_advice(number)}")
+        raise ValueError(f"{_meaning(setting.name, number)}, too short to be intended; {_advice(number)}")
     _warn_once(setting.name, number)
     return number
 
@@ -48,7 +48,9 @@ def setting_milliseconds(setting: StreamSettingSpec, duration: object) -> int:
 def check_seconds(name: str, seconds: object) -> None:
     """Raise TypeError if an argument in seconds is a `timedelta`, instead of failing when it is used."""
     if isinstance(seconds, timedelta):
-        raise TypeError(f"{name} is a number of seconds, not a timedelta: write {seconds.total_seconds():g}")
+        raise TypeError(
+            f"{name} must be a number of seconds, not a timedelta: write {seconds.total_seconds():g}"
+        )
 
 
 @lru_cache(maxsize=256)

@@ -157,7 +157,9 @@ class RaftLeaderState:
         """Send missing entries to a follower, as far as its mode and the limits allow."""
         log, options = self._log, self._options
         if progress.mode is not ReplicationMode.SNAPSHOT and log.term_at(progress.next - 1) is None:
-            assert self._core.snapshot is not None, "entries are gone that no snapshot covers"
+            assert self._core.snapshot is not None, (
+                "entries were removed from the log although no snapshot covers them"
+            )
             progress.send_snapshot(self._core.sequence + 1, self._core.snapshot)
         if progress.mode is ReplicationMode.SNAPSHOT:
             self._send_chunk(node, progress)

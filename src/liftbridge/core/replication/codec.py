@@ -468,7 +468,9 @@ class LeaderCodec(_ReplicationCodecBase):
         _, alias, stream, partition = _DECLARE.unpack_from(message, position)
         key = uuid.UUID(bytes=stream), partition
         if alias != self._next_alias or key in self._aliases:
-            raise CodecError(f"partition {partition} of stream {key[0]} is declared as {alias}, out of turn")
+            raise CodecError(
+                f"partition {partition} of stream {key[0]} is declared as {alias}, out of sequence"
+            )
         if len(self._aliases) >= MAX_ALIASES:
             raise CodecError(f"a follower declares more than {MAX_ALIASES} partitions")
         self._next_alias += 1

@@ -112,7 +112,7 @@ cdef int _get_next(ArrowArrayStream* stream, ArrowArray* out) noexcept nogil:
 cdef const char* _get_last_error(ArrowArrayStream* stream) noexcept nogil:
     cdef stream_state* state = <stream_state*>stream.private_data
     if state.error == NULL:
-        return b"the table cannot be read: Python is ending, or there is not enough memory"
+        return b"the table cannot be read: Python is shutting down, or there is not enough memory"
     return state.error
 
 

@@ -512,13 +512,13 @@ cdef class PartitionSink(SubscriptionSink):
             status = ACK_UNKNOWN
         elif self.keeping:
             status = ACK_UNKNOWN
-            reason = b"the partition gets another leader, and too many messages wait for it; publish again"
+            reason = b"the partition is changing its leader, and too many messages are waiting; publish again"
         elif envelope.headers_refused:
             status = ACK_UNKNOWN
             reason = b"the message has too many headers, or one with too long a name"
         elif envelope.ttl == TTL_BAD:
             status = ACK_UNKNOWN
-            reason = b"the header Nats-TTL is no duration; write seconds, a duration such as 1h30m, or never"
+            reason = b"the header Nats-TTL is not a duration; write seconds, a duration such as 1h30m, or never"
         elif subject_length > 65535 or reply_length > 65535:
             status = ACK_UNKNOWN
             reason = b"the subject or the reply subject is longer than 65535 bytes"

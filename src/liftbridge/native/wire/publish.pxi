@@ -521,7 +521,7 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const uint8_t* p = envelope
         cdef const uint8_t* ack = envelope_payload(p, len(envelope), TYPE_ACK)
         if ack == NULL or self.add_ack(ack, len(envelope) - (ack - p), 0, 0) == ACK_INVALID:
-            self.fail_each(b"what arrived on the ackInbox is not an ack", NULL, 0, 0)
+            self.fail_each(b"the message that arrived on the ackInbox is not an ack", NULL, 0, 0)
         self.send_answers()
 
     cdef int add_ack(self, const uint8_t* ack, size_t length, uint64_t number, uint64_t message) except -1 nogil:

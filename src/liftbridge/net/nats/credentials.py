@@ -58,7 +58,7 @@ def _credentials(text: str, path: str) -> RawCredentials:
     for name in (_JWT, _SEED):
         if name not in blocks:
             raise CredentialsError(
-                f"the credentials file {path} has no part {name!r}; create the file again, "
+                f"the credentials file {path} has no section {name!r}; create the file again, "
                 "for example with `nsc generate creds`"
             )
     try:

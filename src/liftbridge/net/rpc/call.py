@@ -177,7 +177,7 @@ class RpcMethod:
         timeout = stream.connection.limits.request_timeout
         with trio.move_on_after(timeout):
             return self._decode(await self._only_data(stream))
-        text = f"the request of {self._name} was not there as a whole after {timeout:g} seconds"
+        text = f"the request of {self._name} had not arrived completely after {timeout:g} seconds"
         raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, text)
 
     async def _only_data(self, stream: Http2ServerStream) -> bytes:

@@ -289,7 +289,7 @@ class Http2ServerStream(GrpcCallStream):
                 # The client has reset the stream just before the handler ran. The cancellation takes effect
                 # here.
                 await trio.lowlevel.checkpoint()
-                raise trio.ClosedResourceError("the call is over")
+                raise trio.ClosedResourceError("the call has ended")
             if self.send_window <= 0:
                 connection.pass_room_on()
                 self._window_changed = trio.Event()

@@ -17,7 +17,7 @@ class TimeoutKind(enum.Enum):
 
     PREFACE = "no HTTP/2 preface in time"
     INCOMPLETE_FRAME = "a frame or a header block takes too long"
-    IDLE = "no calls for long"
+    IDLE = "no calls for a long time"
     KEEPALIVE = "it does not answer"
 
 

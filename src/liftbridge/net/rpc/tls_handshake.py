@@ -39,6 +39,6 @@ def _reason(error: ssl.SSLError) -> str:
     if isinstance(error, ssl.SSLCertVerificationError):
         return f"its certificate is refused: {error.verify_message}"
     if reason == "PEER_DID_NOT_RETURN_A_CERTIFICATE":
-        return "it shows no certificate, which tls.client.auth.enabled requires"
+        return "it presents no certificate, which tls.client.auth.enabled requires"
     words = reason.lower().replace("_", " ") or str(error)
     return f"it ends the handshake: {words}" if "ALERT" in reason else words
