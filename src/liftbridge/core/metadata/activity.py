@@ -1,6 +1,6 @@
 """Turns an operation into an event of the activity stream.
 
-The event depends on the operation and its index alone. So every server publishes the same event, at any time
+The event depends only on the operation and its index. So every server publishes the same event, at any time
 and after any restart, and a reader recognises a duplicate by its id. The event contains nothing from the
 state, because the state may have changed since.
 """

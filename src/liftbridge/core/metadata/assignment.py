@@ -27,7 +27,7 @@ from collections import defaultdict
 from collections.abc import Mapping
 from dataclasses import dataclass
 
-# The share of one member: the streams that it wants and their partitions, both in ascending order.
+# One group member's assignment: its subscribed streams and their assigned partitions, in ascending order.
 Share = Mapping[str, tuple[int, ...]]
 
 
@@ -44,9 +44,9 @@ def assign(
     """Assign the partitions of the streams to the members that want them.
 
     Arguments:
-        members: by consumer id, the streams that it wants and its current partitions.
+        members: each member's subscribed streams and current partitions, keyed by consumer id.
         partitions: the number of partitions of each stream; a missing stream has none.
-        budget: limits balancing.
+        budget: the limit on the work spent on balancing.
 
     Returns the share of each member, in the order of `members`. An unchanged share is the same object.
     """
@@ -85,7 +85,7 @@ class _AssignmentBuilder:
                 held[stream][consumer] = kept
                 total += len(kept)
             self._total[consumer] = total
-        # By stream, then by consumer, both in ascending order.
+        # The assigned partitions, keyed by stream and then by consumer, both in ascending order.
         self._held = {stream: held[stream] for stream in sorted(held)}
 
     def deal(self) -> None:
@@ -111,7 +111,7 @@ class _AssignmentBuilder:
         moved = True
         while moved:
             moved = False
-            # One move per stream and round, so that a member gives evenly from all its streams.
+            # Move one partition per stream and pass, so that a member gives up partitions of all streams.
             for held in self._held.values():
                 if len(held) > 1:
                     if self._budget.left <= 0:
@@ -136,7 +136,10 @@ class _AssignmentBuilder:
         return True
 
     def spread(self) -> bool:
-        """Even out each stream among members with the same streams. Return whether a partition moved."""
+        """Even out each stream's partitions among members with equal subscriptions.
+
+        Return whether any partition moved.
+        """
         alike: defaultdict[tuple[str, ...], list[str]] = defaultdict(list)
         for consumer in self._total:
             alike[tuple(self._members[consumer])].append(consumer)
@@ -163,7 +166,7 @@ class _AssignmentBuilder:
             even = self._total[most] <= self._total[least]
             self._move(held, most, least)
             if even:
-                # The totals must not change, so move a partition of another stream in the opposite direction.
+                # Keep both members' total partition counts by moving back a partition of another stream.
                 back = max(
                     (name for name in streams if name != stream),
                     key=lambda name: len(self._held[name][least]) - len(self._held[name][most]),
@@ -179,7 +182,7 @@ class _AssignmentBuilder:
         self._touched |= {giver, taker}
 
     def shares(self) -> dict[str, Share]:
-        """Return the share of each member."""
+        """Return each member's assigned partitions, keyed by consumer id."""
         result = dict(self._members)
         for consumer in self._touched:
             before = result[consumer]

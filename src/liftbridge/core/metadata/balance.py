@@ -20,8 +20,8 @@ from.
 Invariants:
 - A step improves one goal and worsens no goal of higher priority, so the plan ends.
 - No partition gets two replicas on one broker, and the number of its replicas stays the same.
-- Only as many replicas move as are needed to make brokers equal. Beyond that, two replicas swap places if
-  this spreads a stream.
+- Only as many replicas move as are needed to even out the brokers' replica counts. Beyond that, two replicas
+  swap places if this spreads a stream's partitions more evenly.
 """
 
 from __future__ import annotations
@@ -54,11 +54,11 @@ class ReplicaPlanner:
         self._racks = {broker.id: broker.rack or f"broker {broker.id}" for broker in brokers}
         self._removing = {broker.id for broker in brokers if broker.removing}
         self._keys: list[PartitionKey] = []
-        self._numbers: dict[PartitionKey, int] = {}  # created on demand
+        self._numbers: dict[PartitionKey, int] = {}  # each partition's index, filled on first use
         self._stream_of: list[int] = []
         self._replicas: list[tuple[str, ...]] = []
         self._fixed: set[int] = set()  # partitions that move only to remove a broker
-        self._lost: dict[int, list[str]] = {}  # dead replicas to replace, per moving partition
+        self._lost: dict[int, list[str]] = {}  # per moving partition, the dead brokers to replace
         self._leaderless: set[int] = set()
         self._held: Counter[str] = Counter()
         self._gains: dict[tuple[str, str], int] = {}
@@ -168,7 +168,7 @@ class ReplicaPlanner:
     # -- steps
 
     def steps(self) -> Iterator[Step]:
-        """Return all steps in the order of their execution."""
+        """Yield all steps of the rebalance plan in execution order."""
         yield from self.evacuation()
         yield from self._rack_steps()
         while step := self._even_out_brokers():
@@ -221,11 +221,11 @@ class ReplicaPlanner:
         return None
 
     def _best_to_move(self, old: str, new: str) -> int | None:
-        """Return a partition that can move from one broker to another, of the stream that benefits most.
+        """Choose the partition whose move from broker `old` to `new` best spreads its stream, if any.
 
         A stream's gain is how many more of its replicas `old` has than `new`. To avoid scanning all streams
-        for every move, they are tried round robin, and the search stops at the first one whose gain is at
-        least that of the previous move.
+        for every move, streams are tried round robin, and the search stops at the first stream whose gain is
+        at least that of the previous move.
         """
         found: tuple[int, int, int] | None = None
         for stream in self._on[old]:
@@ -273,8 +273,10 @@ class ReplicaPlanner:
         return None
 
     def _leader_steps(self) -> Iterator[Step]:
-        """Reorder replicas until each broker is the preferred leader equally often. If two brokers share no
-        partition, leaderships are shifted along a chain of other brokers."""
+        """Reorder replica lists until all brokers are the preferred leader of equally many partitions.
+
+        If two brokers share no partition, leaderships are shifted along a chain of other brokers.
+        """
         preferred: Counter[str] = Counter()
         passes: defaultdict[tuple[str, str], dict[int, None]] = defaultdict(dict)
         places = set(self.open)

@@ -1,4 +1,4 @@
-"""Operations on brokers: registration, fencing and unfencing, removal, and the marks that operators set.
+"""Operations on brokers: registration, fencing and unfencing, removal, and operators' maintenance flags.
 
 Applying such an operation also changes all partitions of the broker. These changes are therefore atomic, and
 no partition can be missed. The controller may suggest new leaders, because it knows more than the state, such
@@ -39,9 +39,9 @@ class RegisterBrokerOperation:
 
     Attributes:
         incarnation: UUID of this run. The operation has no effect if this run is already registered.
-        addresses: for other brokers and clients.
+        addresses: where other brokers and clients reach the broker.
         rack: "" for none.
-        feature_level: the highest level that it supports.
+        feature_level: the highest feature level that the broker supports.
         ended: how its last run ended. A replica that may have lost committed messages cannot lead before it
             has caught up. An unclean shutdown loses no committed messages of streams that fsync before they
             commit.
@@ -96,8 +96,10 @@ class FenceBrokerOperation:
 
 @dataclass(frozen=True, slots=True)
 class UnfenceBrokerOperation:
-    """The operation that lets a live broker with current metadata lead. It fails like
-    `FenceBrokerOperation`."""
+    """The operation that allows a broker to lead partitions, once it is alive and has current metadata.
+
+    It raises the same errors as `FenceBrokerOperation`.
+    """
 
     broker: str
     broker_epoch: int
@@ -111,7 +113,7 @@ class UnfenceBrokerOperation:
 class AdmitBrokerOperation:
     """A variant of `UnfenceBrokerOperation` that elects no leader for partitions with several replicas.
 
-    The controller compares their logs first (`comparison.py`).
+    The controller elects those leaders later, after comparing the replicas' logs (`comparison.py`).
     """
 
     broker: str
@@ -126,7 +128,7 @@ class AdmitBrokerOperation:
 class DrainBrokerOperation:
     """The operation that moves leaderships away from a broker that is about to stop.
 
-    It fails like `FenceBrokerOperation`, and with FAILED_PRECONDITION if the broker is fenced.
+    It raises the errors of `FenceBrokerOperation`, and FAILED_PRECONDITION if the broker is fenced.
     """
 
     broker: str
@@ -144,7 +146,7 @@ class DrainBrokerOperation:
 class UnregisterBrokerOperation:
     """The operation that removes a broker permanently.
 
-    It fails like `FenceBrokerOperation`, and with FAILED_PRECONDITION if the broker still has a replica.
+    It raises the errors of `FenceBrokerOperation`, and FAILED_PRECONDITION if the broker still has a replica.
     """
 
     broker: str
@@ -159,11 +161,11 @@ class UnregisterBrokerOperation:
 class WithdrawReplicasOperation:
     """The operation that takes replicas of a broker out of leadership and ISR until they have caught up.
 
-    It fails like `FenceBrokerOperation`. Partitions that do not exist are skipped.
+    It raises the same errors as `FenceBrokerOperation`. Partitions that do not exist are skipped.
 
     Attributes:
-        replicas: (stream UUID, partition id) of each.
-        lost: whether they may lack committed messages.
+        replicas: (stream UUID, partition id) of each replica.
+        lost: whether the replicas may lack committed messages.
         leader_epochs: one per replica, if the controller proposes the operation. A replica is skipped if its
             partition has another leader epoch. Empty if the broker proposes it.
         suggested: new leaders, which are used if they are eligible.
@@ -189,7 +191,7 @@ class WithdrawReplicasOperation:
 
 
 class BrokerMaintenanceFlag(Enum):
-    """An operator's mark on a broker, which persists across restarts."""
+    """A maintenance flag that an operator sets on a broker. It persists across restarts."""
 
     DRAINED = 1  # the broker gets no new partitions, and leads only if no other replica can
     REMOVED = 2  # like DRAINED, but its replicas also move away, and then it is unregistered
@@ -197,7 +199,7 @@ class BrokerMaintenanceFlag(Enum):
 
 @dataclass(frozen=True, slots=True)
 class MarkBrokerOperation:
-    """The idempotent operation that sets a mark on a broker, or with `end` clears it.
+    """The idempotent operation that sets a maintenance flag on a broker, or clears it if `end` is true.
 
     Fails with NOT_FOUND for an unknown broker, and with FAILED_PRECONDITION if the broker was removed or
     partitions still need it.
@@ -313,7 +315,9 @@ def _decode_mark(body: bytes) -> MarkBrokerOperation:
     try:
         mark = BrokerMaintenanceFlag(message.mark)
     except ValueError:
-        raise OperationError(f"mark {message.mark} is not known to this version of liftbridge") from None
+        raise OperationError(
+            f"broker maintenance flag {message.mark} is not known to this version of liftbridge"
+        ) from None
     return MarkBrokerOperation(message.broker, mark, message.end)
 
 

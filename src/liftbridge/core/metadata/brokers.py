@@ -8,7 +8,7 @@ Invariants:
 - A broker epoch is the index of a registration, so it increases with every run of any broker.
 - An operation that names an earlier run of a broker changes nothing.
 - A removed broker cannot return under its id. The registry remembers the latest removed ids.
-- A mark that an operator sets stays until an operator removes it, even if the broker restarts.
+- A broker's maintenance flag stays set until an operator clears it, even if the broker restarts.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ class BrokerState(Enum):
     FENCED = 1  # the broker has just started or sends no heartbeats, and may not lead or join an ISR
     ACTIVE = 2
     DRAINING = 3  # the broker is about to stop, and leads a partition only if no other replica can
-    REMOVED = 4  # it was removed permanently
+    REMOVED = 4  # the broker was removed from the cluster permanently
 
 
 @dataclass(frozen=True, slots=True)
@@ -70,7 +70,7 @@ class RegisteredBroker:
 
     @property
     def serves(self) -> bool:
-        """Whether the broker may get partitions and leaderships: it is active and not marked."""
+        """Whether the broker may get new partitions: it is active, and neither drained nor being removed."""
         return self.state is BrokerState.ACTIVE and not self.marked
 
     @property
@@ -90,7 +90,7 @@ class BrokerRegistry:
 
     @property
     def by_id(self) -> Mapping[str, RegisteredBroker]:
-        """All records by id, in order of their first registration; a live view."""
+        """A live view of the broker records, keyed by id, in order of first registration."""
         return MappingProxyType(self._by_id)
 
     def record(self, broker: str) -> RegisteredBroker:
@@ -120,7 +120,7 @@ class BrokerRegistry:
         return record is not None and not record.alive
 
     def check(self, operation: BrokerOperation, holds_replicas: bool) -> None:
-        """Raise the MetadataError with which the operation would be refused.
+        """Raise MetadataError if the operation cannot be applied to the registry.
 
         `holds_replicas`: whether a partition has a replica on the broker.
         """
@@ -149,7 +149,9 @@ class BrokerRegistry:
                 f"operation was meant for epoch {operation.broker_epoch}"
             )
         if isinstance(operation, DrainBrokerOperation) and not record.alive:
-            raise _failed(f"broker {operation.broker!r} is fenced and leads nothing")
+            raise _failed(
+                f"broker {operation.broker!r} cannot be drained: it is fenced and leads no partition"
+            )
         if isinstance(operation, UnregisterBrokerOperation) and holds_replicas:
             raise _failed(f"broker {operation.broker!r} holds replicas; move them to other brokers first")
 
@@ -161,18 +163,18 @@ class BrokerRegistry:
         ]
         if not operation.end and not others:
             raise _failed(
-                f"without broker {operation.broker!r} nobody would be left to lead: there is no other broker "
-                "that is neither drained nor being removed"
+                f"without broker {operation.broker!r} nobody would be left to lead partitions: the cluster "
+                "has no other broker, or all others are drained or being removed"
             )
 
     def apply(self, index: int, operation: BrokerOperation) -> RegisteredBroker:
-        """Apply a checked operation to the record. Returns the new record."""
+        """Apply an operation that has passed `check`, and return the broker's new record."""
         record = self._by_id.get(operation.broker)
         if isinstance(operation, RegisterBrokerOperation):
             if record is not None and record.incarnation == operation.incarnation:
                 return record
             if record is not None and record.state is BrokerState.REMOVED:
-                record = None  # a returning broker starts without its earlier marks
+                record = None  # a removed broker that rejoins loses its earlier maintenance flags
             record = RegisteredBroker(
                 operation.broker,
                 operation.incarnation,
@@ -189,7 +191,7 @@ class BrokerRegistry:
         else:
             assert record is not None, operation
             if isinstance(operation, UnfenceBrokerOperation | AdmitBrokerOperation):
-                # A draining broker keeps draining.
+                # Only a fenced broker becomes active. A draining broker keeps its state.
                 if not record.alive:
                     record = replace(record, state=BrokerState.ACTIVE)
             elif isinstance(operation, DrainBrokerOperation):
@@ -234,7 +236,7 @@ class BrokerRegistry:
 
     @staticmethod
     def decode(messages: Iterable[internal_pb2.BrokerRecord]) -> BrokerRegistry:
-        """Decode a registry from `encode`. Raises OperationError."""
+        """Rebuild a registry from the result of `encode`. Raises OperationError if the data is invalid."""
         brokers = BrokerRegistry()
         for message in messages:
             try:

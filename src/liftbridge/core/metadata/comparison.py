@@ -10,7 +10,8 @@ chosen. If that log ends in the same leader epoch as R's, it is at least as long
 it ends in a later epoch, it was copied from that epoch's leader, which had all earlier commits, and that
 epoch committed nothing that R lacks.
 
-Invariant: the wait for replicas is limited. After the timeout, an eligible replica leads without comparison.
+Invariant: the controller waits only a limited time for the replicas' log ends. After the timeout, an eligible
+replica becomes leader without a complete comparison.
 """
 
 from __future__ import annotations
@@ -57,8 +58,9 @@ def most_complete_leader(
 ) -> tuple[str, ElectionMode]:
     """Return the replica that should lead, and the mode of its election.
 
-    The log that ends last wins. Ties go to the fewest damaged offsets, and then to eligible replicas.
-    `positions` covers the replicas that can lead, and must include an eligible one.
+    The log with the highest last epoch and next offset wins. Ties go to the log with the fewest damaged
+    offsets, and then to eligible replicas. `positions` holds the log ends of the replicas that can lead, at
+    least one of which must be eligible.
     """
 
     def content(broker: str) -> tuple[int, int, int]:

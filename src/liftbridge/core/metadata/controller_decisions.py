@@ -59,20 +59,20 @@ from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, 
 from liftbridge.core.metadata.replicas import preferred_leaders
 from liftbridge.core.metadata.state import ClusterState
 
-# Times in units of the session timeout.
+# The following durations are multiples of the broker session timeout.
 _POLL_INTERVAL = 1 / 8  # maximum time between two calls of `due`
 _SUSPENDED_AFTER = 1 / 2  # a longer time without a call means that this controller was suspended
-_PROPOSAL_TIMEOUT = 1.0  # until an operation with unknown outcome is proposed again
-_RETRY_DELAY = 1 / 8  # until a refused operation is proposed again
+_PROPOSAL_TIMEOUT = 1.0  # delay before an operation with unknown outcome is proposed again
+_RETRY_DELAY = 1 / 8  # delay before a refused operation is proposed again
 _MIN_UPTIME = 4.0  # time that a broker must be active before leaderships move back to it
 _MAX_HEARTBEAT_AGE = 1 / 4  # a leadership moves back to a broker only if its heartbeat is this recent
 _STALL_PENALTY = 200.0  # time after a stall report during which no leadership moves back to the broker
-_MOVE_INTERVAL = 1 / 8  # between two batches of moves back to preferred leaders
+_MOVE_INTERVAL = 1 / 8  # delay between two batches of leadership transfers to preferred leaders
 _UNCLEAN_ELECTION_DELAY = 1.0  # time to wait for other replicas' log ends before an unclean election
 _COMPARISON_TIMEOUT = 1.0  # time to wait for other replicas' log ends before an eligible replica leads
 _DRAIN_TIMEOUT = 4.0  # time that a stopping broker waits for other replicas to be in sync
 
-# Validity of an operator's request for an unclean election, in units of the session timeout.
+# How long an operator's request for an unclean election stays valid, as a multiple of the session timeout.
 FORCED = 2.0
 
 BROKERS_AT_ONCE = 32
@@ -132,7 +132,7 @@ class _PendingProposal:
 
 @dataclass(frozen=True, slots=True)
 class _ReportedPosition:
-    """A replica's reported log end. It is valid only while the broker and partition keep these epochs."""
+    """A replica's reported log end. It is valid only until the broker epoch or partition epoch changes."""
 
     broker_epoch: int
     epoch: int
@@ -214,7 +214,7 @@ class ControllerDecisionMaker:
     def stated(
         self, broker: str, broker_epoch: int, positions: Mapping[PartitionKey, LogEndPosition]
     ) -> None:
-        """Record the log ends that a broker reports. Those that were not requested are ignored."""
+        """Record the log end positions that a broker reports, ignoring any that were not requested."""
         record = self._state.brokers.get(broker)
         if record is None or record.epoch != broker_epoch:
             return
@@ -295,7 +295,7 @@ class ControllerDecisionMaker:
         return max(self._last_poll, min((self._last_poll + _POLL_INTERVAL * self._session, *ends)))
 
     def due(self, now: float) -> list[Operation]:
-        """Return the operations to propose now, in order. They count as proposed.
+        """Return the operations that the caller must propose now, in order, and record them as pending.
 
         Call this no later than `next_due`. A long gap between calls means that the controller was suspended,
         so all session timeouts start again.
@@ -346,7 +346,8 @@ class ControllerDecisionMaker:
         if not record.alive:
             if session.last_heartbeat + self._session > now and session.leaving is None:
                 return self._admit(record)
-            # The broker has sent no heartbeat since it registered, and blocks commits in every ISR it is in.
+            # A restarted broker stays in its ISRs. If it then sends no heartbeats, it blocks commits there,
+            # so it must be fenced to remove it from the ISRs.
             lingers = self._state.in_sync(record.id) > 0 and self._silent(record, now)
             return self._fence(record, now) if lingers else None
         if self._silent(record, now) or self._drained(record, session, now):
@@ -356,7 +357,7 @@ class ControllerDecisionMaker:
         return None
 
     def _admit(self, record: RegisteredBroker) -> AdmitBrokerOperation | UnfenceBrokerOperation:
-        """Return the operation that unfences a broker. It defers elections if logs have to be compared."""
+        """Return the operation that unfences a broker, deferring elections if replica logs need comparing."""
         shares = any(
             record.id in partition.replicas and len(partition.replicas) > 1
             for _, partition in self._partitions()
@@ -391,7 +392,7 @@ class ControllerDecisionMaker:
         return True
 
     def _suggested_leaders(self, broker: str, now: float) -> SuggestedLeaders:
-        """Suggest successors for a broker's leaderships, so that silent brokers are not chosen."""
+        """Suggest new leaders for a broker's partitions, avoiding unresponsive and stopping brokers."""
         records = self._state.brokers
         unfit = {each for each in records if self._state.registry.alive(each) and not self._stays(each, now)}
         unfit.discard(broker)
@@ -447,7 +448,7 @@ class ControllerDecisionMaker:
         return now >= self._session_deadline(session)
 
     def _may_be_fenced(self, record: RegisteredBroker) -> bool:
-        """Whether a fence for this run of a broker has been proposed."""
+        """Whether a proposal to fence the broker in its current epoch may still take effect."""
         proposed = self._broker_proposals.get(record.id)
         return (
             proposed is not None
@@ -457,7 +458,7 @@ class ControllerDecisionMaker:
         )
 
     def _may_lead(self, broker: str, now: float) -> bool:
-        """Whether a broker may get a leadership."""
+        """Whether a broker may be elected: it is alive, sends heartbeats and is not about to be fenced."""
         record = self._state.brokers.get(broker)
         return (
             record is not None
@@ -467,7 +468,7 @@ class ControllerDecisionMaker:
         )
 
     def _stays(self, broker: str, now: float) -> bool:
-        """Whether a broker may get a leadership and is not stopping."""
+        """Whether a broker may be elected partition leader and is not shutting down."""
         session = self._sessions.get(broker)
         return (
             self._may_lead(broker, now)
@@ -501,7 +502,7 @@ class ControllerDecisionMaker:
         return stream.partitions[where[1]].epoch != proposed.epoch or now >= proposed.retry_at
 
     def _proposals(self, now: float) -> Iterator[LeaderChange]:
-        """Return changes of leaders, the most urgent first."""
+        """Yield the partition leader changes to propose, the most urgent first."""
         led = self._led()
         electorate = LeaderCandidateRanker(self._state.registry, led)
         for where, (stream, partition) in self._pending_work.leaderless.items():
@@ -527,7 +528,7 @@ class ControllerDecisionMaker:
         electorate: LeaderCandidateRanker,
         now: float,
     ) -> tuple[str, ElectionMode]:
-        """Choose a leader among the eligible replicas and any with longer logs. "" means to keep waiting."""
+        """Choose a leader by comparing the replicas' logs. The leader is "" if the election must wait."""
         positions = {
             broker: position
             for broker, position in self._positions(where, partition).items()
@@ -557,7 +558,10 @@ class ControllerDecisionMaker:
     def _most_complete(
         self, where: PartitionKey, stream: StreamRecord, partition: PartitionRecord, now: float
     ) -> tuple[str, ElectionMode]:
-        """Choose a leader and an election mode when no replica is complete. "" means to keep waiting."""
+        """Choose a leader and an election mode when no available replica is known to have every commit.
+
+        The leader is "" if the election must wait.
+        """
         asked = self._recovery_candidates(stream, partition)
         known = self._positions(where, partition)
         fit = {each: known[each] for each in asked if each in known and self._may_lead(each, now)}
@@ -571,7 +575,7 @@ class ControllerDecisionMaker:
         if recoverable(partition, self._state.registry):
             if len(fit) < len(asked):
                 return "", ElectionMode.RECOVERED
-            # A replica that lost more than unsynced messages is chosen only if the stream allows it.
+            # A replica that may have lost synced messages leads only if the stream allows unclean elections.
             return (
                 (_longest_log(whole), ElectionMode.RECOVERED)
                 if whole or not unclean
@@ -586,9 +590,10 @@ class ControllerDecisionMaker:
     def _handovers(
         self, electorate: LeaderCandidateRanker, led: dict[str, int], now: float
     ) -> Iterator[LeaderChange]:
-        """Move leaderships away from brokers that are draining, marked, or about to lose the replica.
+        """Replace leaders that are stopping, drained, being removed, or about to lose their replica.
 
-        A marked broker takes over only from a stopping leader, and only if no other broker can.
+        A broker that is drained or being removed is chosen only if no other broker can lead, and never to
+        replace a running leader that is itself drained or being removed.
         """
         brokers = self._state.brokers
         for stream, partition in self._pending_work.unwanted.values():
@@ -639,7 +644,7 @@ class ControllerDecisionMaker:
         return self._recovery_candidates(stream, partition)
 
     def _recovery_candidates(self, stream: StreamRecord, partition: PartitionRecord) -> tuple[str, ...]:
-        """Return the replicas whose log ends decide an election that may lose data; empty if none is due."""
+        """Return the candidates for an election that may lose data, or () if no such election may be held."""
         brokers = self._state.registry
         if recoverable(partition, brokers):
             return partition.last_known
@@ -709,7 +714,10 @@ class ControllerDecisionMaker:
 
 
 def _done(proposed: _PendingProposal, record: RegisteredBroker, in_sync: bool) -> bool:
-    """Whether a proposal about a broker is applied or obsolete. `in_sync`: the broker is in some ISR."""
+    """Whether a proposed operation on a broker has taken effect or is obsolete.
+
+    `in_sync` is true if the broker is in the ISR of any partition.
+    """
     if record.epoch != proposed.epoch or record.state is BrokerState.REMOVED:
         return True
     if proposed.kind in (UnfenceBrokerOperation, AdmitBrokerOperation):

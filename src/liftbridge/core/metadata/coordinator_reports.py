@@ -1,14 +1,14 @@
 """Counts reports that the coordinator of a consumer group does not respond.
 
-A member that has not reached its coordinator for a while reports it. When more than half of the members have,
-another coordinator is chosen. The controller counts in memory. A new controller starts at zero, because
-members repeat their reports.
+A member that has not reached its coordinator for a while reports it. When more than half of the members have
+done so, another coordinator is chosen. The controller keeps the reports only in memory. Losing them in a
+controller change is harmless, because members repeat their reports.
 
 Invariants:
 - Each member counts once, and only while it is a member.
 - Reports about one coordinator never count against the next: a coordinator change clears them.
 - Reports are dropped if none has arrived within the timeout, so that occasional ones do not add up.
-- There are never more reports than members. The end of a group clears its reports.
+- There are never more reports than members. A group's reports are dropped when its last member leaves.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class CoordinatorFailureTracker:
         return 2 * len(collected.reporters) > len(group.members)
 
     def forget(self, group_id: str) -> None:
-        """Drop the reports of a group whose coordinator has changed, or that has ended."""
+        """Drop a group's reports after its coordinator has changed or its last member has left."""
         self._collected.pop(group_id, None)
 
     def clear(self) -> None:

@@ -12,10 +12,10 @@ Pure functions from one immutable partition to the next. The candidates, in this
    balanced recovery.
 4. Any replica, only if the stream or an operator allows it: the most complete one (`most_complete`).
 
-Cases 3 and 4 may lose committed messages. The partition records them (`unclean_epoch`).
+Cases 3 and 4 may lose committed messages. The partition records such an election in `unclean_epoch`.
 
 Invariants:
-- A leader is alive (`Broker.alive`: active or draining) and in sync. Without a leader, the ISR is empty.
+- A leader is alive (active or draining) and in sync. Without a leader, the ISR is empty.
 - A leader epoch is the index of the operation that elected the leader, even if the same replica led before.
 - A replica that may lack committed messages is neither in sync nor eligible.
 - Once the ISR has `min_isr` members, the ELR is empty, because the ISR can commit without the other replicas.
@@ -124,7 +124,7 @@ def led_by(
 
 
 def led_uncleanly_by(partition: PartitionRecord, leader: str, index: int) -> PartitionRecord:
-    """Return the partition after the operation at `index` elects a leader that may lack commits."""
+    """Return the partition after the operation at `index` elects a leader that may lack messages."""
     return partition._replace(
         leader=leader,
         isr=(leader,),
@@ -137,13 +137,13 @@ def led_uncleanly_by(partition: PartitionRecord, leader: str, index: int) -> Par
 
 
 def offline(partition: PartitionRecord, index: int, guarantees: DurabilitySettings) -> PartitionRecord:
-    """Return the partition without a leader. The in-sync replicas become eligible."""
+    """Return the partition with its leader removed. Its in-sync replicas become eligible leader replicas."""
     partition = with_isr(partition, (), guarantees)
     return partition._replace(leader="", leader_epoch=index, epoch=index)
 
 
 def running(partition: PartitionRecord, index: int, guarantees: DurabilitySettings) -> PartitionRecord:
-    """Return the partition as resumed. It stays leaderless if its replicas' logs must be compared first."""
+    """Return the partition unpaused, and without a leader if its replicas' logs must be compared first."""
     partition = partition._replace(paused=False)
     if not partition.compares_on_resume:
         return partition
@@ -164,7 +164,7 @@ def elected(
     """
     leader = electorate.best(partition, _others(partition.isr, not_by))
     if not leader:
-        # No in-sync replica is alive, so they become eligible, like those that left the ISR earlier.
+        # No in-sync replica can lead, so move all ISR members to the eligible leader replicas (ELR).
         partition = with_isr(partition, (), guarantees)
         if not electorate.compares or len(partition.replicas) == 1:
             leader = electorate.best(partition, _others(partition.elr, not_by))
@@ -186,7 +186,7 @@ def without(
 ) -> PartitionRecord:
     """Return the partition after a broker's replica has left the ISR, or the same object if unchanged.
 
-    If `loss` says that the replica may lack messages, it cannot lead before it has caught up.
+    If `loss` indicates that the replica may lack messages, the replica cannot lead before it has caught up.
     """
     leads = partition.leader == broker
     trusted = {*partition.isr, *(partition.elr if loss is not ReplicaDataLoss.NONE else ())}
@@ -213,10 +213,10 @@ def restarted(
     guarantees: DurabilitySettings,
     electorate: LeaderCandidateRanker,
 ) -> PartitionRecord:
-    """Return the partition after a replica has restarted without loss, or the same object if unchanged.
+    """Return the partition after a replica has restarted with all its data; the same object if unchanged.
 
-    The replica loses its leadership but stays in the ISR, so nothing is committed without it. So if all
-    replicas go down and one of them never returns, the others still have every committed message.
+    The replica loses its leadership but stays in the ISR, so no message is committed until this replica has
+    it. If all replicas go down and one of them never returns, the others thus have every committed message.
     """
     if partition.leader != broker:
         return partition
@@ -226,8 +226,8 @@ def restarted(
 def recoverable(partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
     """Whether the most complete of the last known replicas may lead.
 
-    This is the case if no complete replica is left, and all last known ones are alive and can report their
-    positions.
+    This is the case if no replica is known to have every committed message, and all replicas in
+    `partition.last_known` are alive and can report their log ends.
     """
     return bool(
         not partition.isr

@@ -7,7 +7,7 @@ many it has completed. A log that has not completed all forgotten erasures must 
 replaced (`broker/partitions/eraser.py`).
 
 Invariants:
-- A partition remembers its latest `KEPT` erasures, and at most `MAX_REMEMBERED`.
+- A partition remembers at least its latest `KEPT` erasures, and never more than `MAX_REMEMBERED`.
 - An erasure is forgotten only if all current replicas have confirmed it.
 - A repeated operation changes nothing.
 """
@@ -29,7 +29,7 @@ MAX_REMEMBERED = KEPT + MAX_AT_ONCE
 
 
 def check_offsets(offsets: Collection[int]) -> None:
-    """Check the offsets of one request or operation. Raises MetadataError INVALID_ARGUMENT."""
+    """Raise INVALID_ARGUMENT unless an erase request has between 1 and `MAX_AT_ONCE` valid offsets."""
     if not 1 <= len(offsets) <= MAX_AT_ONCE:
         raise invalid(f"specify between 1 and {MAX_AT_ONCE} offsets at a time, not {len(offsets)}")
     for offset in offsets:
@@ -44,14 +44,14 @@ def check_room(stream: StreamRecord, operation: EraseMessagesOperation) -> None:
     if len(_after(partition, operation).offsets) > MAX_REMEMBERED:
         raise MetadataError(
             MetadataErrorCode.RESOURCE_EXHAUSTED,
-            f"nothing was erased: partition {partition.id} of stream {stream.name!r} can remember "
-            f"{MAX_REMEMBERED} erasures that a replica has not completed; start or remove the servers that "
-            "`liftbridge cluster status` names",
+            f"nothing was erased: partition {partition.id} of stream {stream.name!r} can track at most "
+            f"{MAX_REMEMBERED} erasures that some replica has not completed yet; start or remove the servers "
+            "that `liftbridge cluster status` reports problems for",
         )
 
 
 def with_erased(stream: StreamRecord, operation: EraseMessagesOperation) -> StreamRecord:
-    """Return the stream after an operation that has passed its check."""
+    """Return the stream with the operation's offsets recorded as erased. Call `check_room` first."""
     partitions = list(stream.partitions)
     partition = partitions[operation.partition]
     partitions[partition.id] = partition._replace(erasures=_after(partition, operation))
@@ -63,7 +63,8 @@ def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> Era
     offsets = tuple(dict.fromkeys((*before.offsets, *operation.offsets)))
     if offsets == before.offsets:
         return before
-    # Ignore the confirmation if it does not cover every replica, since one may have been added meanwhile.
+    # Old erasures may be forgotten only if every replica has confirmed them. A replica that was added after
+    # the operation was proposed has not, so the operation's confirmation is then ignored.
     confirmed = operation.confirmed if set(partition.replicas) <= set(operation.confirmed_by) else 0
     dropped = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
     return ErasedOffsetList(offsets[dropped:], before.forgotten + dropped, max(before.end, max(offsets) + 1))

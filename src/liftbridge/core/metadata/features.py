@@ -58,9 +58,9 @@ FEATURE_LEVEL = 5
 # Releases below this level have no `FinishUpgradeOperation`. They use a feature as soon as all brokers
 # support it.
 EXPLICIT_UPGRADE_LEVEL = 5
-# From this level on, a replica that was absent leads only after a comparison of the logs.
+# From this level on, a replica that was down becomes leader only after the replicas' logs have been compared.
 COMPARISON_LEVEL = 2
-# From this level on, the replicas of paused partitions stay in sync like others.
+# From this level on, the replicas of paused partitions stay in sync, like those of running partitions.
 PAUSED_REPLICATION_LEVEL = 4
 # From this level on, logs may contain producer sequence numbers, which deduplicate retried publishes.
 NUMBERS_LEVEL = 4
@@ -70,7 +70,7 @@ MARKS_LEVEL = 4
 QUEUES_LEVEL = 4
 # From this level on, streams may be mirrors.
 MIRRORS_LEVEL = 4
-# From this level on, mirrors follow the settings and consumers of their sources, and queues can be imported.
+# From this level on, mirrors copy their sources' settings and consumer state, and queues can be imported.
 FOLLOWING_LEVEL = 5
 
 # The first release that supported each feature level.
@@ -114,9 +114,9 @@ def level_of(operation: Operation) -> int:
     if isinstance(operation, MirrorOperation):
         return MIRRORS_LEVEL
     if isinstance(operation, RegisterBrokerOperation) and operation.returns:
-        return 4  # earlier versions refuse a broker that was removed
+        return 4  # earlier versions do not let a removed broker register again
     if isinstance(operation, JoinGroupOperation) and (operation.instance or operation.replaced):
-        return 4  # earlier versions refuse a consumer that is a member already
+        return 4  # earlier versions do not let a consumer replace a member with the same id
     if isinstance(operation, WithdrawReplicasOperation) and operation.leader_epochs:
         return 1  # the first version ignored `leader_epochs`
     if isinstance(operation, CreateStreamOperation) and operation.more_subjects:
@@ -137,7 +137,10 @@ def level_of(operation: Operation) -> int:
 
 
 def _level_of_settings(names: Container[str]) -> int:
-    """Return the level that these settings need, because older versions would drop them from snapshots."""
+    """Return the feature level needed for the named stream settings.
+
+    A version below that level does not know the settings and would drop them from its snapshots.
+    """
     return max((setting.level for name, setting in FIELDS.items() if name in names), default=0)
 
 
@@ -150,8 +153,8 @@ def check_level(operation: Operation, level: int, brokers: Iterable[RegisteredBr
     if isinstance(operation, RegisterBrokerOperation):
         if operation.feature_level < level:
             raise _failed(
-                f"the cluster uses feature level {level}, and the version of liftbridge that broker "
-                f"{operation.broker!r} runs has {operation.feature_level}; start a newer one there"
+                f"the cluster uses feature level {level}, but broker {operation.broker!r} runs a version of "
+                f"liftbridge that supports only level {operation.feature_level}; upgrade that broker"
             )
         if not operation.returns:
             return
@@ -166,7 +169,7 @@ def check_support(level: int, brokers: Iterable[RegisteredBroker], feature: str 
         if broker.feature_level < level and broker.state is not BrokerState.REMOVED:
             raise _failed(
                 f"broker {broker.id!r} runs a version of liftbridge that does not know {feature} yet "
-                f"(feature level {broker.feature_level}, needed is {level}); start a newer one there first"
+                f"(feature level {broker.feature_level}, needed is {level}); upgrade that broker first"
             )
 
 
@@ -176,7 +179,7 @@ def first_release_with(level: int) -> str:
 
 
 def disabled_features(in_effect: int, usable: int) -> list[str]:
-    """List the features that are off at these levels, as text for operators."""
+    """Describe, for operators, the features that need a higher level than `in_effect` or `usable`."""
     guarantees = [text for level, text in _GUARANTEES.items() if level > in_effect]
     return guarantees + [text for level, text in _FEATURES.items() if level > usable]
 
@@ -193,7 +196,7 @@ def replicates_paused(brokers: Iterable[RegisteredBroker]) -> bool:
 
 
 def _is_removed(operation: Operation, broker: RegisteredBroker) -> bool:
-    """Whether the operation removes this dead broker, whose feature level then does not matter."""
+    """Whether `broker` is dead and the operation removes it, so that its feature level can be ignored."""
     return (
         isinstance(operation, MarkBrokerOperation)
         and operation.mark is BrokerMaintenanceFlag.REMOVED

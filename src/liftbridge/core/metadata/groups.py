@@ -6,9 +6,8 @@ member includes the epoch in its requests. If that epoch is outdated, the reques
 fetches its assignment again.
 
 A `ConsumerGroupRecord` is an immutable value. Only `ClusterState` changes `ConsumerGroupTable`, the table of
-all groups,
-when it applies an operation: a member joins or leaves, the coordinator changes, or a stream is created or
-deleted. So all brokers that have applied the same operations have the same assignments with the same epochs.
+all groups, when it applies an operation: a member joins or leaves, the coordinator changes, or a stream is
+created or deleted. So brokers that have applied the same operations have the same assignments and epochs.
 
 Invariants:
 - The epoch of a new group is 0, as clients of the original server expect, and increases with each change.
@@ -56,7 +55,7 @@ class GroupMemberRecord:
     Attributes:
         consumer_id: unique in its group.
         joined: index of the operation by which it joined. A consumer that leaves and rejoins is a new member.
-        share: the streams that it wants, with the partitions assigned to it.
+        share: the streams that it subscribes to, with the partitions assigned to it.
         instance: identifies this run of the consumer. Empty if its client has sent none.
     """
 
@@ -74,8 +73,8 @@ class ConsumerGroupRecord:
         group_id: unique in the cluster.
         coordinator: id of the broker that serves the assignments and expires members.
         epoch: index of the last operation that changed members, assignments or coordinator; initially 0.
-        members: by consumer id, in the order they joined. Empty in the value that reports the end of the
-            group.
+        members: keyed by consumer id, in the order they joined. Empty only in the result of the operation
+            that removes the last member.
     """
 
     group_id: str
@@ -89,7 +88,7 @@ class ConsumerGroupRecord:
 
 
 def check_ids(**ids: str) -> None:
-    """Check that ids of groups, consumers and servers are not empty and not too long; INVALID_ARGUMENT."""
+    """Raise INVALID_ARGUMENT if a group, consumer or server id is empty or too long."""
     for name, value in ids.items():
         if not value:
             raise invalid(f"{name} is empty")
@@ -98,7 +97,7 @@ def check_ids(**ids: str) -> None:
 
 
 def check_join(group_id: str, consumer_id: str, streams: Collection[str]) -> tuple[str, ...]:
-    """Check a request to join a group without the cluster state; MetadataError INVALID_ARGUMENT.
+    """Validate the arguments of a request to join a group. Raises INVALID_ARGUMENT if one is invalid.
 
     Returns the stream names sorted and without duplicates, as `JoinGroupOperation` requires.
     """
@@ -115,7 +114,7 @@ def check_join(group_id: str, consumer_id: str, streams: Collection[str]) -> tup
 
 
 def choose_coordinator(brokers: Collection[str], coordinated: Mapping[str, int]) -> str:
-    """Choose the broker that coordinates the fewest groups, according to `coordinated`. Ties go by id."""
+    """Choose the broker that coordinates the fewest consumer groups. The lowest id wins a tie."""
     return min(brokers, key=lambda broker: (coordinated.get(broker, 0), broker))
 
 
@@ -133,7 +132,7 @@ def not_a_member(group: ConsumerGroupRecord, consumer_id: str) -> MetadataError:
 
 
 def check_instance(group: ConsumerGroupRecord, member: GroupMemberRecord, instance: str) -> None:
-    """Refuse a call from an earlier run of a member that has since been replaced.
+    """Refuse a call from a consumer process that a newer process with the same consumer id has replaced.
 
     Clients that send no instance id get FAILED_PRECONDITION, as if the consumer were not a member. Others get
     ABORTED.
@@ -167,16 +166,16 @@ class ConsumerGroupTable:
 
     @property
     def by_id(self) -> Mapping[str, ConsumerGroupRecord]:
-        """All groups by id, in order of creation; a live view."""
+        """A live view of all consumer groups, keyed by id, in order of creation."""
         return MappingProxyType(self._groups)
 
     @property
     def coordinated(self) -> Mapping[str, int]:
-        """The number of groups that each broker coordinates; a live view."""
+        """A live view of the number of consumer groups that each broker coordinates."""
         return MappingProxyType(self._coordinated)
 
     def check(self, operation: GroupOperation, streams: Mapping[str, StreamRecord]) -> None:
-        """Raise the MetadataError with which an operation would be refused."""
+        """Raise MetadataError if a consumer group operation cannot be applied."""
         group = self._groups.get(operation.group_id)
         if isinstance(operation, JoinGroupOperation):
             self._check_join(operation, group, streams)
@@ -194,13 +193,14 @@ class ConsumerGroupTable:
             )
         elif not operation.coordinator or operation.coordinator == group.coordinator:
             raise refused(
-                f"group {shown(group.group_id)} needs another coordinator than {group.coordinator!r}"
+                f"group {shown(group.group_id)} needs a new coordinator that differs from its current one, "
+                f"{group.coordinator!r}"
             )
 
     def apply(
         self, index: int, operation: GroupOperation, streams: Mapping[str, StreamRecord]
     ) -> ConsumerGroupRecord:
-        """Apply a checked operation. Returns the new group."""
+        """Apply an operation that has passed `check`, and return the updated group."""
         group = self._groups.get(operation.group_id)
         if group is None:
             assert isinstance(operation, JoinGroupOperation), operation
@@ -220,13 +220,13 @@ class ConsumerGroupTable:
         groups = len(self._wanting.get(name, ()))
         if groups and self._assigned + groups * partitions > MAX_ASSIGNED:
             raise _exhausted(
-                f"{groups} consumer groups wait for a stream named {name!r}, and {partitions} partitions for "
-                f"each are more than the {MAX_ASSIGNED} that may be assigned across all groups; choose "
-                "fewer partitions, or another name"
+                f"{groups} consumer groups are subscribed to a stream named {name!r}, and assigning "
+                f"{partitions} new partitions to each group would exceed the limit of {MAX_ASSIGNED} "
+                "assigned partitions across all groups; choose fewer partitions, or another stream name"
             )
 
     def stream_changed(self, index: int, name: str, streams: Mapping[str, StreamRecord]) -> None:
-        """Rebalance the groups of a stream that was created or deleted, or that got more partitions."""
+        """Rebalance the groups subscribed to a stream that was created, deleted or given more partitions."""
         budget = RebalanceBudget(BALANCING)
         for group_id in list(self._wanting.get(name, ())):
             group = replace(self._groups[group_id], epoch=index)
@@ -237,11 +237,11 @@ class ConsumerGroupTable:
 
     @classmethod
     def decode(cls, stored: Collection[internal_pb2.GroupState]) -> ConsumerGroupTable:
-        """Decode groups from `encode`. Raises OperationError."""
+        """Rebuild the table from the result of `encode`. Raises OperationError if the data is invalid."""
         groups = cls()
         for message in stored:
             if message.group_id in groups._groups:
-                raise OperationError(f"group {message.group_id!r} is there twice")
+                raise OperationError(f"group {message.group_id!r} is listed twice")
             groups._put(_decode(message))
         return groups
 
@@ -252,12 +252,12 @@ class ConsumerGroupTable:
         streams: Mapping[str, StreamRecord],
     ) -> None:
         if check_join(operation.group_id, operation.consumer_id, operation.streams) != operation.streams:
-            raise invalid("the streams of a consumer must be in order, each once")
+            raise invalid("the stream names of a joining consumer must be sorted and have no duplicates")
         member = None if group is None else group.members.get(operation.consumer_id)
         if operation.replaced and (member is None or member.joined != operation.replaced):
             raise refused(
-                f"consumer {shown(operation.consumer_id)} has just changed in group "
-                f"{shown(operation.group_id)}; try again"
+                f"the membership of consumer {shown(operation.consumer_id)} in group "
+                f"{shown(operation.group_id)} changed while this join was in progress; try again"
             )
         if member is not None and not operation.replaced:
             raise refused(
@@ -277,8 +277,8 @@ class ConsumerGroupTable:
             )
         if self._subscriptions + len(operation.streams) > MAX_SUBSCRIPTIONS:
             raise _exhausted(
-                f"the consumers of all groups want {MAX_SUBSCRIPTIONS} streams already, counted for each "
-                "consumer; stop some consumers first"
+                f"joining would exceed the limit of {MAX_SUBSCRIPTIONS} stream subscriptions (one per "
+                "consumer and stream) across all consumer groups; stop some consumers first"
             )
         new = sum(
             len(streams[name].partitions)
@@ -292,7 +292,7 @@ class ConsumerGroupTable:
             )
 
     def _put(self, group: ConsumerGroupRecord) -> ConsumerGroupRecord:
-        """Replace a group by its new version. A group without members ends."""
+        """Store the new version of a group, or delete the group if it has no members."""
         old = self._groups.get(group.group_id)
         if old is not None:
             self._coordinated[old.coordinator] -= 1
@@ -327,13 +327,13 @@ def _exhausted(text: str) -> MetadataError:
 
 
 def _wanted(group: ConsumerGroupRecord) -> dict[str, None]:
-    """Return the streams that the members want, in a fixed order."""
+    """Return the streams that the group's members subscribe to, in a deterministic order."""
     return dict.fromkeys(stream for member in group.members.values() for stream in member.share)
 
 
 def _joined(group: ConsumerGroupRecord, operation: JoinGroupOperation, index: int) -> ConsumerGroupRecord:
     others = dict(group.members)
-    before = others.pop(operation.consumer_id, None)  # a member that is replaced keeps its partitions
+    before = others.pop(operation.consumer_id, None)  # the new member inherits this one's partitions
     share = {stream: () if before is None else before.share.get(stream, ()) for stream in operation.streams}
     member = GroupMemberRecord(operation.consumer_id, index, share, operation.instance)
     return replace(group, members={**others, operation.consumer_id: member})
@@ -382,7 +382,8 @@ def _decode(message: internal_pb2.GroupState) -> ConsumerGroupRecord:
         for subscription in stored.subscriptions:
             if subscription.stream >= len(message.streams):
                 raise OperationError(
-                    f"group {message.group_id!r} wants stream {subscription.stream}, not listed"
+                    f"a member of group {message.group_id!r} refers to stream index {subscription.stream}, "
+                    "which is not in the group's list of streams"
                 )
             partitions = tuple(subscription.partitions)
             owned = {(subscription.stream, partition) for partition in partitions}
@@ -394,5 +395,5 @@ def _decode(message: internal_pb2.GroupState) -> ConsumerGroupRecord:
             stored.consumer_id, stored.joined, share, stored.instance
         )
     if len(members) != len(message.members) or not members:
-        raise OperationError(f"group {message.group_id!r} has no members, or one of them twice")
+        raise OperationError(f"group {message.group_id!r} has no members, or lists a member twice")
     return ConsumerGroupRecord(message.group_id, message.coordinator, message.epoch, members)

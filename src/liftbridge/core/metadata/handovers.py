@@ -12,7 +12,7 @@ from liftbridge.core.metadata.state import ClusterState
 def successors(
     state: ClusterState, broker: str, may_lead: Callable[[str], bool], *, paused: bool = True
 ) -> list[LeaderChange]:
-    """Return the change for each partition that a broker leads and another in-sync replica can lead.
+    """Return leader changes that hand a broker's partitions to other in-sync replicas, where possible.
 
     Arguments:
         may_lead: whether another broker is fit to lead now.

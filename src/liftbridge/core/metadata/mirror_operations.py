@@ -1,6 +1,6 @@
-"""Operations on mirrors. `CreateStream` creates a mirror, and `mirrors.py` applies these operations.
+"""Operations on mirrors. `mirrors.py` applies them. Mirrors are created by `CreateStreamOperation`.
 
-All fail with NOT_FOUND like `DeleteStream`, and with FAILED_PRECONDITION if the stream is not a mirror.
+All fail with NOT_FOUND for an unknown stream, and with FAILED_PRECONDITION if the stream is not a mirror.
 """
 
 from __future__ import annotations
@@ -46,9 +46,9 @@ class SyncMirrorSettingsOperation:
 
     Attributes:
         settings: all settings that the mirror is to have. None stands for the server's default.
-        guarantees: those that follow from `settings`.
-        followed: the new value of `Mirror.followed`. If the mirror already has one, it keeps its overrides
-            (`own`), because an edit may have changed them since this operation was proposed.
+        guarantees: the durability settings derived from `settings`.
+        followed: the new value of `MirrorRecord.followed`. The mirror's existing list of overridden settings
+            (`own`) is kept, because an edit may have changed it since this operation was proposed.
     """
 
     name: str
@@ -82,10 +82,12 @@ class StopMirrorOperation:
 
 @dataclass(frozen=True, slots=True)
 class PromoteMirrorOperation:
-    """The operation that turns a stopped mirror into an ordinary stream, unless a leader has changed.
+    """The operation that turns a stopped mirror into an ordinary stream.
+
+    It fails if a partition's leader has changed since it reported its next offset.
 
     Attributes:
-        next_offsets: where the partitions end, by id. Everything below is committed.
+        next_offsets: each partition's next offset, indexed by partition id. All lower offsets are committed.
         leader_epochs: the epochs of the leaders that reported these offsets.
         state_ns: when the mirror's consumer state was copied from the source; 0 if it never was.
     """

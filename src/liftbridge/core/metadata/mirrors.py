@@ -46,7 +46,7 @@ def created(stream: StreamRecord, mirror: MirrorRecord) -> StreamRecord:
 def mirror_of(stream: StreamRecord) -> MirrorRecord:
     """Return a stream's mirror state. Raises MetadataError FAILED_PRECONDITION if it is not a mirror."""
     if stream.mirror is None:
-        text = f"stream {stream.name!r} is no mirror; `liftbridge mirror list` shows those that are"
+        text = f"stream {stream.name!r} is not a mirror; `liftbridge mirror list` shows all mirrors"
         raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
     return stream.mirror
 
@@ -71,7 +71,7 @@ def check_change(stream: StreamRecord, operation: MirrorOperation) -> None:
     if isinstance(operation, PromoteMirrorOperation):
         epochs = tuple(each.leader_epoch for each in stream.partitions)
         if not mirror.stopped or epochs != operation.leader_epochs:
-            text = f"the leaders of mirror {stream.name!r} have changed during the promotion; ask again"
+            text = f"the leaders of mirror {stream.name!r} have changed during the promotion; try again"
             raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
 
 

@@ -23,13 +23,13 @@ PartitionKey: TypeAlias = tuple[uuid.UUID, int]
 
 @dataclass(frozen=True, slots=True)
 class ChangeTimestamps:
-    """First and latest time of a change, in ns since the epoch; 0 = never."""
+    """When a partition's pause or read-only flag first and last changed, in Unix nanoseconds; 0 for never."""
 
     first_ns: int = 0
     latest_ns: int = 0
 
     def noted(self, now_ns: int) -> ChangeTimestamps:
-        """Return the times after one more change."""
+        """Return a copy with `latest_ns` set to `now_ns`, and `first_ns` too if it was still 0."""
         return ChangeTimestamps(self.first_ns or now_ns, now_ns)
 
 
@@ -54,7 +54,7 @@ class DurabilitySettings:
     synced: bool = False
 
 
-# The default guarantees, shared by all streams that have them.
+# One shared instance for all streams with the default durability settings.
 DEFAULT_GUARANTEES = DurabilitySettings()
 
 
@@ -74,11 +74,11 @@ class ErasedOffsetList:
 
     @property
     def count(self) -> int:
-        """The number of all erasures so far."""
+        """The number of messages ever erased from the partition, including those no longer in `offsets`."""
         return self.forgotten + len(self.offsets)
 
 
-# Shared by the partitions without erased messages.
+# One shared instance for all partitions without erased messages.
 NO_ERASURES = ErasedOffsetList()
 
 
@@ -110,8 +110,8 @@ class PartitionRecord(NamedTuple):
         running_for_move: whether the partition is paused but runs during its reassignment, because new
             replicas need a leader. It is paused again afterwards.
         purged: messages below this offset were removed by request. A log may still have them, but hides them.
-        compares_on_resume: whether a broker of a replica has restarted while the partition was paused. Its
-            log may lack messages, so a resume first compares the logs.
+        compares_on_resume: whether a replica's broker has restarted while the partition was paused. That
+            replica may lack messages, so the replicas' logs are compared when the partition is resumed.
         erasures: the messages that were erased by request. A log may still have them, but hides them.
     """
 
@@ -142,7 +142,7 @@ class PartitionRecord(NamedTuple):
 
     @property
     def target(self) -> tuple[str, ...]:
-        """The replicas, or those after the current reassignment."""
+        """The replicas that the partition will have once any reassignment in progress has completed."""
         return tuple(broker for broker in self.replicas if broker not in self.removing)
 
     def required_isr(self, guarantees: DurabilitySettings) -> int:
@@ -197,7 +197,7 @@ class MirrorSyncState:
 
 @dataclass(frozen=True, slots=True)
 class MirrorRecord:
-    """The source and state of a mirror stream. Addresses and secrets are in each server's configuration.
+    """The source and state of a mirror stream. Credentials for the source are in the server configuration.
 
     Attributes:
         source: the name of the other cluster in the configuration of the servers.
@@ -205,7 +205,8 @@ class MirrorRecord:
         creation_ns: the creation time of that stream, which distinguishes it from a later one of that name.
         stopped: whether a promotion has begun. Nothing is copied from then on.
         checks: the results of comparisons with the source, ordered by partition id.
-        followed: None until the cluster has `FOLLOWING_LEVEL` and has reached the source.
+        followed: the state other than messages that was copied from the source. None until the cluster has
+            feature level `FOLLOWING_LEVEL` and has connected to the source.
     """
 
     source: str
@@ -272,7 +273,7 @@ class StreamRecord:
 
     @property
     def zero_subjects(self) -> tuple[str, ...]:
-        """The extra `<subject>.0` subjects of partition 0, which NATS's `partition()` mapping produces."""
+        """The `<subject>.0` subjects that partition 0 also records, for NATS's `partition()` mapping."""
         if not self.settings.nats_zero_suffix or len(self.partitions) == 1:
             return ()
         subjects = self.subjects
@@ -280,7 +281,7 @@ class StreamRecord:
 
 
 def is_unfinished(stream: StreamRecord) -> bool:
-    """Whether a restore has created this stream and has not finished yet."""
+    """Whether the stream was created by a backup restore that has not finished yet."""
     since_creation = ChangeTimestamps(stream.creation_ns, stream.creation_ns)
     return all(each.readonly and each.readonly_times == since_creation for each in stream.partitions)
 
@@ -371,7 +372,7 @@ def decode_followed(message: internal_pb2.Followed) -> MirrorSyncState:
 
 
 def encode_guarantees(guarantees: DurabilitySettings) -> internal_pb2.Guarantees | None:
-    """Encode guarantees; None for the defaults."""
+    """Encode durability settings as a protobuf message, or return None if they are the defaults."""
     if guarantees == DEFAULT_GUARANTEES:
         return None
     return internal_pb2.Guarantees(

@@ -35,7 +35,8 @@ from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 # The maximum number of replicas being copied to one broker at a time. Copying competes with live traffic.
 MOVES_PER_BROKER = 2
-# The maximum number of partitions per operation. It can be high because merely reordering replicas is cheap.
+# The maximum number of partitions in one reassignment operation. It can exceed `MOVES_PER_BROKER`, because a
+# reassignment that only changes the preferred leader copies no data.
 ORDERS_AT_ONCE = 64
 
 _NO_INTERNAL_STREAMS: Mapping[str, int] = MappingProxyType({})
@@ -43,10 +44,10 @@ _NO_INTERNAL_STREAMS: Mapping[str, int] = MappingProxyType({})
 
 @dataclass(frozen=True, slots=True)
 class PlannedReplicaMove:
-    """The new replicas of a partition.
+    """A planned change of the brokers that hold a partition's replicas.
 
     Attributes:
-        stream, partition: name of the stream, and number.
+        stream, partition: the stream's name and the partition's id.
         replicas: ids of brokers, the preferred leader first.
         before: its current replicas.
     """
@@ -60,7 +61,7 @@ class PlannedReplicaMove:
 def placed_by_hand(
     state: ClusterState, moves: Iterable[PlannedReplicaMove], own: Mapping[str, int] = _NO_INTERNAL_STREAMS
 ) -> list[tuple[PlannedReplicaMove, ReplicaReassignment]]:
-    """Validate an operator's moves. Return those that change something, each with its reassignment.
+    """Validate an operator's replica moves. Return each one that is not a no-op, with its reassignment.
 
     `own` is the desired replica count of each internal stream. Raises MetadataError: NOT_FOUND for an unknown
     stream, partition or broker, INVALID_ARGUMENT for an impossible replica list, and FAILED_PRECONDITION if a
@@ -87,7 +88,7 @@ def resized(
     """Return the moves that give each partition of a stream `factor` replicas.
 
     New replicas go to the least loaded brokers. The least needed replicas are removed, but never the leader
-    or the last complete replica. The errors and `own` are those of `placed_by_hand`.
+    or the last complete replica. See `placed_by_hand` for `own` and the errors raised.
     """
     stream = state.stream(name)
     if factor < 1:
@@ -102,7 +103,7 @@ def resized(
         if len(replicas) < factor:
             raise invalid(
                 f"partition {partition.id} of stream {name!r} cannot have {factor} replicas: "
-                f"{len(replicas)} {'brokers take' if len(replicas) > 1 else 'broker takes'} one now; "
+                f"only {len(replicas)} {'brokers' if len(replicas) > 1 else 'broker'} can hold a replica; "
                 f"{_more_brokers(state)}"
             )
         _check_can_end(state, stream, partition, replicas)
@@ -113,7 +114,10 @@ def resized(
 def abandoned(
     state: ClusterState, broker: str, partitions: Iterable[tuple[StreamRecord, PartitionRecord]]
 ) -> tuple[ReplicaReassignment, ...]:
-    """For partitions with no running replica, reassign `broker`'s replica to another broker, empty."""
+    """Return reassignments that replace `broker`'s replicas with empty replicas on other brokers.
+
+    Only partitions whose replicas are all down are reassigned.
+    """
     layout = ReplicaPlanner(state.streams.values(), state.brokers.values())
     return tuple(
         ReplicaReassignment(
@@ -188,7 +192,7 @@ def _resize_internal_streams(
     going: Iterable[RegisteredBroker],
     own: Mapping[str, int],
 ) -> Iterator[Step]:
-    """Give the internal streams as many replicas as are wanted and possible."""
+    """Give the internal streams their desired replica counts, as far as there are enough brokers."""
     leaving = {broker.id for broker in going}
     for stream in streams:
         for partition in stream.partitions:
@@ -239,7 +243,7 @@ def _check(
     if not replicas:
         raise invalid(f"{what} needs at least one replica")
     if len(set(replicas)) != len(replicas):
-        raise invalid(f"{what} can have one replica on each broker only, not {', '.join(replicas)}")
+        raise invalid(f"{what} can have only one replica on each broker, but got {', '.join(replicas)}")
     _check_commits(stream, len(replicas), what)
     for broker in replicas:
         if broker not in partition.target and not (record := state.registry.record(broker)).serves:
@@ -247,13 +251,13 @@ def _check(
 
 
 def _unavailable(broker: RegisteredBroker) -> str:
-    """Return why a broker takes no replicas, and the remedy."""
+    """Return the error text that explains why a broker accepts no replicas and how to fix that."""
     if broker.state is BrokerState.REMOVED:
         return f"{broker.id} was removed"
     if broker.removing:
         return f"{broker.id} is being removed, which `liftbridge cluster remove {broker.id} --end` cancels"
     if broker.drained:
-        return f"{broker.id} is drained, which `liftbridge cluster drain {broker.id} --end` ends"
+        return f"{broker.id} is drained, which `liftbridge cluster drain {broker.id} --end` undoes"
     return f"{broker.id} is down, so start it"
 
 
@@ -273,7 +277,7 @@ def _check_internal(state: ClusterState, stream: StreamRecord, replicas: int, ow
         setting = ", and cursors.stream.replication.factor sets the number" * (stream.name == CURSORS_STREAM)
         raise _failed(
             f"the servers keep {least} replicas of the internal stream {stream.name!r}, and would add them "
-            f"again; it shrinks by itself when a server is removed{setting}"
+            f"again if any were dropped; the replica count shrinks when a server is removed{setting}"
         )
 
 
@@ -301,7 +305,8 @@ def _failed(text: str) -> MetadataError:
 def _check_commits(stream: StreamRecord, replicas: int, what: str) -> None:
     """Refuse fewer replicas than the stream's own minIsr setting requires.
 
-    The server's default minimum ISR does not count: a partition with fewer replicas needs all of them.
+    The server-wide default minimum ISR is not checked, because a partition with fewer replicas than that
+    default still commits when all its replicas are in sync.
     """
     required = stream.settings.min_isr or 1
     if replicas < required:

@@ -43,5 +43,5 @@ def decode_message(kind: type[M], data: bytes, what: str) -> M:
     try:
         message.ParseFromString(data)
     except DecodeError as error:
-        raise OperationError(f"not {what}: {error}") from error
+        raise OperationError(f"the data is not {what}: {error}") from error
     return message

@@ -79,7 +79,7 @@ class CreateStreamOperation:
     has all replicas except those that are known to be fenced. Epochs and ISR are computed when the operation
     is applied, so it has no fields for them.
 
-    Attributes: as in `Stream` of `model.py`; `partitions` has the placement of each partition, by id.
+    The attributes are those of `StreamRecord`, except that `partitions` holds each partition's placement.
     """
 
     name: str
@@ -111,10 +111,10 @@ class CreateStreamOperation:
 
 @dataclass(frozen=True, slots=True)
 class AddPartitionsOperation:
-    """The operation that adds partitions to a stream, with ids from `first` on.
+    """The operation that adds partitions to a stream. Their ids start at `first`.
 
-    Fails with NOT_FOUND like `DeleteStreamOperation`, and with FAILED_PRECONDITION if the number of
-    partitions has changed since the operation was proposed.
+    Fails with NOT_FOUND for an unknown stream, and with FAILED_PRECONDITION if the number of partitions has
+    changed since the operation was proposed.
     """
 
     name: str
@@ -184,8 +184,7 @@ class PauseStreamOperation:
 
 @dataclass(frozen=True, slots=True)
 class ResumeStreamOperation:
-    """The operation that resumes paused partitions. Attributes and errors are those of
-    `PauseStreamOperation`."""
+    """The operation that resumes paused partitions. See `PauseStreamOperation` for attributes and errors."""
 
     name: str
     stream_id: uuid.UUID
@@ -204,7 +203,7 @@ class ResumeStreamOperation:
 
 @dataclass(frozen=True, slots=True)
 class SetStreamReadonlyOperation:
-    """The operation that makes partitions read-only or writable. It fails like `PauseStreamOperation`."""
+    """The operation that makes partitions read-only or writable. See `PauseStreamOperation` for errors."""
 
     name: str
     stream_id: uuid.UUID
@@ -227,7 +226,8 @@ class SetStreamReadonlyOperation:
 class JoinGroupOperation:
     """The operation by which a consumer joins a group. The first member creates the group.
 
-    FAILED_PRECONDITION if it is already a member or a stream does not exist, RESOURCE_EXHAUSTED at a limit.
+    Fails with FAILED_PRECONDITION if the consumer is already a member or a stream does not exist, and with
+    RESOURCE_EXHAUSTED if joining would exceed one of the limits in `groups.py`.
 
     Attributes:
         streams: names of the streams that it wants to consume, in ascending order, each once.
@@ -326,7 +326,7 @@ Operation: TypeAlias = (
 
 
 def decode(data: bytes) -> Operation:
-    """Decode an operation from `encode`.
+    """Decode the bytes that an operation's `encode` method produced.
 
     Raises OperationError if `data` is damaged or comes from a newer version.
     """
@@ -340,7 +340,7 @@ def decode(data: bytes) -> Operation:
     if envelope.version != LAYOUT_VERSION:
         raise OperationError(
             f"operation {internal_pb2.OperationKind.Name(envelope.kind)} has layout version "
-            f"{envelope.version}, this version of liftbridge knows {LAYOUT_VERSION}; "
+            f"{envelope.version}, but this version of liftbridge reads only version {LAYOUT_VERSION}; "
             "start the version that wrote it, or a newer one"
         )
     try:

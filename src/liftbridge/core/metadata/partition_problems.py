@@ -1,7 +1,7 @@
 """Finds the partitions with problems, and those that are being moved, for operators.
 
-Paused partitions count like others if they are replicated (`replicates_paused` in `features.py`). Otherwise
-they count only if they have no leader.
+If the cluster replicates paused partitions (`replicates_paused` in `features.py`), they are checked like
+running partitions. Otherwise the size of their ISR is not checked.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 
 
 class PartitionProblem(IntEnum):
-    """The problems of a partition that follow from the metadata, the worst first."""
+    """A partition problem that can be detected from the metadata alone. Lower values are more severe."""
 
     OFFLINE = 0  # it has no leader
     UNDER_MIN_ISR = 1  # too few replicas are in sync to commit messages
@@ -25,7 +25,7 @@ class PartitionProblem(IntEnum):
 def problems_of(
     stream: StreamRecord, partition: PartitionRecord, *, replicates_paused: bool = True
 ) -> frozenset[PartitionProblem]:
-    """Return all problems of a partition. An offline partition has no other one except a reassignment.
+    """Return all problems of a partition. The ISR of an offline partition is not checked.
 
     `replicates_paused`: whether paused partitions are replicated (`features.py`).
     """

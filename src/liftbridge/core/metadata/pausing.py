@@ -1,16 +1,16 @@
 """Applies the operations that pause and resume partitions, or make them read-only.
 
-Each of these operations names partitions, or none for all, and contains the time. A partition that is already
-in the requested state keeps its timestamps, which record changes rather than requests.
+Each of these operations has a timestamp and a list of partitions, where an empty list means all. A partition
+already in the requested state keeps its timestamps, which record changes rather than requests.
 
 Invariants:
 - The time of the first change never changes, and the latest one advances. Both survive snapshots. A pause
   does not affect the read-only times.
 - `resume_all` has the value of the last pause, and is false after any resume.
 - A partition whose replicas are being moved continues to run. A pause takes effect afterwards.
-- If a broker of a replica has restarted during the pause, a resume removes the leader. The controller then
-  compares the logs before one of them leads (`comparison.py`).
-- The replicas of a paused partition stay in sync like others (`PAUSED_REPLICATION_LEVEL` in `features.py`).
+- If a replica's broker has restarted during the pause, a resume removes the leader. The controller then
+  compares the replicas' logs before it elects a new leader (`comparison.py`).
+- The replicas of a paused partition still stay in sync (`PAUSED_REPLICATION_LEVEL` in `features.py`).
 """
 
 from __future__ import annotations
@@ -45,9 +45,9 @@ def chosen_partitions(stream: StreamRecord, wanted: Sequence[int]) -> tuple[int,
 
 
 def named_partition(stream: StreamRecord, partition_id: int | None) -> PartitionRecord:
-    """Return the partition that a request names. None is allowed if the stream has only one.
+    """Return the partition that a request names. None selects the only partition of a stream.
 
-    Raises MetadataError: INVALID_ARGUMENT, NOT_FOUND.
+    Raises INVALID_ARGUMENT for None if the stream has several partitions, and NOT_FOUND for an unknown id.
     """
     if partition_id is None and len(stream.partitions) > 1:
         raise invalid(
@@ -66,7 +66,7 @@ def no_such_partition(stream: StreamRecord, partition_id: int) -> MetadataError:
 
 
 def changed(index: int, stream: StreamRecord, operation: PartitionsOperation) -> StreamRecord:
-    """Return the stream after a checked operation. `index` is that of the operation."""
+    """Return the stream after applying the validated pause, resume or read-only operation at `index`."""
     partitions = list(stream.partitions)
     for partition_id in operation.partitions or range(len(partitions)):
         partition = partitions[partition_id]

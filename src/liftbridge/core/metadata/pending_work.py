@@ -4,7 +4,7 @@ Checking ten thousand partitions takes milliseconds, during which the event loop
 controller checks after every operation. So only the streams that have changed since the last check are
 examined.
 
-Invariant: after `update`, the result is what a check of all partitions would find, except for the order.
+Invariant: after `update`, the backlog has the same partitions as a full scan would find, in any order.
 """
 
 from __future__ import annotations

@@ -1,7 +1,7 @@
 """Finds out whether a message on a NATS subject would be stored by a stream.
 
 A stream with the subject `a` and three partitions records `a`, `a.1` and `a.2`. Subjects without wildcards
-are found by a dictionary lookup, those with wildcards one by one.
+are found by a dictionary lookup. Subjects with wildcards are matched one by one.
 """
 
 from __future__ import annotations

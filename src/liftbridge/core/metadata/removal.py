@@ -23,7 +23,8 @@ from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
-# From this level on, internal streams may shrink below the minimum ISR. They then need all their replicas.
+# From this feature level on, an internal stream may have fewer replicas than the minimum ISR. It then commits
+# only while all its replicas are in sync.
 SHRINKING_LEVEL = 5
 # The maximum number of streams, and of partitions per stream, that an error message lists.
 MAX_LISTED_NAMES = 20
@@ -34,7 +35,7 @@ _Replica = tuple[StreamRecord, PartitionRecord]
 def check_removal(
     operation: MarkBrokerOperation, streams: Iterable[StreamRecord], brokers: BrokerRegistry
 ) -> None:
-    """Raise FAILED_PRECONDITION if partitions need this broker."""
+    """Raise FAILED_PRECONDITION if the operation removes a broker whose replicas cannot move elsewhere."""
     if operation.mark is not BrokerMaintenanceFlag.REMOVED or operation.end:
         return
     broker, streams = operation.broker, list(streams)
@@ -60,8 +61,8 @@ def hindrance(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegis
 def lack_of_brokers(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> str:
     """Return an error text if the remaining brokers are too few for some stream's replicas, else ""."""
     members = [each for each in brokers.by_id.values() if each.state is not BrokerState.REMOVED]
-    # Checking support is enough here: a removal that shrinks an internal stream below its minimum ISR is
-    # proposed only once `SHRINKING_LEVEL` is in effect (`needs_shrinking_level`).
+    # Check only that the brokers support `SHRINKING_LEVEL`. The proposer makes sure that the level is also in
+    # effect before it proposes a removal that needs it (`needs_shrinking_level`).
     upgraded = all(each.feature_level >= SHRINKING_LEVEL for each in members if each.id != broker)
     crowded: dict[str, tuple[PartitionRecord, int]] = {}
     for stream, partition, possible in _with_places(broker, streams, brokers):
@@ -93,7 +94,7 @@ def lack_of_brokers(broker: str, streams: Iterable[StreamRecord], brokers: Broke
 
 
 def needs_shrinking_level(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> bool:
-    """Whether only releases from `SHRINKING_LEVEL` on accept the removal of a broker."""
+    """Whether removing a broker would shrink a stream below its minimum ISR (see `SHRINKING_LEVEL`)."""
     streams = list(streams)
     return not lack_of_brokers(broker, streams, brokers) and any(
         possible < min(len(partition.target), stream.guarantees.min_isr)
@@ -104,7 +105,7 @@ def needs_shrinking_level(broker: str, streams: Iterable[StreamRecord], brokers:
 def _with_places(
     broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry
 ) -> Iterator[tuple[StreamRecord, PartitionRecord, int]]:
-    """Yield a broker's partitions, each with the number of replicas possible without that broker."""
+    """Yield a broker's partitions, each with the number of other brokers that could hold a replica."""
     places = {each.id for each in brokers.by_id.values() if each.serves}
     going = {each.id for each in brokers.by_id.values() if each.removing} | {broker}
     for stream, partition in _held(broker, streams):
@@ -162,7 +163,7 @@ def _held(broker: str, streams: Iterable[StreamRecord]) -> Iterator[_Replica]:
 
 
 def _has_no_candidate(broker: str, partition: PartitionRecord, brokers: BrokerRegistry) -> bool:
-    """Whether a partition has no leader, and no other running broker is a candidate."""
+    """Whether a partition has no leader, and no running broker other than `broker` could be elected."""
     return not partition.leader and not any(
         brokers.alive(each) for each in (*partition.elr, *partition.last_known) if each != broker
     )

@@ -22,9 +22,9 @@ class ElectionMode(Enum):
     """The kind of a partition leader election, which determines whether committed messages may be lost."""
 
     CLEAN = 0  # no loss: the leader has every committed message
-    UNCLEAN = 1  # may lose committed messages, which the stream allows
-    FORCED = 2  # may lose committed messages, which an operator has accepted
-    RECOVERED = 3  # the most complete last known replica leads; messages that it lacks are lost
+    UNCLEAN = 1  # may lose committed messages; the stream's settings allow this
+    FORCED = 2  # may lose committed messages; an operator has accepted the loss
+    RECOVERED = 3  # the former ISR member with the longest log leads; messages that it lacks are lost
     COMPARED = 4  # no loss: the leader's log is at least as complete as those of the eligible replicas
 
 
@@ -73,7 +73,7 @@ class AlterIsrOperation:
 
 @dataclass(frozen=True, slots=True)
 class LeaderChange:
-    """A change of a partition's leader that the controller proposes. Attributes are those of `IsrChange`."""
+    """The controller's proposal to change a partition's leader. It is based on partition epoch `epoch`."""
 
     stream_id: uuid.UUID
     partition: int
@@ -104,11 +104,11 @@ class ChangeLeadersOperation:
 
 @dataclass(frozen=True, slots=True)
 class ReplicaReassignment:
-    """The new replicas of a partition. Attributes are those of `IsrChange`.
+    """A proposal to move a partition's replicas. It is based on partition epoch `epoch`.
 
-    `replicas` has all of them, the preferred leader first. New replicas are added at once and start to fetch.
-    Old ones are removed when the new ones are in sync. Naming the old replicas again cancels the
-    reassignment.
+    `replicas` is the complete new replica list, the preferred leader first. New replicas are added at once
+    and start to fetch. Old replicas are removed when the new ones are in sync. A second reassignment to the
+    original replica list cancels the first.
     """
 
     stream_id: uuid.UUID
@@ -138,7 +138,7 @@ class ReassignPartitionsOperation:
 
 @dataclass(frozen=True, slots=True)
 class RebalanceOperation:
-    """The idempotent operation that starts a rebalance, or with `end` stops it. `moves.py` plans it."""
+    """The idempotent operation that starts a cluster rebalance (`moves.py`), or stops it if `end` is true."""
 
     end: bool = False
 
@@ -186,9 +186,7 @@ def _mode(number: int) -> ElectionMode:
     try:
         return ElectionMode(number)
     except ValueError:
-        raise OperationError(
-            f"election of mode {number} is not known to this version of liftbridge"
-        ) from None
+        raise OperationError(f"election mode {number} is not known to this version of liftbridge") from None
 
 
 def _decode_reassign_partitions(body: bytes) -> ReassignPartitionsOperation:

@@ -149,7 +149,7 @@ class PartitionChangeSet:
     def of_broker(
         self, operation: BrokerOperation, before: RegisteredBroker | None, broker: RegisteredBroker
     ) -> ClusterOperationResult:
-        """Apply an operation on a broker to its partitions. `before` is its record before the operation."""
+        """Update a broker's partitions for an operation that changed its record from `before` to `broker`."""
         # Marking a broker as drained or removed does not move its leaderships. The controller moves them in
         # later operations, because only it knows which brokers are responsive.
         if isinstance(operation, UnregisterBrokerOperation | MarkBrokerOperation) or (
@@ -206,7 +206,10 @@ class PartitionChangeSet:
         *,
         lost: bool,
     ) -> PartitionRecord:
-        """Return a partition after an operation on one of its brokers, whose replica may be `lost`."""
+        """Return a partition as changed by an operation on a broker that holds one of its replicas.
+
+        `lost` is true if that replica may have lost committed messages.
+        """
         broker, guarantees = operation.broker, stream.guarantees
         if isinstance(operation, UnfenceBrokerOperation | AdmitBrokerOperation):
             if partition.leader:
@@ -266,7 +269,7 @@ class PartitionChangeSet:
         self, change: PartitionChange, stream: StreamRecord, partition: PartitionRecord
     ) -> PartitionChangeRefusal | None:
         if isinstance(change, IsrChange):
-            # Check the more specific reasons first, so that a deposed leader learns that it was deposed.
+            # Check the leader before the partition epoch, so that a deposed leader learns it was deposed.
             if change.leader_epoch != partition.leader_epoch:
                 return PartitionChangeRefusal.LEADER_EPOCH
             if change.leader != partition.leader:
@@ -400,9 +403,9 @@ class PartitionChangeSet:
 def preferred_leaders(
     displaced: Iterable[tuple[StreamRecord, PartitionRecord]], brokers: BrokerRegistry
 ) -> Iterator[LeaderChange]:
-    """Yield the changes that restore the preferred leaders of partitions, where they are in sync.
+    """Yield a change back to the preferred leader for each partition whose preferred leader is in sync.
 
-    The caller limits their number and rate.
+    The caller limits the number and rate of these changes.
     """
     return (
         LeaderChange(stream.stream_id, partition.id, partition.epoch, preferred)

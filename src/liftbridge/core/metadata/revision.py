@@ -27,7 +27,7 @@ class DataDirectoryRevision:
     def __init__(self, stored: int) -> None:
         self.own = self._inherited = stored
         self.newer = 0
-        self._issued: set[int] = set()  # by this process
+        self._issued: set[int] = set()  # the revisions that this process has issued
 
     def compare(self, revision: int) -> None:
         """Set `newer` if another server remembers a `revision` that this copy of the directory never had."""
@@ -35,12 +35,12 @@ class DataDirectoryRevision:
             self.newer = max(self.newer, revision)
 
     def begin_anew(self) -> None:
-        """Continue above every revision that other servers may know, once the missing data is restored."""
+        """Jump past every revision that other servers may remember, after repairing an outdated directory."""
         self.own = self._inherited = max(self.own, self.newer) + (_SKIPPED_REVISIONS << RANDOM_BITS)
         self.newer = 0
 
     def following(self, noise: int) -> int:
-        """Return the next revision; `issue` makes it the current one. `noise` has RANDOM_BITS random bits."""
+        """Return the next revision, with the random number `noise` as its low bits, without issuing it."""
         return ((self.own >> RANDOM_BITS) + 1) << RANDOM_BITS | noise
 
     def issue(self, revision: int) -> None:

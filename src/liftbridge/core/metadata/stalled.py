@@ -1,9 +1,9 @@
-"""Replaces leaders that have a session but make no progress, when enough followers report them.
+"""Replaces partition leaders that send heartbeats but make no progress, when enough followers report them.
 
 In its heartbeat, each broker lists the partitions whose leaders send it nothing
 (`core/replication/leader_progress.py`), with their leader epochs. When more than half of the live in-sync
 followers of a partition report its leader, the leader is removed from the ISR. One of the reporting followers
-takes over, because these are evidently responsive.
+takes over, because its report shows that it is responsive.
 
 Invariants:
 - A report counts for the leader epoch that it names, and for the run of the broker that sent it.
@@ -46,12 +46,12 @@ class StalledLeaderTracker:
         self._state = state
         self._session = session
         self._reports: dict[str, _StallReport] = {}
-        self._proposed: dict[PartitionKey, tuple[int, float]] = {}  # leader epoch and time
+        self._proposed: dict[PartitionKey, tuple[int, float]] = {}  # leader epoch and time of proposal
 
     def reported(
         self, broker: str, broker_epoch: int, stalled: Mapping[PartitionKey, int], now: float
     ) -> bool:
-        """Record the stalled leader epochs in a heartbeat. Return whether an operation may be due."""
+        """Record the stalled leaders that a broker's heartbeat reports. Return whether there are any."""
         if stalled:
             self._reports[broker] = _StallReport(broker_epoch, now, stalled)
         else:
@@ -59,7 +59,7 @@ class StalledLeaderTracker:
         return bool(stalled)
 
     def due(self, now: float) -> list[WithdrawReplicasOperation]:
-        """Return the operations to propose, one per stalled broker. They count as proposed."""
+        """Return the operations that the caller must propose, one per stalled broker, and remember them."""
         if not self._reports:
             self._proposed.clear()
             return []
@@ -106,7 +106,7 @@ class StalledLeaderTracker:
         return self._state.registry.alive(partition.leader) and not waits
 
     def _witnesses(self, where: PartitionKey, partition: PartitionRecord) -> list[str]:
-        """Return the followers that report the leader as stalled, if they are a majority of the live ISR."""
+        """Return the live in-sync followers that report the leader as stalled, or [] without a majority."""
         followers = [
             broker
             for broker in partition.isr

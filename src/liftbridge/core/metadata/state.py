@@ -88,7 +88,7 @@ from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 SNAPSHOT_VERSION = 1
 # The number of deleted streams whose UUIDs are remembered, so that a broker that was down can remove their
-# directories. This is far more than it is likely to miss, and takes 256 KiB in a snapshot.
+# directories. A broker is unlikely to miss this many deletions. The UUIDs take 256 KiB in a snapshot.
 DELETED_IDS_KEPT = 16_384
 
 # The number of deleted stream names that are remembered, so that a cursor in a deleted stream is not mistaken
@@ -104,14 +104,14 @@ class SnapshotError(ValueError):
 
 
 class ClusterState:
-    """Streams, partitions, consumer groups and brokers after a number of operations."""
+    """The cluster's metadata state machine, which holds streams, partitions, consumer groups and brokers."""
 
     def __init__(self) -> None:
         self._applied_index = 0
         self._streams: dict[str, StreamRecord] = {}
         self._by_id: dict[uuid.UUID, StreamRecord] = {}
         self._deleted: dict[uuid.UUID, None] = {}  # an ordered set, the oldest first
-        self._deletions: dict[str, int] = {}  # deletion index per unused name, the newest last
+        self._deletions: dict[str, int] = {}  # Raft index of each deleted name's deletion, newest last
         self._changed: dict[uuid.UUID, int] = {}  # index of each stream's last change, the newest last
         self._in_sync: Counter[str] = Counter()
         self._hosted: Counter[str] = Counter()
@@ -130,22 +130,22 @@ class ClusterState:
 
     @property
     def streams(self) -> Mapping[str, StreamRecord]:
-        """All streams by name, in order of creation; a live view."""
+        """A live view of all streams, keyed by name, in order of creation."""
         return MappingProxyType(self._streams)
 
     @property
     def groups(self) -> Mapping[str, ConsumerGroupRecord]:
-        """All consumer groups by id, in order of creation; a live view."""
+        """A live view of all consumer groups, keyed by id, in order of creation."""
         return self._groups.by_id
 
     @property
     def coordinated(self) -> Mapping[str, int]:
-        """The number of consumer groups that each broker coordinates; a live view."""
+        """A live view of the number of consumer groups that each broker coordinates."""
         return self._groups.coordinated
 
     @property
     def brokers(self) -> Mapping[str, RegisteredBroker]:
-        """All brokers that ever registered, by id; a live view."""
+        """A live view of the registered brokers, including recently removed ones, keyed by id."""
         return self._brokers.by_id
 
     @property
@@ -160,7 +160,7 @@ class ClusterState:
 
     @property
     def feature_level(self) -> int:
-        """The feature level in effect: a broker needs it to apply the operations so far (`features.py`)."""
+        """The feature level in effect: the highest level that any applied operation needs (`features.py`)."""
         return self._feature_level
 
     @property
@@ -176,7 +176,7 @@ class ClusterState:
 
     @property
     def upgraded_index(self) -> int:
-        """Index of the last operation that raised the level that all brokers support; 0 if none is known."""
+        """The Raft index at which the feature level supported by all brokers last rose; 0 if unknown."""
         return self._upgraded_index
 
     def in_effect(self, level: int) -> bool:
@@ -184,7 +184,7 @@ class ClusterState:
         return self._feature_level >= level
 
     def permits(self, operation: Operation) -> bool:
-        """Whether an operation can be committed without finishing an upgrade.
+        """Whether an operation's feature level is usable now, without first finishing a rolling upgrade.
 
         Code that proposes an operation without a user's request checks this first, and otherwise falls back
         to an older operation.
@@ -193,7 +193,7 @@ class ClusterState:
 
     @property
     def deleted_ids(self) -> Collection[uuid.UUID]:
-        """UUIDs of the streams deleted most recently, the newest last; a live view."""
+        """A live view of the UUIDs of recently deleted streams, the newest last."""
         return self._deleted.keys()
 
     def deletion_of(self, name: str) -> int:
@@ -204,18 +204,17 @@ class ClusterState:
     def changed_since(self, index: int) -> Collection[uuid.UUID]:
         """Return the UUIDs of the streams created, changed or deleted after `index`, the latest last.
 
-        Deleted streams are included while they are in `deleted_ids`. The cost depends only on the result
-        size.
+        Deleted streams are included while they are in `deleted_ids`. Unchanged streams are not scanned.
         """
         newest_first = takewhile(lambda each: self._changed[each] > index, reversed(self._changed))
         return list(newest_first)[::-1]
 
     def in_sync(self, broker: str) -> int:
-        """Return the number of partitions in whose ISR a broker is, including paused ones."""
+        """Return the number of partitions, including paused ones, that have the broker in their ISR."""
         return self._in_sync[broker]
 
     def stream(self, name: str) -> StreamRecord:
-        """Return the stream of a name. Raises MetadataError NOT_FOUND."""
+        """Return the stream with this name. Raises MetadataError NOT_FOUND if there is none."""
         stream = self._streams.get(name)
         if stream is None:
             raise _no_such_stream(name)
@@ -226,18 +225,18 @@ class ClusterState:
         return self._by_id.get(stream_id)
 
     def partition(self, name: str, partition_id: int) -> PartitionRecord:
-        """Return a partition of a stream. Raises MetadataError NOT_FOUND."""
+        """Return a partition of a stream. Raises MetadataError NOT_FOUND if either does not exist."""
         partitions = self.stream(name).partitions
         if not 0 <= partition_id < len(partitions):
             raise no_such_partition(self._streams[name], partition_id)
         return partitions[partition_id]
 
     def load(self, broker: str) -> BrokerLoad:
-        """Return the load of a broker; zeros for an unknown one."""
+        """Return a broker's replica and leader counts, which are zero for an unknown broker."""
         return BrokerLoad(broker, self._hosted[broker], self._led[broker])
 
     def check(self, operation: Operation) -> None:
-        """Raise the MetadataError with which `apply` would refuse the operation."""
+        """Raise MetadataError if `apply` would refuse the operation."""
         check_level(operation, self._feature_level, self.brokers.values())
         if isinstance(operation, GroupOperation):
             self._groups.check(operation, self._streams)
@@ -261,9 +260,11 @@ class ClusterState:
     def apply(self, index: int, operation: Operation) -> Outcome:
         """Apply a committed operation, whose index must be greater than all earlier ones.
 
-        An operation on a stream returns the created, changed or deleted stream. One on a consumer group
-        returns the group, without members if it has ended. One on replicas or a broker returns the outcome
-        for each partition. Raises MetadataError, and changes nothing, if a precondition does not hold.
+        For a stream operation, return the created, changed or deleted stream. For a consumer group operation,
+        return the group, which is empty if its last member has left. For a replica or broker operation,
+        return the outcome for each partition.
+
+        Raises MetadataError, and changes nothing, if a precondition does not hold.
         """
         assert index > self._applied_index, (index, self._applied_index)
         self.check(operation)
@@ -346,15 +347,15 @@ class ClusterState:
         ).SerializeToString(deterministic=True)
 
     def restore(self, data: bytes) -> None:
-        """Replace this state by one from `snapshot`. Raises SnapshotError and then changes nothing."""
+        """Replace this state with a snapshot. Raises SnapshotError, and changes nothing, if it is invalid."""
         restored = ClusterState()
         message = internal_pb2.ClusterSnapshot()
         try:
             message.ParseFromString(data)
             if message.version != SNAPSHOT_VERSION:
                 raise SnapshotError(
-                    f"the snapshot has layout version {message.version}, this version of liftbridge knows "
-                    f"{SNAPSHOT_VERSION}; start the version that wrote it, or a newer one"
+                    f"the snapshot has layout version {message.version}, but this version of liftbridge "
+                    f"reads only version {SNAPSHOT_VERSION}; start the version that wrote it, or a newer one"
                 )
             if message.feature_level > FEATURE_LEVEL:
                 raise SnapshotError(
@@ -373,7 +374,7 @@ class ClusterState:
         except (DecodeError, OperationError) as error:
             raise SnapshotError(f"the snapshot is damaged: {error}") from error
         restored._applied_index = message.applied_index
-        # A snapshot does not have the order of changes, so all streams count as changed.
+        # A snapshot does not record when each stream last changed, so all streams count as changed.
         restored._changed = dict.fromkeys([*restored._deleted, *restored._by_id], message.applied_index)
         restored._feature_level = message.feature_level
         restored._inherited_level = message.inherited_level
@@ -389,7 +390,9 @@ class ClusterState:
                 f"stream {operation.name!r} exists already; delete it first or choose another name",
             )
         if operation.stream_id in self._by_id or operation.stream_id in self._deleted:
-            raise invalid(f"stream id {operation.stream_id} has been used before; take a fresh one")
+            raise invalid(
+                f"stream id {operation.stream_id} has been used before; a new stream needs a new UUID"
+            )
         if not operation.name or not operation.subject:
             raise invalid("a stream needs a name and a subject")
         if not operation.partitions:
@@ -403,7 +406,8 @@ class ClusterState:
         if operation.first != count:
             raise MetadataError(
                 MetadataErrorCode.FAILED_PRECONDITION,
-                f"stream {operation.name!r} has {count} partitions by now, not {operation.first}",
+                f"stream {operation.name!r} has {count} partitions by now, not {operation.first} as the "
+                "request assumed, because another request added partitions first",
             )
         if not operation.partitions:
             raise invalid(f"the operation adds no partition to stream {operation.name!r}")
@@ -482,7 +486,7 @@ class ClusterState:
         )
 
     def _grown(self, index: int, operation: AddPartitionsOperation) -> StreamRecord:
-        """Return the stream with its new partitions. They are readonly if all others are."""
+        """Return the stream with the added partitions, which are read-only if all existing partitions are."""
         stream = self._streams[operation.name]
         new = self._placed(index, operation.partitions, operation.first)
         if all(partition.readonly for partition in stream.partitions):
@@ -501,7 +505,7 @@ class ClusterState:
     def _add(self, stream: StreamRecord) -> None:
         self._streams[stream.name] = stream
         self._by_id[stream.stream_id] = stream
-        self._deletions.pop(stream.name, None)  # the stream's `after_deletion` now holds this index
+        self._deletions.pop(stream.name, None)  # the deletion index has moved to `stream.after_deletion`
         self._count(stream, 1)
 
     def _remove(self, stream: StreamRecord) -> None:
@@ -527,7 +531,7 @@ class ClusterState:
         self._count(stream, 1)
 
     def _count(self, stream: StreamRecord, change: int) -> None:
-        """Update the counts of replicas and leaders for a change of a stream."""
+        """Add a stream's replicas and leaders to the per-broker counts, or subtract them for `change=-1`."""
         self._changed.pop(stream.stream_id, None)
         self._changed[stream.stream_id] = self._applied_index + 1  # `apply` advances the index later
         for partition in stream.partitions:

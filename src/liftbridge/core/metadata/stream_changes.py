@@ -1,4 +1,4 @@
-"""Applies the operations that edit, purge and erase from a stream.
+"""Applies the operations that edit a stream, or purge or erase its messages.
 
 Invariants:
 - A partition's `purged` offset never decreases, so purged messages never reappear.
@@ -55,7 +55,7 @@ def _check_offsets_hold(stream: StreamRecord, partition: int, leader_epoch: int)
         raise MetadataError(
             MetadataErrorCode.FAILED_PRECONDITION,
             f"partition {partition} of stream {stream.name!r} has lost messages in an unclean "
-            "election since this request was made, and other messages may have their offsets now; ask again",
+            "election since this request was made, and other messages may have their offsets now; try again",
         )
 
 
@@ -82,7 +82,7 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> Str
 
 
 def _with_own_settings(mirror: MirrorRecord | None, operation: EditStreamOperation) -> MirrorRecord | None:
-    """Update a mirror's overrides: an edited setting stops following the source, a reset one resumes."""
+    """Mark edited settings as overriding the mirror's source, and reset settings as copied from it again."""
     if mirror is None or mirror.followed is None:
         return mirror
     own = mirror.followed.own.union(operation.settings.given()).difference(operation.reset)
@@ -95,10 +95,10 @@ def edited(settings: StreamSettings, changes: StreamSettings, reset: tuple[str, 
 
 
 def _guarantees(before: DurabilitySettings, operation: EditStreamOperation) -> DurabilitySettings:
-    """Return the guarantees after an edit.
+    """Return the stream's durability settings after an edit.
 
-    Only the guarantees whose settings this edit changes are taken from the operation. Its other values may be
-    stale, because another edit may have been applied since it was proposed.
+    Only the values that this edit changes are taken from `operation.guarantees`. The other values there may
+    be stale, because another edit may have been applied since this one was proposed.
     """
 
     def edits(name: str) -> bool:

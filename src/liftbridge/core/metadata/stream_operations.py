@@ -25,7 +25,7 @@ from liftbridge.proto import internal_pb2
 
 @dataclass(frozen=True, slots=True)
 class EditStreamOperation:
-    """The operation that changes the settings and subjects of a stream. It fails like `DeleteStream`.
+    """The operation that edits a stream's settings and subjects. An unknown stream causes NOT_FOUND.
 
     Two edits of different settings do not undo each other, because an edit contains only the changed
     settings.
@@ -59,11 +59,11 @@ class EditStreamOperation:
 
 @dataclass(frozen=True, slots=True)
 class PartitionPurgePoint:
-    """The removal of the first messages of one partition.
+    """The offset below which a purge removes the messages of one partition.
 
     Attributes:
         before: the lowest offset that stays.
-        leader_epoch: the epoch of the leader that chose `before`, at most its high watermark plus one.
+        leader_epoch: the epoch of the leader that chose `before`, which is at most its high watermark plus 1.
     """
 
     partition: int
@@ -101,11 +101,11 @@ class PurgeStreamOperation:
 class EraseMessagesOperation:
     """The operation that erases messages of a partition on all replicas (`erasures.py`).
 
-    It fails like `PurgeStreamOperation`, and with RESOURCE_EXHAUSTED if too many earlier erasures are
+    It raises the errors of `PurgeStreamOperation`, and RESOURCE_EXHAUSTED if too many earlier erasures are
     incomplete.
 
     Attributes:
-        leader_epoch: the epoch of the leader that found the offsets committed.
+        leader_epoch: the epoch of the leader that verified that the offsets are committed.
         confirmed: the number of the partition's erasures that all brokers in `confirmed_by` have completed.
     """
 

@@ -25,14 +25,14 @@ MAX_SUBSCRIPTIONS = MAX_PARTITIONS
 
 
 def check_subjects(subjects: Sequence[str], partitions: int) -> None:
-    """Check that a stream can have these subjects and partitions; MetadataError INVALID_ARGUMENT."""
+    """Raise INVALID_ARGUMENT if a stream would have too many subjects, or its partitions would share one."""
     if len(subjects) == 1:
         return
     check_subject_count(subjects)
     if len(subjects) * partitions > MAX_SUBSCRIPTIONS:
         raise invalid(
             f"{len(subjects)} subjects in {partitions} partitions need more than {MAX_SUBSCRIPTIONS} "
-            "subscriptions at NATS; use wildcards, or fewer partitions"
+            "NATS subscriptions; use wildcards, or fewer partitions"
         )
     if partitions == 1:
         return
@@ -51,15 +51,17 @@ def check_subjects(subjects: Sequence[str], partitions: int) -> None:
 
 
 def edited_subjects(stream: StreamRecord, added: Sequence[str], removed: Collection[str]) -> tuple[str, ...]:
-    """Return the subjects of a stream after an edit. A repeated edit changes nothing.
+    """Return the subjects of a stream after an edit. Repeating an edit changes nothing.
 
-    Raises MetadataError INVALID_ARGUMENT.
+    Raises INVALID_ARGUMENT if the edit removes the first subject, adds and removes the same subject, or
+    results in subjects that fail `check_subjects`.
     """
     gone = set(removed)
     if stream.subject in gone:
         raise invalid(
-            f"{shown(stream.subject)} is the first subject of stream {stream.name!r} and stays, because "
-            "messages of gRPC clients travel on it; `liftbridge stream copy` makes a stream with another one"
+            f"{shown(stream.subject)} is the first subject of stream {stream.name!r} and cannot be removed, "
+            "because servers publish the messages of gRPC clients to that subject; to use a different first "
+            "subject, copy the messages to a new stream with `liftbridge stream copy`"
         )
     for subject in added:
         if subject in gone:

@@ -1,4 +1,4 @@
-"""Finds the partitions that record a NATS subject, while streams come and go.
+"""Finds the partitions that record a NATS subject, using an index that is updated as streams change.
 
 A stream with the subject `a` and three partitions records `a`, `a.1` and `a.2`. The subjects of streams form
 a tree of tokens, so a search does not depend on the number of streams that record other subjects.
@@ -13,7 +13,7 @@ from liftbridge.core.metadata.recorded_subjects import partition_counts, partiti
 
 
 class _SubjectTrieNode:
-    """A node of the subject trie. `streams` has the partition count of each stream that ends here."""
+    """A node of the subject trie. `streams` maps each stream with this subject to its partition count."""
 
     __slots__ = ("children", "streams")
 
@@ -22,7 +22,7 @@ class _SubjectTrieNode:
         self.streams: dict[str, int] = {}
 
     def matching(self, token: str) -> list[_SubjectTrieNode]:
-        """Return the children whose token overlaps with `token`, except for `>`."""
+        """Return the child nodes that match `token`, honouring the wildcard `*`. The caller handles `>`."""
         if token == "*":  # noqa: S105
             return [child for name, child in self.children.items() if name != ">"]
         return [self.children[name] for name in (token, "*") if name in self.children]
@@ -40,7 +40,7 @@ class SubjectIndex:
         self._put(stream, dict.fromkeys(subjects, partitions))
 
     def put_stream(self, stream: StreamRecord) -> None:
-        """Add or replace a stream with everything that it records."""
+        """Add or replace a stream, indexing every subject that its partitions record."""
         self._put(stream.name, partition_counts(stream))
 
     def _put(self, stream: str, counts: Mapping[str, int]) -> None:
@@ -53,7 +53,7 @@ class SubjectIndex:
         self._subjects[stream] = tuple(counts)
 
     def remove(self, stream: str) -> None:
-        """Remove a stream, if it is there."""
+        """Remove a stream from the index. An unknown stream is ignored."""
         for subject in self._subjects.pop(stream, ()):
             self._remove(stream, subject.split("."))
 
@@ -98,7 +98,7 @@ def _later_partitions(node: _SubjectTrieNode, last: str) -> Iterator[tuple[str, 
 
 
 def _all_below(node: _SubjectTrieNode) -> Iterator[tuple[str, int]]:
-    """Yield all partitions of the streams whose subjects end below a node."""
+    """Yield all partitions of the streams whose subjects are descendants of a trie node."""
     below = list(node.children.values())
     while below:
         node = below.pop()

@@ -55,13 +55,13 @@ def check_create_stream(
     more_subjects: Sequence[str] = (),
     is_copy: bool = False,
 ) -> int:
-    """Check a client's request to create a stream, without the cluster state.
+    """Validate a request to create a stream, as far as that is possible without the cluster state.
 
     Subjects below the cluster's `namespace` are internal. Only a restored or mirrored stream (`is_copy`) may
     have the subject of a dead-letter stream. `more_subjects` are checked one by one here, and against each
     other in `stream_subjects.py`.
 
-    Returns the number of partitions to create. Raises MetadataError INVALID_ARGUMENT.
+    Returns the number of partitions to create. Raises INVALID_ARGUMENT if the request is invalid.
     """
     if not name:
         raise invalid("the stream needs a name")
@@ -82,7 +82,7 @@ def check_create_stream(
 
 
 def check_subject_count(subjects: Collection[str]) -> None:
-    """Check the number of subjects for one stream; MetadataError INVALID_ARGUMENT."""
+    """Raise INVALID_ARGUMENT if there are more subjects than one stream may have."""
     if len(subjects) > MAX_SUBJECTS:
         raise invalid(
             f"a stream records at most {MAX_SUBJECTS} subjects, but {len(subjects)} were given; use "
@@ -91,7 +91,7 @@ def check_subject_count(subjects: Collection[str]) -> None:
 
 
 def check_more_subjects(subjects: Sequence[str], settings: StreamSettings, namespace: str) -> None:
-    """Check subjects that a stream with these settings is to record; MetadataError INVALID_ARGUMENT."""
+    """Raise INVALID_ARGUMENT if a subject is malformed, reserved, or incompatible with `settings`."""
     for subject in subjects:
         if not subject:
             raise invalid("one of the subjects is empty")
@@ -120,9 +120,9 @@ def resolve_replication_factor(requested: int, brokers: int, marked: int = 0, do
             f"got {requested}"
         )
     if requested > brokers:
-        without = f", without {marked} that operators have drained or are removing" if marked else ""
-        without += f", without {down} that {'are' if down > 1 else 'is'} down" if down else ""
-        advice = "try again when all are up" if down else "add brokers"
+        without = f", not counting {marked} that operators have drained or are removing" if marked else ""
+        without += f", not counting {down} that {'are' if down > 1 else 'is'} down" if down else ""
+        advice = "try again when all brokers are up" if down else "add brokers"
         raise invalid(
             f"replicationFactor {requested} is more than the {brokers} "
             f"broker{'s' if brokers > 1 else ''} of the cluster{without}; lower it or {advice}"
@@ -131,16 +131,16 @@ def resolve_replication_factor(requested: int, brokers: int, marked: int = 0, do
 
 
 def check_add_partitions(name: str, subject: str, partitions: int) -> None:
-    """Check the number of partitions of a stream on a NATS subject; MetadataError INVALID_ARGUMENT."""
+    """Raise INVALID_ARGUMENT if a stream is internal or cannot have this many partitions."""
     if name in RESERVED_NAMES:
         raise invalid(f"stream {name!r} is internal, and its number of partitions cannot change")
     resolve_partitions(partitions, subject)
 
 
 def check_delete_stream(name: str) -> None:
-    """Check a client's request to delete a stream; MetadataError INVALID_ARGUMENT for internal streams."""
+    """Raise INVALID_ARGUMENT if the stream is internal, since clients may not delete internal streams."""
     if name in RESERVED_NAMES:
-        raise invalid(f"stream {name!r} is the server's own and cannot be deleted")
+        raise invalid(f"stream {name!r} is the server's own internal stream and cannot be deleted")
 
 
 def check_edit_stream(
@@ -150,7 +150,7 @@ def check_edit_stream(
     added: Collection[str] = (),
     removed: Collection[str] = (),
 ) -> None:
-    """Check a request to edit a stream's settings and subjects; MetadataError INVALID_ARGUMENT."""
+    """Raise INVALID_ARGUMENT if a request to edit a stream's settings and subjects is invalid."""
     _check_not_reserved(stream.name, "its settings cannot be changed")
     check_settings(settings)
     _check_nats_plain(stream.group, settings)
@@ -166,8 +166,8 @@ def check_edit_stream(
             raise invalid(f"{FIELDS[name].request_field} cannot be set and reset at once")
     if "encryption" in changed:
         raise invalid(
-            f"encryption of stream {stream.name!r} cannot be changed, because stored messages would stay as "
-            "they are; create another stream and copy them"
+            f"encryption of stream {stream.name!r} cannot be changed, because stored messages would not be "
+            "converted; create a new stream with the desired encryption and copy the messages to it"
         )
     for subject in stream.subjects:
         if subject not in removed:
@@ -175,24 +175,24 @@ def check_edit_stream(
     fewest = min(len(partition.target) for partition in stream.partitions)
     if (settings.min_isr or 0) > fewest:
         raise invalid(
-            f"minIsr {settings.min_isr} is more than the {fewest} replicas of stream {stream.name!r}, which "
-            f"could commit nothing; add replicas first with `liftbridge cluster replicas {stream.name} "
-            f"{settings.min_isr}`"
+            f"minIsr {settings.min_isr} is more than the {fewest} replicas of stream {stream.name!r}, so no "
+            "message could be committed; add replicas first with "
+            f"`liftbridge cluster replicas {stream.name} {settings.min_isr}`"
         )
 
 
 def check_purge_stream(name: str) -> None:
-    """Check a request to purge a stream; MetadataError INVALID_ARGUMENT for internal streams."""
+    """Raise INVALID_ARGUMENT if the stream is internal, since clients may not purge internal streams."""
     _check_not_reserved(name, "the server needs its messages")
 
 
 def _check_not_reserved(name: str, why: str) -> None:
     if name in RESERVED_NAMES:
-        raise invalid(f"stream {name!r} is the server's own: {why}")
+        raise invalid(f"stream {name!r} is the server's own internal stream: {why}")
 
 
 def check_stream_subject(subject: str) -> None:
-    """Check the NATS subject of a stream, wildcards allowed; MetadataError INVALID_ARGUMENT."""
+    """Raise INVALID_ARGUMENT unless `subject` is a valid NATS subject. Wildcards are allowed."""
     if not subject:
         raise invalid("the stream needs a NATS subject")
     unfit = _FORBIDDEN_CHARACTER.search(subject)
@@ -203,7 +203,7 @@ def check_stream_subject(subject: str) -> None:
         )
     tokens = subject.split(".")
     if "" in tokens:
-        raise invalid(f"subject {shown(subject)} has an empty token; dots stand between two tokens only")
+        raise invalid(f"subject {shown(subject)} has an empty token; remove leading, trailing or double dots")
     if ">" in tokens[:-1]:
         raise invalid(f"subject {shown(subject)}: the wildcard '>' can only be the last token")
     if len(subject.encode()) > MAX_SUBJECT_BYTES:
@@ -211,10 +211,10 @@ def check_stream_subject(subject: str) -> None:
 
 
 def check_publish_subject(subject: bytes) -> None:
-    """Check a subject to publish to, as UTF-8 bytes; MetadataError INVALID_ARGUMENT.
+    """Raise INVALID_ARGUMENT unless the UTF-8 bytes are a valid NATS subject to publish to.
 
-    Wildcard tokens are allowed, because messages for a stream on `foo.*` are published to exactly that text,
-    which NATS accepts.
+    Wildcard tokens are allowed, because messages for a stream on `foo.*` are published to the literal subject
+    `foo.*`, which NATS accepts.
     """
     _check_subject_bytes(subject, "subject")
 
@@ -230,7 +230,7 @@ def dead_letter_subject(namespace: str, origin: uuid.UUID) -> str:
 
 
 def dead_letter_namespace(name: str, subject: str) -> str | None:
-    """Return the namespace of the cluster that has created a dead-letter stream. None for other streams."""
+    """Return the cluster namespace in a dead-letter stream's subject, or None for any other stream."""
     found = _DEAD_LETTER_SUBJECT.fullmatch(subject) if name.endswith(DEAD_LETTER_SUFFIX) else None
     return found and found[1]
 
@@ -241,14 +241,14 @@ def records_requests(subject: str) -> bool:
 
 
 def check_ack_inbox(inbox: bytes) -> None:
-    """Check the subject on which a client wants its ack, as UTF-8 bytes; MetadataError INVALID_ARGUMENT.
+    """Raise INVALID_ARGUMENT unless a client's ack inbox, given as UTF-8 bytes, is a valid NATS subject.
 
     Wildcards are refused, because the server subscribes to the inbox while it waits, and could mistake
     another message for the ack.
     """
     _check_subject_bytes(inbox, "ackInbox")
     if not {b"*", b">"}.isdisjoint(inbox.split(b".")):
-        raise invalid(f"ackInbox {shown(inbox)} contains a wildcard; name one subject")
+        raise invalid(f"ackInbox {shown(inbox)} contains a wildcard; use a literal subject")
 
 
 def shown(value: str | bytes) -> str:
@@ -277,7 +277,7 @@ def _check_name(name: str) -> None:
     if not _NAME.fullmatch(name):
         raise invalid(
             f"the stream name {shown(name)} contains characters other than letters, digits and ._:@- ; "
-            "write others percent-encoded, such as %2F for a slash"
+            "write other characters percent-encoded, such as %2F for a slash"
         )
 
 
@@ -303,7 +303,10 @@ def _check_group(group: str) -> None:
 
 
 def resolve_partitions(requested: int, subject: str) -> int:
-    """Return the number of partitions of a stream on a subject; MetadataError INVALID_ARGUMENT."""
+    """Return the partition count for a new stream, where a requested count of 0 means 1.
+
+    Raises INVALID_ARGUMENT if the count is out of range, or is above 1 for a subject that ends in `>`.
+    """
     if requested < 0:
         raise invalid(f"partitions must not be negative, got {requested}")
     if requested > MAX_PARTITIONS:
@@ -317,7 +320,7 @@ def resolve_partitions(requested: int, subject: str) -> int:
 
 
 def check_settings(settings: StreamSettings) -> None:
-    """Check the settings of a stream; MetadataError INVALID_ARGUMENT."""
+    """Raise INVALID_ARGUMENT if a stream setting is negative or is not one of its allowed values."""
     for name, value in settings.given().items():
         setting = FIELDS[name]
         if setting.words and value not in setting.words:
@@ -332,24 +335,24 @@ def check_settings(settings: StreamSettings) -> None:
 def _check_nats_plain(group: str, settings: StreamSettings) -> None:
     if settings.nats_plain and group:
         raise invalid(
-            f"natsPlain: another member of the load-balance group {shown(group)} would store each message a "
-            "second time; use partitions instead of the group"
+            f"natsPlain cannot be combined with the load-balance group {shown(group)}, because another "
+            "member of the group would store each message a second time; use partitions instead of the group"
         )
 
 
 def _check_nats_acks(subject: str, settings: StreamSettings) -> None:
     if settings.nats_acks and records_requests(subject):
         raise invalid(
-            f"natsAcks: a stream on subject {shown(subject)} would answer the requests to all other "
-            "programs; use a subject that begins with a word"
+            f"with natsAcks, a stream on subject {shown(subject)} would answer the requests meant for other "
+            "NATS services; use a subject that begins with a word instead of a wildcard"
         )
 
 
 def _check_subject_bytes(subject: bytes, what: str) -> None:
     if not _SUBJECT.fullmatch(subject):
         raise invalid(
-            f"{what} {shown(subject)} is not a NATS subject: tokens without blanks or control characters, "
-            "separated by single dots"
+            f"{what} {shown(subject)} is not a NATS subject: it must consist of tokens that are separated by "
+            "single dots and have no blanks or control characters"
         )
     if len(subject) > MAX_SUBJECT_BYTES:
         raise invalid(f"{what} {shown(subject)} is longer than {MAX_SUBJECT_BYTES} bytes")
