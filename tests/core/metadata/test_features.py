@@ -105,7 +105,7 @@ def test_outdated_broker_cannot_register_after_use_of_a_new_feature():
     apply(state, DRAIN)
     assert state.feature_level == 1
     for each in (state, copy_of(state)):
-        refuses(each, old, "the cluster uses feature level 1, and .* broker 'c' runs has 0")
+        refuses(each, old, "the cluster uses feature level 1, but broker 'c' .* supports only level 0")
         apply(each, RegisterBrokerOperation("c", uuid.UUID(int=10), feature_level=2))
 
 

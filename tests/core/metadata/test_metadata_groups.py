@@ -285,14 +285,14 @@ def test_group_limits_are_enforced(monkeypatch):
         state.check(JoinGroupOperation("new", "c", ("a",), "alpha"))
     with monkeypatch.context() as patch:
         patch.setattr(limits, "MAX_SUBSCRIPTIONS", 3)
-        full(JoinGroupOperation("g", "c", ("a", "b"), "alpha"), "want 3 streams")
+        full(JoinGroupOperation("g", "c", ("a", "b"), "alpha"), "limit of 3 stream subscriptions")
         state.check(JoinGroupOperation("g", "c", ("a",), "alpha"))
     with monkeypatch.context() as patch:
         patch.setattr(limits, "MAX_ASSIGNED", 6)
         full(JoinGroupOperation("g", "c", ("b",), "alpha"), "3 more would exceed the limit of 6")
         state.check(JoinGroupOperation("g", "c", ("a", "c"), "alpha"))  # of which a is counted already
         act(state, DeleteStreamOperation("c", state.streams["c"].stream_id))
-        full(create("c", 10**6, partitions=(ONE,) * 4), "wait for a stream named 'c'")
+        full(create("c", 10**6, partitions=(ONE,) * 4), "subscribed to a stream named 'c'")
         state.check(create("c", 10**6, partitions=(ONE,) * 3))
         state.check(create("d", 10**6, partitions=(ONE,) * 100))
 

@@ -40,16 +40,16 @@ def apply(state, operation):
 def test_only_a_stopped_mirror_with_the_same_leaders_is_promoted():
     state = ClusterState()
     assert apply(state, CREATE).partitions[0].readonly
-    with pytest.raises(MetadataError, match="ask again"):
+    with pytest.raises(MetadataError, match="try again"):
         apply(state, PromoteMirrorOperation("orders", STREAM, (5,), (1,)))
     assert apply(state, StopMirrorOperation("orders", STREAM)).mirror.stopped
-    with pytest.raises(MetadataError, match="ask again"):
+    with pytest.raises(MetadataError, match="try again"):
         apply(state, PromoteMirrorOperation("orders", STREAM, (5,), (0,)))
     stream = apply(state, PromoteMirrorOperation("orders", STREAM, (5,), (1,)))
     (partition,) = stream.partitions
     assert (stream.mirror, stream.promoted_at) == (None, (5,))
     assert (partition.readonly, partition.leader_epoch) == (False, state.applied_index)
-    with pytest.raises(MetadataError, match="is no mirror"):
+    with pytest.raises(MetadataError, match="is not a mirror"):
         apply(state, StopMirrorOperation("orders", STREAM))
 
 

@@ -193,7 +193,7 @@ def test_additional_replicas_go_to_the_least_loaded_brokers():
     cluster = Controlled("abcdef", partitions=3)
     found = resized(cluster.state, "orders", 4)
     assert replicas_of(found) == ["abcd", "abce", "abcf"]
-    with refused(MetadataErrorCode.INVALID_ARGUMENT, "cannot have 7 replicas: 6 brokers"):
+    with refused(MetadataErrorCode.INVALID_ARGUMENT, "cannot have 7 replicas: only 6 brokers"):
         resized(cluster.state, "orders", 7)
 
 

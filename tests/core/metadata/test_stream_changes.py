@@ -117,7 +117,7 @@ def test_purge_is_refused_after_an_unclean_leader_change():
     apply(state, UnfenceBrokerOperation("a", state.brokers["a"].epoch))
     now = state.streams["orders"].partitions[0]
     assert (now.leader, now.unclean_epoch) == ("a", now.leader_epoch)
-    with pytest.raises(MetadataError, match="ask again") as refusal:
+    with pytest.raises(MetadataError, match="try again") as refusal:
         apply(state, purge((0, 10, asked)))
     assert refusal.value.code is MetadataErrorCode.FAILED_PRECONDITION
     apply(state, purge((0, 10, now.leader_epoch)))

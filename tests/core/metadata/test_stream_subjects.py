@@ -39,7 +39,7 @@ def test_subjects_are_refused_if_two_partitions_get_a_message(subjects, partitio
 
 def test_subscriptions_of_a_stream_are_limited():
     check_subjects(["a", "b"], 50_000)
-    with pytest.raises(MetadataError, match="more than 100000 subscriptions"):
+    with pytest.raises(MetadataError, match="more than 100000 NATS subscriptions"):
         check_subjects(["a", "b"], 50_001)
 
 

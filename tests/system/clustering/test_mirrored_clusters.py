@@ -84,7 +84,7 @@ def test_server_that_is_down_costs_a_mirror_no_replica(tmp_path):
         create(three[0].api(), "orders", replicationFactor=3)
         three[2].stop()
         mirror = partial(Operator(three[0]).CreateMirror, stream="copy", source="eu", source_stream="orders")
-        with refused(grpc.StatusCode.INVALID_ARGUMENT, "without 1 that is down; lower it or try again"):
+        with refused(grpc.StatusCode.INVALID_ARGUMENT, "not counting 1 that is down; lower it or try again"):
             mirror()
         three[2].start()
         assert until(mirror).replication_factor == 3

@@ -124,7 +124,7 @@ def test_mirror_takes_no_other_messages_until_it_is_promoted(pair):
     assert publish(here, name, b"d").offset == 3
     assert [each[3] for each in content(here, name)] == [b"a", b"b", b"c", b"d"]
     assert pair.promote(name) == [1]
-    with refused(PRECONDITION, "is no mirror"):
+    with refused(PRECONDITION, "is not a mirror"):
         pair.promote(create(here))
 
 

@@ -256,7 +256,7 @@ def test_invalid_edit_is_refused(api, operator):
         ({"settings": settings(min_isr=2)}, "more than the 1 replicas"),
         ({"settings": settings(sync_policy="sometimes")}, "must be one of"),
         ({"settings": settings(retention_max_bytes=-2)}, "must not be negative"),
-        ({"settings": settings(encryption=True)}, "create another stream"),
+        ({"settings": settings(encryption=True)}, "create a new stream"),
         ({"settings": settings(min_isr=1), "reset": ["min_isr"]}, "set and reset"),
     ):
         with refused(INVALID, text):
