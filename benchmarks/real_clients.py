@@ -114,7 +114,7 @@ def _row(name: str, runs: dict[str, list[Result]]) -> list[str]:
         cpu = (f"{statistics.median(each.cpu_us for each in runs[key]):,.1f}" for key in (ours, theirs))
         rate = statistics.median(each.rate for each in runs[ours])
         cells += [f"{rate:,.0f}", ratio(ours, theirs), " / ".join(cpu)]
-    return [*cells, ratio("liftbridge secured", "liftbridge")]
+    return [*cells, " / ".join(ratio(f"{each} secured", each) for each in SYSTEMS)]
 
 
 def main() -> None:
@@ -151,7 +151,13 @@ def main() -> None:
                     runs.setdefault(system + " secured" * secured, []).append(result)
             print(*_row(workload, runs), sep=" | ", file=sys.stderr, flush=True)
     columns = ["messages/s", "× JetStream", "CPU µs, ours / theirs"]  # noqa: RUF001
-    head = ["client and workload", *columns, f"secured: {columns[0]}", *columns[1:], "secured / open"]
+    head = [
+        "client and workload",
+        *columns,
+        f"secured: {columns[0]}",
+        *columns[1:],
+        "secured as a share of open, ours / theirs",
+    ]
     print(
         f"### real clients\n\n{table(head, [_row(*each) for each in results.items()])}\n{machine_line(facts)}"
     )

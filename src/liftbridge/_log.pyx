@@ -261,7 +261,7 @@ def xxh64(const uint8_t[::1] data not None):
     return c_xxh64(&data[0] if length else &nothing, length)
 
 
-cdef class ClockErrorTable:
+cdef class ClockSkewPeriodTable:
     """The periods in which this machine's clock was wrong (`liftbridge.log.clock`).
 
     Arguments:
@@ -283,10 +283,10 @@ cdef class ClockErrorTable:
         return clock_stored(&self.known, timestamp, bound)
 
 
-cdef ClockErrorTable current_clock_errors = ClockErrorTable()
+cdef ClockSkewPeriodTable current_clock_errors = ClockSkewPeriodTable()
 
 
-def set_clock_errors(ClockErrorTable errors not None):
+def set_clock_errors(ClockSkewPeriodTable errors not None):
     """Set the clock errors by which all logs correct the expiry times of their records."""
     global current_clock_errors
     current_clock_errors = errors
@@ -483,7 +483,7 @@ cdef struct epoch_entry:
 cdef class _SegmentReadContext:
     """The objects that must stay alive while records are read: the clock errors, the codec and the decoded bodies."""
 
-    cdef ClockErrorTable clock
+    cdef ClockSkewPeriodTable clock
     cdef object codec
     cdef list opened
 

@@ -17,7 +17,7 @@ from liftbridge.bench.errors import BenchError
 from liftbridge.bench.server import address
 from liftbridge.util.progress import ProgressBar
 
-FIGURES = (report.ReportMetric("speed", "messages/s"), report.ReportMetric("cpu", "CPU us", 3))
+FIGURES = (report.BenchmarkMetricSpec("speed", "messages/s"), report.BenchmarkMetricSpec("cpu", "CPU us", 3))
 
 
 def result(*runs):

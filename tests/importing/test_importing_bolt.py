@@ -8,7 +8,7 @@ import pytest
 from original_files import PAGE, bolt_file, creation, stream, write_directory
 
 from liftbridge.importing.bolt import BoltError, BoltFile
-from liftbridge.importing.errors import ImportingError
+from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.raft_files import _crc64, read_metadata
 
 ENTRIES = [(index, b"entry %d " % index * (index * 40)) for index in range(1, 30)]
@@ -65,7 +65,7 @@ def test_metadata_needs_all_entries(tmp_path):
     assert len(found.operations) == 2
 
     write_directory(tmp_path / "cut", [creation(stream("a"))], after=7)
-    with pytest.raises(ImportingError, match="lacks the entries 1 to 7"):
+    with pytest.raises(DataImportError, match="lacks the entries 1 to 7"):
         read_metadata(tmp_path / "cut" / "raft")
 
 
@@ -74,5 +74,5 @@ def test_damaged_snapshot_does_not_count(tmp_path):
     assert read_metadata(data / "raft").snapshot is not None
     (state,) = data.glob("raft/snapshots/*/state.bin")
     state.write_bytes(state.read_bytes()[:-1] + b"?")
-    with pytest.raises(ImportingError, match="lacks the entries 1 to 7"):
+    with pytest.raises(DataImportError, match="lacks the entries 1 to 7"):
         read_metadata(data / "raft")

@@ -23,7 +23,7 @@ from liftbridge.client.values import nanoseconds_of
 from liftbridge.native._table import (
     ArrowBatchBuilder,
     FilterRules,
-    PartitionRange,
+    PartitionScanCursor,
     frames_of_backup,
     stream_capsule,
 )
@@ -438,7 +438,7 @@ def test_damaged_messages_are_refused_or_read_as_protobuf_does(at_the_edge):
         with suppress(ValueError):
             frames_of_backup(at_the_edge(data))
         with suppress(ValueError):
-            PartitionRange(0, 1000).take(at_the_edge(message_frame(data) + data))
+            PartitionScanCursor(0, 1000).take(at_the_edge(message_frame(data) + data))
         with suppress(ValueError, DecodeError):
             rows.add(0, at_the_edge(message_frame(data)))
             expected = api_pb2.Message.FromString(data)
@@ -493,7 +493,7 @@ def test_span_takes_its_range_from_pieces_of_any_size(steps, bounds, size):
         frame(offset=each, timestamp=each) + message_frame(b"") + frame(offset=each, skipped=1)
         for each in stored
     )
-    span, received, taken = PartitionRange(first, last, since, until), bytearray(), b""
+    span, received, taken = PartitionScanCursor(first, last, since, until), bytearray(), b""
     for place in range(0, len(data), size):
         received += data[place : place + size]
         frames, used, gaps = span.take(received)
@@ -509,7 +509,7 @@ def test_span_reports_gaps_within_its_range():
     def gap(following):
         return message_frame(b"") + frame(offset=following)
 
-    span, message = PartitionRange(2, 20), frame(offset=5, timestamp=1)
+    span, message = PartitionScanCursor(2, 20), frame(offset=5, timestamp=1)
     frames, _, gaps = span.take(gap(1) + gap(5) + message + gap(50))
     assert (frames, gaps, span.done) == (message, [range(2, 5), range(6, 21)], True)
 
@@ -518,7 +518,7 @@ def test_span_moves_with_the_reports_of_a_filter():
     def report(offset):
         return message_frame(b"") + frame(offset=offset, timestamp=9, skipped=1)
 
-    span, message = PartitionRange(0, 20), frame(offset=7, timestamp=1)
+    span, message = PartitionScanCursor(0, 20), frame(offset=7, timestamp=1)
     frames, _, gaps = span.take(report(0) + report(4) + message + report(11))
     assert (frames, gaps, span.next_offset) == (message, [], 12)
     assert span.take(message_frame(b"") + frame(offset=15))[2] == [range(12, 15)]
@@ -528,7 +528,7 @@ def test_span_moves_with_the_reports_of_a_filter():
 
 def test_span_refuses_a_long_message_by_its_prefix():
     with pytest.raises(ValueError, match="more than 10 bytes"):
-        PartitionRange(0, 1, max_message_bytes=10).take(message_frame(bytes(11))[:5])
+        PartitionScanCursor(0, 1, max_message_bytes=10).take(message_frame(bytes(11))[:5])
 
 
 @seeded

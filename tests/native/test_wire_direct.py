@@ -9,8 +9,8 @@ from liftbridge.native._wire import (
     MAX_UNCONFIRMED_BYTES,
     AckRouter,
     DirectPublishState,
-    NatsCopyBuffer,
     NatsParser,
+    NatsRepublishBuffer,
     PartitionSink,
     ReadCycle,
     RouteTable,
@@ -42,7 +42,7 @@ class Wire(SendBuffer):
         return payloads
 
 
-class Copies(NatsCopyBuffer):
+class Copies(NatsRepublishBuffer):
     def wake(self):
         pass
 

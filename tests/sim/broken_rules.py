@@ -47,7 +47,7 @@ from liftbridge.sim.cluster.known_messages import (
     SequencePosition,
 )
 from liftbridge.sim.cluster.messages import OUT_OF_ORDER, PublishAck
-from liftbridge.sim.cluster.publishers import SequenceNumberProducer
+from liftbridge.sim.cluster.publishers import SimulatedSequencedProducer
 from liftbridge.sim.cluster.replica import SimulatedReplica
 
 
@@ -512,7 +512,7 @@ def lane_replaced_after_a_gap():
     def find(original, self, producer, number, unacked, now):
         return original(self, producer, number, 1, now)
 
-    @around(SequenceNumberProducer, "receive")
+    @around(SimulatedSequencedProducer, "receive")
     def receive(original, self, source, message):
         refused = isinstance(message, PublishAck) and message.refused == OUT_OF_ORDER
         sent = self._sent.get(message.number) if refused else None

@@ -19,7 +19,7 @@ from liftbridge.core.raft import (
     RaftStateSnapshot,
     SnapshotMeta,
 )
-from liftbridge.sim.disk import SimulatedDisk, SyncLatency
+from liftbridge.sim.disk import FsyncLatencySettings, SimulatedDisk
 from liftbridge.sim.raft.faults import PROFILES, RaftFaultInjector
 from liftbridge.sim.raft.host import RaftHost
 from liftbridge.sim.raft.simulation import RaftSimulation
@@ -131,7 +131,7 @@ def test_cluster_without_progress_is_a_finding(monkeypatch):
 def test_log_continues_behind_a_snapshot_whose_record_is_missing():
     """A process dies between writing a snapshot of the leader and the record that starts the log after it."""
     scheduler = EventScheduler()
-    disk = SimulatedDisk(scheduler, Random(1), SyncLatency())
+    disk = SimulatedDisk(scheduler, Random(1), FsyncLatencySettings())
     deaths = []
 
     def start():

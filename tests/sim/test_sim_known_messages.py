@@ -10,7 +10,7 @@ from liftbridge.sim.cluster.known_messages import (
     SequencePosition,
 )
 from liftbridge.sim.cluster.replica_log import ReplicaLog, SimulatedBatch
-from liftbridge.sim.disk import SimulatedDisk, SyncLatency
+from liftbridge.sim.disk import FsyncLatencySettings, SimulatedDisk
 from liftbridge.sim.world import SimulatedWorld
 
 
@@ -51,7 +51,7 @@ def test_missing_messages_are_no_gap_if_nobody_waits_for_them():
 
 def test_log_knows_what_it_has():
     world = SimulatedWorld(1)
-    disk = SimulatedDisk(world.scheduler, world.random, SyncLatency())
+    disk = SimulatedDisk(world.scheduler, world.random, FsyncLatencySettings())
 
     def known(log):
         return log.ids.find(100, 0), log.producers.find(7, 0, 0, 0)

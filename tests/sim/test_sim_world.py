@@ -7,7 +7,13 @@ from random import Random
 import pytest
 
 from liftbridge.sim.clock import HostClock
-from liftbridge.sim.disk import DAMAGED, DiskFullError, InjectedCrashError, SimulatedDisk, SyncLatency
+from liftbridge.sim.disk import (
+    DAMAGED,
+    DiskFullError,
+    FsyncLatencySettings,
+    InjectedCrashError,
+    SimulatedDisk,
+)
 from liftbridge.sim.network import NetworkConditions, SimulatedNetwork
 from liftbridge.sim.scheduler import MILLISECOND, SECOND, EventScheduler
 from liftbridge.sim.world import SimulatedWorld
@@ -30,7 +36,7 @@ class Chance(Random):
 
 def disk(random=None):
     scheduler = EventScheduler()
-    return scheduler, SimulatedDisk(scheduler, random or Random(1), SyncLatency())
+    return scheduler, SimulatedDisk(scheduler, random or Random(1), FsyncLatencySettings())
 
 
 def nothing():

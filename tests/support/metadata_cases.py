@@ -13,8 +13,8 @@ from liftbridge.core.metadata.broker_operations import (
     BrokerMaintenanceFlag,
     DrainBrokerOperation,
     FenceBrokerOperation,
-    MarkBrokerOperation,
     RegisterBrokerOperation,
+    SetMaintenanceFlagOperation,
     ShutdownKind,
     UnfenceBrokerOperation,
     UnregisterBrokerOperation,
@@ -189,7 +189,7 @@ of_brokers = (
     | st.builds(AdmitBrokerOperation, brokers, epochs)
     | st.builds(DrainBrokerOperation, brokers, epochs, wishes)
     | st.builds(UnregisterBrokerOperation, brokers, epochs)
-    | st.builds(MarkBrokerOperation, brokers, st.sampled_from(BrokerMaintenanceFlag), st.booleans())
+    | st.builds(SetMaintenanceFlagOperation, brokers, st.sampled_from(BrokerMaintenanceFlag), st.booleans())
     | st.builds(
         WithdrawReplicasOperation,
         brokers,
@@ -316,7 +316,7 @@ def run(history: Sequence[Operation | str | tuple[str, Operation]]) -> list[tupl
 
 def fitted(state: ClusterState, operation: Operation) -> Operation:
     """An operation on brokers, replicas or groups, so changed that it fits the state."""
-    if isinstance(operation, RegisterBrokerOperation | MarkBrokerOperation):
+    if isinstance(operation, RegisterBrokerOperation | SetMaintenanceFlagOperation):
         return operation
     if isinstance(operation, AlterIsrOperation | ChangeLeadersOperation | ReassignPartitionsOperation):
         if not state.streams:

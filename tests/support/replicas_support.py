@@ -12,7 +12,7 @@ from log_helpers import STREAM, numbered, numbers, open_log, read_all
 from repair_helpers import follow, spoil
 
 from liftbridge.broker.metadata.forwarding import UnreachableError
-from liftbridge.broker.replication.range_transfer import RepairRangeServer
+from liftbridge.broker.replication.range_transfer import LogRepairRequestHandler
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.log import Log
 
@@ -62,7 +62,7 @@ class Cluster:
         self.replicas = {name: Replica(log, self.model) for name, log in logs.items()}
         self.repairers = {name: DamagedLogRepairer(name, partial(self.ask, name)) for name in logs}
         self.sources = {
-            name: RepairRangeServer(name, lambda key, name=name: self.replicas[name], lambda *_: None)
+            name: LogRepairRequestHandler(name, lambda key, name=name: self.replicas[name], lambda *_: None)
             for name in logs
         }
         self.asked = []

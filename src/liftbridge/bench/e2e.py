@@ -10,7 +10,7 @@ from __future__ import annotations
 import argparse
 
 from liftbridge.bench import common, delivery, latency, publish, rounds, subscribe
-from liftbridge.bench.report import ReportMetric, WorkloadResult
+from liftbridge.bench.report import BenchmarkMetricSpec, WorkloadResult
 from liftbridge.bench.target import BenchmarkTarget
 
 RATE = 10_000.0
@@ -18,19 +18,19 @@ MESSAGES = 100_000
 WINDOW = 1 << 16
 
 TIME_FIGURES = (
-    ReportMetric("server_cpu_us_per_message", "server CPU us/delivery", 3),
-    ReportMetric("nats_cpu_us_per_message", "nats-server CPU us/delivery", 3),
-    ReportMetric("all_cpu_us_per_message", "CPU us/delivery of all servers", 3),
-    ReportMetric("generator_cpu_us_per_message", "load CPU us/delivery", 3),
-    ReportMetric("seconds", "seconds", 3),
+    BenchmarkMetricSpec("server_cpu_us_per_message", "server CPU us/delivery", 3),
+    BenchmarkMetricSpec("nats_cpu_us_per_message", "nats-server CPU us/delivery", 3),
+    BenchmarkMetricSpec("all_cpu_us_per_message", "CPU us/delivery of all servers", 3),
+    BenchmarkMetricSpec("generator_cpu_us_per_message", "load CPU us/delivery", 3),
+    BenchmarkMetricSpec("seconds", "seconds", 3),
 )
 FIGURES = (
     *latency.figures("delivery", "publish to delivery"),
     *latency.figures("ack", "publish to ack"),
-    ReportMetric("published_per_second", "messages/s published"),
-    ReportMetric("messages_per_second", "messages/s delivered"),
+    BenchmarkMetricSpec("published_per_second", "messages/s published"),
+    BenchmarkMetricSpec("messages_per_second", "messages/s delivered"),
     *TIME_FIGURES,
-    ReportMetric("delivered", "messages delivered"),
+    BenchmarkMetricSpec("delivered", "messages delivered"),
 )
 
 
@@ -46,12 +46,14 @@ async def run(options: argparse.Namespace) -> list[WorkloadResult]:
     return await follow(options, FIGURES)
 
 
-async def follow(options: argparse.Namespace, figures: tuple[ReportMetric, ...]) -> list[WorkloadResult]:
+async def follow(
+    options: argparse.Namespace, figures: tuple[BenchmarkMetricSpec, ...]
+) -> list[WorkloadResult]:
     """Run publishers and subscribers concurrently, for this workload and `mixed`. Raises BenchError."""
     rounds.check(options)
     load = publish.load_of(options, stamped=True)
 
-    async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.RunMeasurement:
+    async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.BenchmarkRunResult:
         this = load.only(load.messages // publish.WARM_UP_SHARE) if warm_up else load
         delivered = await delivery.deliver(
             target, this, options.subscribers, options.flow_control_window, label
@@ -59,7 +61,7 @@ async def follow(options: argparse.Namespace, figures: tuple[ReportMetric, ...])
         latencies = {"delivery": delivered.latency}
         if this.acked:
             latencies["ack"] = delivered.published.latency
-        return rounds.RunMeasurement(delivered.figures(this), latencies)
+        return rounds.BenchmarkRunResult(delivered.figures(this), latencies)
 
     settings = publish.settings_of(load) | {"subscribers": options.subscribers}
     return await rounds.measure(options, figures, settings, once, rounds.nothing)

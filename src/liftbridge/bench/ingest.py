@@ -25,7 +25,7 @@ import trio
 from liftbridge.bench import common, publish, rounds
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.publishing import PublishResult, publishers
-from liftbridge.bench.report import ReportMetric, WorkloadResult
+from liftbridge.bench.report import BenchmarkMetricSpec, WorkloadResult
 from liftbridge.bench.sockets import connect_nats, receive_in_thread
 from liftbridge.bench.target import BenchmarkTarget, PublishWorkload
 
@@ -34,9 +34,9 @@ RECEIVE_BYTES = 1 << 20
 
 FIGURES = (
     *publish.SPEED_FIGURES,
-    ReportMetric("published_seconds", "seconds until NATS had all", 3),
-    ReportMetric("nats_alone_messages_per_second", "messages/s of NATS alone"),
-    ReportMetric("lost", "messages lost"),
+    BenchmarkMetricSpec("published_seconds", "seconds until NATS had all", 3),
+    BenchmarkMetricSpec("nats_alone_messages_per_second", "messages/s of NATS alone"),
+    BenchmarkMetricSpec("lost", "messages lost"),
 )
 
 
@@ -69,12 +69,12 @@ async def run(options: argparse.Namespace) -> list[WorkloadResult]:
         rate=options.rate,
     )
 
-    async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.RunMeasurement:
+    async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.BenchmarkRunResult:
         if warm_up:
             return await publish.run_once(target, load.only(WARM_UP_MESSAGES), label)
         alone = None if options.no_ceiling or load.rate else await measure_nats(target, load)
         measured = await publish.run_once(target, load, label)
-        return rounds.RunMeasurement({**measured.figures, "nats_alone_messages_per_second": alone})
+        return rounds.BenchmarkRunResult({**measured.figures, "nats_alone_messages_per_second": alone})
 
     settings: dict[str, str | int | bool] = {
         "messages": load.messages,

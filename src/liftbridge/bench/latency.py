@@ -5,19 +5,20 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 from liftbridge.bench._load import LatencyHistogram
-from liftbridge.bench.report import ReportMetric
+from liftbridge.bench.report import BenchmarkMetricSpec
 
 PERCENTILES = (("p50", 50.0), ("p90", 90.0), ("p99", 99.0), ("p99_9", 99.9), ("p99_99", 99.99))
 # The curve in plots and JSON has ten points per decade: 90 to 99 %, 99 to 99.9 %, and so on.
 CURVE = tuple(100.0 * (1.0 - 10.0 ** (-step / 10.0)) for step in range(61))
 
 
-def figures(prefix: str, what: str) -> tuple[ReportMetric, ...]:
+def figures(prefix: str, what: str) -> tuple[BenchmarkMetricSpec, ...]:
     """Return the figures of one kind of latency, such as ("ack", "ack latency")."""
     named = tuple(
-        ReportMetric(f"{prefix}_{key}_us", f"{what} {key.replace('_', '.')}, us", 1) for key, _ in PERCENTILES
+        BenchmarkMetricSpec(f"{prefix}_{key}_us", f"{what} {key.replace('_', '.')}, us", 1)
+        for key, _ in PERCENTILES
     )
-    return (*named, ReportMetric(f"{prefix}_max_us", f"{what} max, us", 1))
+    return (*named, BenchmarkMetricSpec(f"{prefix}_max_us", f"{what} max, us", 1))
 
 
 def run_figures(prefix: str, histogram: LatencyHistogram) -> dict[str, float | None]:

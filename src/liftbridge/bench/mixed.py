@@ -9,17 +9,17 @@ from __future__ import annotations
 import argparse
 
 from liftbridge.bench import common, e2e, latency, publish, rounds, subscribe
-from liftbridge.bench.report import ReportMetric, WorkloadResult
+from liftbridge.bench.report import BenchmarkMetricSpec, WorkloadResult
 
 MESSAGES = 500_000
 
 FIGURES = (
-    ReportMetric("published_per_second", "messages/s published"),
-    ReportMetric("messages_per_second", "messages/s delivered, all"),
-    ReportMetric("megabytes_per_second", "MB/s of payload delivered", 1),
+    BenchmarkMetricSpec("published_per_second", "messages/s published"),
+    BenchmarkMetricSpec("messages_per_second", "messages/s delivered, all"),
+    BenchmarkMetricSpec("megabytes_per_second", "MB/s of payload delivered", 1),
     *e2e.TIME_FIGURES,
-    ReportMetric("acks", "acks"),
-    ReportMetric("delivered", "messages delivered"),
+    BenchmarkMetricSpec("acks", "acks"),
+    BenchmarkMetricSpec("delivered", "messages delivered"),
     *latency.figures("ack", "publish to ack"),
     *latency.figures("delivery", "publish to delivery"),
 )

@@ -21,7 +21,7 @@ from liftbridge.bench.cpu import CpuMeter, cpu_figures
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.messages import POLICIES
 from liftbridge.bench.publishing import PublisherGroup, PublishResult, publishers
-from liftbridge.bench.report import ReportMetric, WorkloadResult
+from liftbridge.bench.report import BenchmarkMetricSpec, WorkloadResult
 from liftbridge.bench.target import BenchmarkTarget, PublishWorkload
 from liftbridge.util.progress import ProgressBar
 
@@ -38,18 +38,18 @@ SYNCHRONOUS_MESSAGES = 20_000
 WARM_UP_SHARE = 10
 
 SPEED_FIGURES = (
-    ReportMetric("messages_per_second", "messages/s"),
-    ReportMetric("megabytes_per_second", "MB/s of payload", 1),
-    ReportMetric("server_cpu_us_per_message", "server CPU us/message", 3),
-    ReportMetric("nats_cpu_us_per_message", "nats-server CPU us/message", 3),
-    ReportMetric("all_cpu_us_per_message", "CPU us/message of all servers", 3),
-    ReportMetric("generator_cpu_us_per_message", "publisher CPU us/message", 3),
-    ReportMetric("seconds", "seconds", 3),
+    BenchmarkMetricSpec("messages_per_second", "messages/s"),
+    BenchmarkMetricSpec("megabytes_per_second", "MB/s of payload", 1),
+    BenchmarkMetricSpec("server_cpu_us_per_message", "server CPU us/message", 3),
+    BenchmarkMetricSpec("nats_cpu_us_per_message", "nats-server CPU us/message", 3),
+    BenchmarkMetricSpec("all_cpu_us_per_message", "CPU us/message of all servers", 3),
+    BenchmarkMetricSpec("generator_cpu_us_per_message", "publisher CPU us/message", 3),
+    BenchmarkMetricSpec("seconds", "seconds", 3),
 )
 FIGURES = (
     *SPEED_FIGURES,
-    ReportMetric("acks", "acks"),
-    ReportMetric("lost", "messages lost"),
+    BenchmarkMetricSpec("acks", "acks"),
+    BenchmarkMetricSpec("lost", "messages lost"),
     *latency.figures("ack", "ack latency"),
 )
 
@@ -144,13 +144,13 @@ async def measure(options: argparse.Namespace, targets: rounds.Targets | None = 
     """Run the publish workload. `targets` is passed to `rounds.measure`."""
     load = load_of(options)
 
-    async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.RunMeasurement:
+    async def once(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.BenchmarkRunResult:
         return await run_once(target, load.only(load.messages // WARM_UP_SHARE) if warm_up else load, label)
 
     return await rounds.measure(options, FIGURES, settings_of(load), once, rounds.nothing, targets)
 
 
-async def run_once(target: BenchmarkTarget, load: PublishWorkload, label: str) -> rounds.RunMeasurement:
+async def run_once(target: BenchmarkTarget, load: PublishWorkload, label: str) -> rounds.BenchmarkRunResult:
     """Publish to a new stream. Raises BenchError."""
     async with target.stream() as stream, publishers(target, stream, load) as source:
         cpu = CpuMeter(target.server.pids)
@@ -176,7 +176,7 @@ async def run_once(target: BenchmarkTarget, load: PublishWorkload, label: str) -
         "lost": load.messages - stored,
     }
     figures |= latency.run_figures("ack", published.latency)
-    return rounds.RunMeasurement(figures, {"ack": published.latency} if load.acked else {})
+    return rounds.BenchmarkRunResult(figures, {"ack": published.latency} if load.acked else {})
 
 
 async def store(target: BenchmarkTarget, stream: str, load: PublishWorkload, label: str) -> None:

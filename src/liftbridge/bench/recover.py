@@ -17,7 +17,7 @@ from liftbridge.bench import common, disk, publish, server, streams
 from liftbridge.bench.cpu import cpu_seconds
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.liftbridge_target import LiftbridgeTarget
-from liftbridge.bench.report import ReportMetric, Run, WorkloadResult
+from liftbridge.bench.report import BenchmarkMetricSpec, Run, WorkloadResult
 from liftbridge.bench.target import PublishWorkload
 from liftbridge.util.progress import ProgressBar
 
@@ -26,14 +26,14 @@ START_SECONDS = 600.0
 FILL_WINDOW = 8192
 
 FIGURES = (
-    ReportMetric("gib_per_second", "GiB/s", 3),
-    ReportMetric("cpu_seconds_per_gib", "server CPU s/GiB", 3),
-    ReportMetric("seconds", "seconds until it serves", 3),
-    ReportMetric("cpu_seconds", "CPU seconds until then", 3),
-    ReportMetric("empty_seconds", "seconds without data", 3),
-    ReportMetric("empty_cpu_seconds", "CPU seconds without data", 3),
-    ReportMetric("gib", "GiB in the log", 3),
-    ReportMetric("lost", "messages lost"),
+    BenchmarkMetricSpec("gib_per_second", "GiB/s", 3),
+    BenchmarkMetricSpec("cpu_seconds_per_gib", "server CPU s/GiB", 3),
+    BenchmarkMetricSpec("seconds", "seconds until it serves", 3),
+    BenchmarkMetricSpec("cpu_seconds", "CPU seconds until then", 3),
+    BenchmarkMetricSpec("empty_seconds", "seconds without data", 3),
+    BenchmarkMetricSpec("empty_cpu_seconds", "CPU seconds without data", 3),
+    BenchmarkMetricSpec("gib", "GiB in the log", 3),
+    BenchmarkMetricSpec("lost", "messages lost"),
 )
 
 

@@ -31,7 +31,7 @@ SERVERS = 3
 REPLICAS = (1, 3)
 
 
-class ReplicatedTarget(LiftbridgeTarget):
+class ReplicatedBenchmarkTarget(LiftbridgeTarget):
     """A benchmark target that creates streams with a fixed number of replicas in a Liftbridge cluster."""
 
     def __init__(
@@ -89,6 +89,6 @@ async def _targets(options: argparse.Namespace, sync: str) -> AsyncIterator[list
         }
         if options.against:
             other = await stack.enter_async_context(jetstream_cluster(options, sync, SERVERS))
-            yield [ReplicatedTarget(server, apis, SERVERS), other]
+            yield [ReplicatedBenchmarkTarget(server, apis, SERVERS), other]
         else:
-            yield [ReplicatedTarget(server, apis, replicas) for replicas in REPLICAS]
+            yield [ReplicatedBenchmarkTarget(server, apis, replicas) for replicas in REPLICAS]

@@ -19,7 +19,7 @@ Settings = Mapping[str, str | int | bool]
 
 
 @dataclass(frozen=True)
-class ReportMetric:
+class BenchmarkMetricSpec:
     """A measured value: its key in a run, its label, and a sensible number of decimals."""
 
     key: str
@@ -39,7 +39,7 @@ class WorkloadResult:
     """
 
     settings: Settings
-    figures: Sequence[ReportMetric]
+    figures: Sequence[BenchmarkMetricSpec]
     runs: Sequence[Run]
     disk: Mapping[str, float] = field(default_factory=dict)
     curves: Mapping[str, Sequence[tuple[float, float]]] = field(default_factory=dict)

@@ -17,12 +17,12 @@ from liftbridge.bench._load import LatencyHistogram
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_target import jetstream
 from liftbridge.bench.liftbridge_target import liftbridge
-from liftbridge.bench.report import ReportMetric, Run, Settings, WorkloadResult
+from liftbridge.bench.report import BenchmarkMetricSpec, Run, Settings, WorkloadResult
 from liftbridge.bench.target import BenchmarkTarget
 
 
 @dataclass(frozen=True)
-class RunMeasurement:
+class BenchmarkRunResult:
     """The figures of one run, and its latency histograms by kind."""
 
     figures: Run
@@ -34,7 +34,7 @@ T = TypeVar("T")
 OTHERS = {"jetstream": jetstream}
 """The servers that a workload can run against, by their names on the command line."""
 
-Once = Callable[[BenchmarkTarget, T, str, bool], Awaitable[RunMeasurement]]
+Once = Callable[[BenchmarkTarget, T, str, bool], Awaitable[BenchmarkRunResult]]
 """One run of a workload, given the target, the result of `prepare`, a label, and whether it is a warm-up."""
 
 
@@ -50,7 +50,7 @@ async def nothing(target: BenchmarkTarget) -> AsyncIterator[None]:
 
 async def measure(
     options: argparse.Namespace,
-    figures: Sequence[ReportMetric],
+    figures: Sequence[BenchmarkMetricSpec],
     settings: Settings,
     once: Once[T],
     prepare: Callable[[BenchmarkTarget], AbstractAsyncContextManager[T]],
@@ -72,7 +72,7 @@ async def measure(
             prepared = [(target, await stack.enter_async_context(prepare(target))) for target in running]
             for target, ready in prepared:
                 await once(target, ready, f"warm-up, {target.name}", True)
-            rounds: list[list[RunMeasurement]] = [[] for _ in range(options.repeat)]
+            rounds: list[list[BenchmarkRunResult]] = [[] for _ in range(options.repeat)]
             for number, measured in enumerate(rounds, 1):
                 for target, ready in prepared:
                     label = f"{options.command}, {target.name}, sync {target.server.sync}"
@@ -114,7 +114,7 @@ async def compared(options: argparse.Namespace, sync: str) -> AsyncIterator[list
         yield running
 
 
-def _curves(runs: Sequence[RunMeasurement]) -> dict[str, Sequence[tuple[float, float]]]:
+def _curves(runs: Sequence[BenchmarkRunResult]) -> dict[str, Sequence[tuple[float, float]]]:
     return {
         name: latency.curve(latency.merged(run.latencies[name] for run in runs)) for name in runs[0].latencies
     }

@@ -20,7 +20,7 @@ import trio
 from liftbridge.bench import common, delivery, publish, replay, rounds
 from liftbridge.bench.cpu import CpuMeter, cpu_figures
 from liftbridge.bench.jetstream_subscriber import KINDS
-from liftbridge.bench.report import ReportMetric, WorkloadResult
+from liftbridge.bench.report import BenchmarkMetricSpec, WorkloadResult
 from liftbridge.bench.target import BenchmarkSubscriber, BenchmarkTarget, PublishWorkload, SubscriberResult
 
 # Large enough that the server never waits for window updates on one machine.
@@ -28,14 +28,14 @@ DEFAULT_WINDOW = 16 << 20
 FILL_WINDOW = 8192
 
 FIGURES = (
-    ReportMetric("messages_per_second", "messages/s, all subscribers"),
-    ReportMetric("megabytes_per_second", "MB/s of payload", 1),
-    ReportMetric("server_cpu_us_per_message", "server CPU us/message", 3),
-    ReportMetric("all_cpu_us_per_message", "CPU us/message of all servers", 3),
-    ReportMetric("generator_cpu_us_per_message", "subscriber CPU us/message", 3),
-    ReportMetric("seconds", "seconds", 3),
-    ReportMetric("wire_bytes_per_message", "bytes/message on the wire", 1),
-    ReportMetric("bytes_per_data_frame", "bytes/DATA frame"),
+    BenchmarkMetricSpec("messages_per_second", "messages/s, all subscribers"),
+    BenchmarkMetricSpec("megabytes_per_second", "MB/s of payload", 1),
+    BenchmarkMetricSpec("server_cpu_us_per_message", "server CPU us/message", 3),
+    BenchmarkMetricSpec("all_cpu_us_per_message", "CPU us/message of all servers", 3),
+    BenchmarkMetricSpec("generator_cpu_us_per_message", "subscriber CPU us/message", 3),
+    BenchmarkMetricSpec("seconds", "seconds", 3),
+    BenchmarkMetricSpec("wire_bytes_per_message", "bytes/message on the wire", 1),
+    BenchmarkMetricSpec("bytes_per_data_frame", "bytes/DATA frame"),
 )
 
 
@@ -86,7 +86,7 @@ async def run(options: argparse.Namespace) -> list[WorkloadResult]:
 
     async def replayed(
         target: BenchmarkTarget, stream: str, label: str, warm_up: bool
-    ) -> rounds.RunMeasurement:
+    ) -> rounds.BenchmarkRunResult:
         async with AsyncExitStack() as stack:
             subscribers = [
                 await stack.enter_async_context(target.subscriber(options.window))
@@ -98,7 +98,9 @@ async def run(options: argparse.Namespace) -> list[WorkloadResult]:
         seconds = (max(one.end_ns for one in received) - min(one.begin_ns for one in received)) / 1e9
         return _measured(options, target, received, seconds, used)
 
-    async def followed(target: BenchmarkTarget, _: None, label: str, warm_up: bool) -> rounds.RunMeasurement:
+    async def followed(
+        target: BenchmarkTarget, _: None, label: str, warm_up: bool
+    ) -> rounds.BenchmarkRunResult:
         this = load.only(load.messages // publish.WARM_UP_SHARE) if warm_up else load
         done = await delivery.deliver(target, this, options.subscribers, options.window, label)
         return _measured(options, target, done.received, done.seconds, done.used)
@@ -138,11 +140,11 @@ def _measured(
     received: list[SubscriberResult],
     seconds: float,
     used: Mapping[str, float | None],
-) -> rounds.RunMeasurement:
+) -> rounds.BenchmarkRunResult:
     count = options.messages * options.subscribers
     data_bytes = sum(one.data_bytes for one in received)
     data_frames = sum(one.data_frames for one in received)
-    return rounds.RunMeasurement(
+    return rounds.BenchmarkRunResult(
         {
             **cpu_figures(target.server.pids, used, count, sum(one.cpu_ns for one in received)),
             "messages_per_second": count / seconds,

@@ -73,7 +73,7 @@ class PartitionHealthProblem:
         return f"{self.reason}; {self.advice}" if self.advice else self.reason
 
 
-class PartitionProblemSource(enum.Enum):
+class PartitionProblemCategory(enum.Enum):
     """The components that can report a problem of an open partition. Each reports one at a time."""
 
     SUBSCRIPTION = "subscription"  # NATS does not deliver the partition's messages

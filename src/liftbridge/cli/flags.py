@@ -20,7 +20,7 @@ from liftbridge.util.printable import hide_users
 PROGRAM = "liftbridge"
 
 
-class _ServerFlag(NamedTuple):  # importing dataclasses would double the time of `--help`
+class _ServerCommandLineFlag(NamedTuple):  # importing dataclasses would double the time of `--help`
     name: str
     alias: str
     argument: str
@@ -39,57 +39,63 @@ class _ServerFlag(NamedTuple):  # importing dataclasses would double the time of
 
 _CONFIG = "config"
 _FLAGS = (
-    _ServerFlag(_CONFIG, "c", "FILE", "", "YAML configuration file (default: none)"),
-    _ServerFlag("server-id", "id", "ID", "clustering.server.id", "id of this server (default: random)"),
-    _ServerFlag(
+    _ServerCommandLineFlag(_CONFIG, "c", "FILE", "", "YAML configuration file (default: none)"),
+    _ServerCommandLineFlag(
+        "server-id", "id", "ID", "clustering.server.id", "id of this server (default: random)"
+    ),
+    _ServerCommandLineFlag(
         "namespace",
         "ns",
         "NAME",
         "clustering.namespace",
         "separates clusters that share one NATS (default: liftbridge-default)",
     ),
-    _ServerFlag(
+    _ServerCommandLineFlag(
         "nats-servers",
         "n",
         "URL[,URL...]",
         "nats.servers",
         "NATS servers to connect to; may be repeated (default: nats://127.0.0.1:4222)",
     ),
-    _ServerFlag("embedded-nats", "e", "", "nats.embedded", "run an embedded NATS server"),
-    _ServerFlag(
+    _ServerCommandLineFlag("embedded-nats", "e", "", "nats.embedded", "run an embedded NATS server"),
+    _ServerCommandLineFlag(
         "embedded-nats-config",
         "nc",
         "FILE",
         "nats.embedded.config",
         "configuration file of the embedded NATS server; implies --embedded-nats",
     ),
-    _ServerFlag("data-dir", "d", "DIR", "data.dir", "data directory (default: /tmp/liftbridge/<namespace>)"),
-    _ServerFlag(
+    _ServerCommandLineFlag(
+        "data-dir", "d", "DIR", "data.dir", "data directory (default: /tmp/liftbridge/<namespace>)"
+    ),
+    _ServerCommandLineFlag(
         "port",
         "p",
         "PORT",
         "port",
         "port to advertise, and to bind unless `listen` is set (default: 9292)",
     ),
-    _ServerFlag("tls-cert", "", "FILE", "tls.cert", "certificate of the gRPC API (PEM)"),
-    _ServerFlag("tls-key", "", "FILE", "tls.key", "private key of the certificate (PEM)"),
-    _ServerFlag("level", "l", "LEVEL", "logging.level", "debug, info, warn or error (default: info)"),
-    _ServerFlag(
+    _ServerCommandLineFlag("tls-cert", "", "FILE", "tls.cert", "certificate of the gRPC API (PEM)"),
+    _ServerCommandLineFlag("tls-key", "", "FILE", "tls.key", "private key of the certificate (PEM)"),
+    _ServerCommandLineFlag(
+        "level", "l", "LEVEL", "logging.level", "debug, info, warn or error (default: info)"
+    ),
+    _ServerCommandLineFlag(
         "raft-bootstrap-seed",
         "",
         "",
         "clustering.raft.bootstrap.seed",
         "start a new cluster if this server has no state yet",
     ),
-    _ServerFlag(
+    _ServerCommandLineFlag(
         "raft-bootstrap-peers",
         "",
         "ID[,ID...]",
         "clustering.raft.bootstrap.peers",
         "start a new cluster together with these servers; may be repeated",
     ),
-    _ServerFlag("help", "h", "", "", "print this text and exit"),
-    _ServerFlag("version", "v", "", "", "print the version and exit"),
+    _ServerCommandLineFlag("help", "h", "", "", "print this text and exit"),
+    _ServerCommandLineFlag("version", "v", "", "", "print the version and exit"),
 )
 _BY_FORM = {form: flag for flag in _FLAGS for form in flag.forms}
 _FLAG_TOKEN = re.compile(r"--?([A-Za-z][A-Za-z-]*)(?:=(.*))?", re.DOTALL)
@@ -215,7 +221,7 @@ def _is_flag(token: str) -> bool:
     return match is not None and match[1] in _BY_FORM
 
 
-def _parse_switch(flag: _ServerFlag, attached: str | None) -> bool:
+def _parse_switch(flag: _ServerCommandLineFlag, attached: str | None) -> bool:
     word = "true" if attached is None else attached.lower()
     if word not in _TRUE | _FALSE:
         raise FlagError(f"--{flag.name}={attached}: the value must be true or false")

@@ -57,7 +57,7 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
         super().__init__()
         check_numbers(timeout=timeout)
         self._timeout = timeout or math.inf
-        self._executions: dict[object, _TaskExecution] = {}  # by asyncio task
+        self._executions: dict[object, _TaskiqDeliveryState] = {}  # by asyncio task
         self._connect = partial(lc.connect, *addresses, **connecting)
         self._queue = partial(
             lc.Client.queue, stream=stream, group=group, lease=lease, max_deliver=max_deliver
@@ -108,7 +108,7 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
             self.formatter = _TaskTrackingFormatter(self, self.formatter)  # type: ignore[has-type]
         try:
             async for job in jobs:
-                execution = _TaskExecution(job, self._timeout, self._executions)
+                execution = _TaskiqDeliveryState(job, self._timeout, self._executions)
                 message = AckableMessage(data=b"", ack=execution.acknowledge)
                 message.data = _JobPayload(execution)  # the constructor might convert the subclass to bytes
                 yield message
@@ -121,7 +121,7 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
         return self._client
 
 
-class _TaskExecution:
+class _TaskiqDeliveryState:
     """One delivery of a job while taskiq processes it.
 
     Attributes:
@@ -129,7 +129,7 @@ class _TaskExecution:
         requeued: Whether the task was published again, as retry middlewares do.
     """
 
-    def __init__(self, job: lc.Job, timeout: float, running: dict[object, _TaskExecution]) -> None:
+    def __init__(self, job: lc.Job, timeout: float, running: dict[object, _TaskiqDeliveryState]) -> None:
         self.job = job
         self.task_id = ""
         self.failure: BaseException | None = None
@@ -186,9 +186,9 @@ class _TaskExecution:
 class _JobPayload(bytes):
     """A job's value that also carries its execution, so that the formatter can find it."""
 
-    execution: _TaskExecution
+    execution: _TaskiqDeliveryState
 
-    def __new__(cls, execution: _TaskExecution) -> _JobPayload:
+    def __new__(cls, execution: _TaskiqDeliveryState) -> _JobPayload:
         payload = super().__new__(cls, execution.job.value)
         payload.execution = execution
         return payload

@@ -3,5 +3,5 @@
 from __future__ import annotations
 
 
-class ImportingError(Exception):
+class DataImportError(Exception):
     """The data cannot be imported. The message names the cause, the location and the remedy."""

@@ -28,9 +28,9 @@ from liftbridge.broker.datadir.foreign_data import IMPORT_FILE
 from liftbridge.broker.datadir.identity import LOCK_FILE, METADATA_DIRECTORY, STATE_FILE, DataDirectory
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager
 from liftbridge.core.metadata.model import StreamRecord
-from liftbridge.importing.errors import ImportingError
+from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.messages import FRAME_BYTES, PartitionImporter, count_messages
-from liftbridge.importing.metadata import ImportServerIds, is_usable, new_state, write_metadata
+from liftbridge.importing.metadata import OldAndNewServerIds, is_usable, new_state, write_metadata
 from liftbridge.importing.source import GoServerDataDirectory, GoServerSegmentFile
 from liftbridge.importing.streams import GoServerStreamCatalog
 from liftbridge.importing.unfinished import ImportProgress, PartitionImportProgress
@@ -100,7 +100,7 @@ class DataDirectoryImporter:
     def run(self, directories: Sequence[Path]) -> ImportTotals:
         """Import the directories of the servers of one cluster; the new server gets the id of the first.
 
-        Raises ImportingError, DataDirectoryError, LogError, JournalError, OSError.
+        Raises DataImportError, DataDirectoryError, LogError, JournalError, OSError.
         """
         self._check_target(directories)
         with ExitStack() as opened:
@@ -116,7 +116,7 @@ class DataDirectoryImporter:
             data = DataDirectory.open(self._target, server_id)
             opened.callback(data.close)
             unfinished = ImportProgress.open(self._target, _origin(newest.last, copies))
-            own = ImportServerIds(data.server_id, before)
+            own = OldAndNewServerIds(data.server_id, before)
             state = new_state(streams, newest.last[1], own, unfinished.cluster_id, self._config)
             self._files.prepare()
             jobs = [
@@ -136,7 +136,7 @@ class DataDirectoryImporter:
         for path in directories:
             source = path.resolve()
             if source == target or source in target.parents or target in source.parents:
-                raise ImportingError(
+                raise DataImportError(
                     f"{self._target} and {path} overlap; name a new directory with --data-dir, outside "
                     "of the original's"
                 )
@@ -145,7 +145,7 @@ class DataDirectoryImporter:
         # An import that was interrupted right at its start leaves only these two files.
         others = {each.name for each in target.iterdir()} - {LOCK_FILE, STATE_FILE}
         if others:
-            raise ImportingError(
+            raise DataImportError(
                 f"{self._target} is not empty: it has {min(others)}; name a new directory with --data-dir"
             )
 
@@ -154,7 +154,7 @@ class DataDirectoryImporter:
     def _choose(
         self, streams: GoServerStreamCatalog, sources: Sequence[GoServerDataDirectory]
     ) -> dict[tuple[str, int], tuple[GoServerSegmentFile, ...]]:
-        """Return the files of the best replica of each partition. Raises ImportingError if there is none."""
+        """Return the files of the best replica of each partition. Raises DataImportError if there is none."""
         known = {name.partition("/")[0] for name in streams.by_name}
         for source in sources:
             if unknown := source.stream_names() - known:
@@ -170,7 +170,7 @@ class DataDirectoryImporter:
                 if not found:
                     missing.append(f"{name}/{partition.id} (on {', '.join(partition.replicas)})")
         if missing and not self._skip_missing:
-            raise ImportingError(
+            raise DataImportError(
                 f"the directories lack {len(missing)} partitions: {_shown(missing)}. Name the directories of "
                 "these servers, too, or import them as empty partitions with --skip-missing"
             )
@@ -236,7 +236,7 @@ class DataDirectoryImporter:
         imported.altered += copy.altered
         stored = count_messages(directory)
         if stored != copy.count:
-            raise ImportingError(
+            raise DataImportError(
                 f"partition {number} of stream {stream.name} has {copy.count} messages in the original and "
                 f"{stored} in {directory}; this is a defect of liftbridge: please report it"
             )
@@ -249,10 +249,10 @@ class DataDirectoryImporter:
     def _job(
         self, stream: StreamRecord, partition: int, segments: tuple[GoServerSegmentFile, ...]
     ) -> _PartitionCopyJob:
-        """Plan the copy of a partition. Raises ImportingError if it is encrypted and no key is set."""
+        """Plan the copy of a partition. Raises DataImportError if it is encrypted and no key is set."""
         options = partition_settings(self._config, stream).log
         if options.encryption and self._config.keyring is None:
-            raise ImportingError(
+            raise DataImportError(
                 f"stream {stream.name} is encrypted; set {MASTER_KEY_VARIABLE} to the key of the original "
                 f"server, and run the command again ({self._config.keyring_problem})"
             )

@@ -19,7 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 
 from liftbridge._log import BatchBuilder, GoServerLogParser
-from liftbridge.importing.errors import ImportingError
+from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.source import GoServerSegmentFile
 from liftbridge.log import Log
 from liftbridge.log.segments import PassThroughCodecFactory, PreviousBatchInfo, open_segment, scan_through
@@ -73,7 +73,7 @@ class PartitionImporter:
         """Copy all messages; everything is on disk at the end.
 
         Resumes at segment number `first`; the earlier segments held `count` messages. Periodically yields the
-        number of a segment before which everything is on disk. Raises ImportingError, LogError, OSError.
+        number of a segment before which everything is on disk. Raises DataImportError, LogError, OSError.
         """
         log, messages = self._log, self._messages
         if not self._segments:
@@ -98,7 +98,7 @@ class PartitionImporter:
         """Append a gap up to the offset `following`, if the log ends before it."""
         missing = following - self._log.next_offset
         if missing > _MOST_LEFT_OUT:
-            raise ImportingError(
+            raise DataImportError(
                 f"{segment.path} begins {missing} offsets after the end of the file before it, which is more "
                 "than a log can skip; publish its messages to another stream instead"
             )
@@ -136,8 +136,8 @@ class PartitionImporter:
             count = self._messages.count
             try:
                 at, problem = self._messages.take(builder, data, at, log.next_offset, BATCH_BYTES)
-            except ImportingError as error:
-                raise ImportingError(
+            except DataImportError as error:
+                raise DataImportError(
                     f"the message with offset {self._messages.offset} in {segment.path} cannot be imported: "
                     f"{error}"
                 ) from error
@@ -165,14 +165,14 @@ class PartitionImporter:
 def count_messages(directory: Path) -> int:
     """Read the whole log of a partition, check it, and return how many messages it has.
 
-    Raises ImportingError if a byte is not as it was written, and OSError.
+    Raises DataImportError if a byte is not as it was written, and OSError.
     """
     count = 0
     for path in sorted(directory.glob("*.log")):
         segment, _ = open_segment(path, os.O_RDONLY, PassThroughCodecFactory(), PreviousBatchInfo())
         problem = scan_through(segment, os.fstat(segment.fileno()).st_size)
         if problem or segment.holes:
-            raise ImportingError(
+            raise DataImportError(
                 f"{path} does not read back as it was written; check the disk, delete the new data "
                 "directory and import again"
             )

@@ -51,7 +51,7 @@ from liftbridge.core.raft import (
     SnapshotMeta,
     encode_members,
 )
-from liftbridge.importing.errors import ImportingError
+from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.streams import GoServerStreamCatalog
 from liftbridge.proto import original_pb2 as original
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -63,7 +63,7 @@ _FLAGS = frozenset(
 _INTERNAL = {ACTIVITY_STREAM: ACTIVITY_SETTINGS, CURSORS_STREAM: CURSORS_SETTINGS}
 
 
-class ImportServerIds(NamedTuple):
+class OldAndNewServerIds(NamedTuple):
     """The ids of the server that receives the data: its new id, and its id in the original cluster."""
 
     id: str
@@ -73,13 +73,13 @@ class ImportServerIds(NamedTuple):
 def new_state(
     streams: GoServerStreamCatalog,
     last_index: int,
-    own: ImportServerIds,
+    own: OldAndNewServerIds,
     cluster_id: uuid.UUID,
     config: ServerConfig,
 ) -> ClusterState:
     """Build the metadata state of the new cluster, in which `own` leads all partitions.
 
-    `last_index` is the Raft index of the original's last operation. Raises ImportingError.
+    `last_index` is the Raft index of the original's last operation. Raises DataImportError.
     """
     state = ClusterState()
     operations = enumerate(_operations(streams, own, cluster_id, config), last_index + 1)
@@ -87,12 +87,12 @@ def new_state(
         for index, operation in operations:
             state.apply(index, operation)
     except MetadataError as error:
-        raise ImportingError(f"the metadata cannot be imported: {error.text}") from error
+        raise DataImportError(f"the metadata cannot be imported: {error.text}") from error
     return state
 
 
 def _operations(
-    streams: GoServerStreamCatalog, own: ImportServerIds, cluster_id: uuid.UUID, config: ServerConfig
+    streams: GoServerStreamCatalog, own: OldAndNewServerIds, cluster_id: uuid.UUID, config: ServerConfig
 ) -> Iterator[Operation]:
     replicas = {
         each for stream in streams.by_name.values() for part in stream.partitions for each in part.replicas
@@ -128,13 +128,13 @@ def _operations(
             yield SetStreamReadonlyOperation(stream.name, stream_id, readonly, True, now)
 
 
-def _placement(partition: original.OriginalPartition, own: ImportServerIds) -> ReplicaPlacement:
+def _placement(partition: original.OriginalPartition, own: OldAndNewServerIds) -> ReplicaPlacement:
     """Return a placement with the original number of replicas, and with the new server first."""
     others = _others(partition.replicas, own)
     return ReplicaPlacement((own.id, *others[: max(len(partition.replicas), 1) - 1]), own.id)
 
 
-def _others(replicas: Iterable[str], own: ImportServerIds) -> list[str]:
+def _others(replicas: Iterable[str], own: OldAndNewServerIds) -> list[str]:
     """Return the other servers that can rejoin under their old ids."""
     return [each for each in replicas if each not in (own.id, own.before) and is_usable(each)]
 

@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import ClassVar, NamedTuple, TypeAlias
 
 from liftbridge.importing.bolt import BoltError, BoltFile
-from liftbridge.importing.errors import ImportingError
+from liftbridge.importing.errors import DataImportError
 
 RAFT_DIRECTORY = "raft"
 LOG_FILE = "raft.db"
@@ -60,7 +60,7 @@ class _RaftEntry:
 def read_metadata(directory: Path) -> GoServerRaftState:
     """Read the `raft` directory of a stopped original server.
 
-    Raises ImportingError when files are missing or damaged, and OSError.
+    Raises DataImportError when files are missing or damaged, and OSError.
     """
     entries = _read_log(directory / LOG_FILE)
     index, term, state = _newest_snapshot(directory / SNAPSHOTS)
@@ -70,7 +70,7 @@ def read_metadata(directory: Path) -> GoServerRaftState:
         if entry.index <= index:
             continue
         if entry.index != last[1] + 1:
-            raise ImportingError(
+            raise DataImportError(
                 f"{directory} lacks the entries {last[1] + 1} to {entry.index - 1} of the Raft log, or the "
                 "snapshot that has them; import the directory of another server of the cluster, or a copy"
             )
@@ -78,7 +78,7 @@ def read_metadata(directory: Path) -> GoServerRaftState:
         if entry.kind == _COMMAND:
             operations.append(entry.data)
     if not last[1]:
-        raise ImportingError(f"{directory} has no metadata: the server never belonged to a cluster")
+        raise DataImportError(f"{directory} has no metadata: the server never belonged to a cluster")
     return GoServerRaftState(last, state, operations)
 
 
@@ -98,7 +98,7 @@ def _read_log(path: Path) -> Iterator[_RaftEntry]:
                 raise BoltError(f"entry {entry.index} is stored under the key of another entry")
             yield entry
     except ValueError as error:
-        raise ImportingError(
+        raise DataImportError(
             f"{path} is damaged: {error}; import the directory of another server of the cluster, or a copy"
         ) from error
 

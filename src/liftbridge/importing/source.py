@@ -22,7 +22,7 @@ from pathlib import Path, PurePosixPath
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.datadir.identity import STATE_FILE
-from liftbridge.importing.errors import ImportingError
+from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.raft_files import LOG_FILE, RAFT_DIRECTORY, GoServerRaftState, read_metadata
 from liftbridge.proto import internal_pb2
 
@@ -66,12 +66,12 @@ class GoServerDataDirectory:
 
     @classmethod
     def open(cls, path: Path) -> GoServerDataDirectory:
-        """Open a directory. Raises ImportingError, also while its server runs, and OSError."""
+        """Open a directory. Raises DataImportError, also while its server runs, and OSError."""
         raft = path / RAFT_DIRECTORY
         try:
             lock = os.open(raft / LOG_FILE, os.O_RDONLY | os.O_CLOEXEC)
         except FileNotFoundError:
-            raise ImportingError(
+            raise DataImportError(
                 f"{raft / LOG_FILE} does not exist. That file holds the names and settings of the streams: "
                 "name the data directory of an original Liftbridge server, or restore that file from a copy"
             ) from None
@@ -79,7 +79,7 @@ class GoServerDataDirectory:
             try:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
-                raise ImportingError(
+                raise DataImportError(
                     f"a server runs on {path}; stop it, then run the command again"
                 ) from None
             return cls(path, _server_id(path / STATE_FILE), read_metadata(raft), lock)
@@ -100,7 +100,7 @@ class GoServerDataDirectory:
         """Return the log files of a partition in order; none if the server had no replica."""
         name = PurePosixPath(stream)
         if name.is_absolute() or ".." in name.parts:
-            raise ImportingError(f"the stream name {stream!r} leads out of the directory {self.path}")
+            raise DataImportError(f"the stream name {stream!r} leads out of the directory {self.path}")
         directory = self.path / "streams" / name / str(partition)
         if not directory.is_dir():
             return []

@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError
 
-from liftbridge.importing.errors import ImportingError
+from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.raft_files import GoServerRaftState
 from liftbridge.proto import original_pb2 as original
 
@@ -30,7 +30,7 @@ class GoServerStreamCatalog:
 
     @classmethod
     def of(cls, metadata: GoServerRaftState) -> GoServerStreamCatalog:
-        """Return the streams that the metadata of a server describes. Raises ImportingError."""
+        """Return the streams that the metadata of a server describes. Raises DataImportError."""
         streams = cls()
         try:
             if metadata.snapshot is not None:
@@ -39,7 +39,7 @@ class GoServerStreamCatalog:
             for data in metadata.operations:
                 streams._apply(original.OriginalEntry.FromString(data))
         except (DecodeError, LookupError) as error:
-            raise ImportingError(
+            raise DataImportError(
                 f"the metadata of the original server is damaged: {error}; import the directory of another "
                 "server of the cluster, or a copy"
             ) from error
@@ -59,7 +59,7 @@ class GoServerStreamCatalog:
             return
         change = _CHANGES.get(entry.operation)
         if change is None:
-            raise ImportingError(
+            raise DataImportError(
                 f"the original server has stored an operation of the unknown kind {entry.operation}: its "
                 "version is newer than this one knows; upgrade liftbridge"
             )

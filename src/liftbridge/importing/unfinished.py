@@ -16,7 +16,7 @@ from dataclasses import asdict, dataclass, field
 from pathlib import Path
 
 from liftbridge.broker.datadir.foreign_data import IMPORT_FILE
-from liftbridge.importing.errors import ImportingError
+from liftbridge.importing.errors import DataImportError
 from liftbridge.util.durable_files import replace_file, sync_directory
 
 _VERSION = 1
@@ -52,7 +52,7 @@ class ImportProgress:
     def open(cls, directory: Path, origin: str) -> ImportProgress:
         """Continue the import into a directory, or begin one.
 
-        Raises ImportingError if the unfinished import had other source files, and OSError.
+        Raises DataImportError if the unfinished import had other source files, and OSError.
         """
         path = directory / IMPORT_FILE
         try:
@@ -64,12 +64,12 @@ class ImportProgress:
         except ValueError:
             stored = {}
         if not isinstance(stored, dict) or stored.get("version") != _VERSION:
-            raise ImportingError(
+            raise DataImportError(
                 f"{path} is damaged, or from another version of liftbridge; delete {directory} and run the "
                 "command again"
             )
         if stored["origin"] != origin:
-            raise ImportingError(
+            raise DataImportError(
                 f"{directory} contains an unfinished import whose source directories were different or have "
                 "changed since; delete it and run the command again"
             )

@@ -11,7 +11,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap_with_padding
 
-from liftbridge.importing.errors import ImportingError
+from liftbridge.importing.errors import DataImportError
 from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, MasterKeyring
 
 _WRAPPED_KEY_BYTES = 40  # bytes of a wrapped data key
@@ -34,14 +34,14 @@ class ValueDecryptor:
     def __call__(self, value: bytes) -> bytes:
         """Return the plaintext. A value that was stored before encryption was enabled is returned unchanged.
 
-        Raises ImportingError if no master key fits.
+        Raises DataImportError if no master key fits.
         """
         if not is_sealed(value):
             return value
         wrapped = value[1 : 1 + _WRAPPED_KEY_BYTES]
         cipher = self._ciphers.get(wrapped) or self._unwrap(wrapped)
         if cipher is None:
-            raise ImportingError(
+            raise DataImportError(
                 f"its value is encrypted, and {MASTER_KEY_VARIABLE} has another key or none; set it to the "
                 "key of the original server, and run the command again"
             )
@@ -49,7 +49,7 @@ class ValueDecryptor:
         try:
             return cipher.decrypt(value[nonce : nonce + _NONCE_BYTES], value[nonce + _NONCE_BYTES :], None)
         except InvalidTag:
-            raise ImportingError("its encrypted value is damaged; import a copy of the directory") from None
+            raise DataImportError("its encrypted value is damaged; import a copy of the directory") from None
 
     def opens(self, value: bytes) -> bool:
         """Return whether the value is encrypted under one of the master keys."""

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from liftbridge._log import CLOCK_TOLERANCE_NS, MAX_CLOCK_ERRORS, ClockErrorTable, set_clock_errors
+from liftbridge._log import CLOCK_TOLERANCE_NS, MAX_CLOCK_ERRORS, ClockSkewPeriodTable, set_clock_errors
 
 _NEVER = (1 << 63) - 1
 
@@ -81,12 +81,12 @@ class TimestampCorrector:
 
     def __init__(self) -> None:
         self.history = ClockSkewHistory()
-        self._errors = ClockErrorTable()
+        self._errors = ClockSkewPeriodTable()
 
     def learn(self, history: ClockSkewHistory) -> None:
         self.history = history
-        self._errors = ClockErrorTable(_triples(history.errors))
-        set_clock_errors(ClockErrorTable(_triples(each for each in history.errors if each.certain)))
+        self._errors = ClockSkewPeriodTable(_triples(history.errors))
+        set_clock_errors(ClockSkewPeriodTable(_triples(each for each in history.errors if each.certain)))
 
     def corrected(self, time_ns: int) -> int:
         """Return the latest real time that a stored timestamp can stand for."""

@@ -77,7 +77,7 @@ class ReplicaBatchRange:
 
 
 @dataclass(frozen=True)
-class LostRangeUpperBounds:
+class EpochAndTimestampLimits:
     """The epoch and timestamp of the first batch after a hole, which bound the batches inside the hole."""
 
     epoch: int = _MAX_EPOCH
@@ -116,7 +116,7 @@ def damage_of(segment: LogSegment) -> list[DamagedLogRange]:
     ]
 
 
-def first_bounds(sealed: Iterable[SealedSegment], active: LogSegment) -> LostRangeUpperBounds:
+def first_bounds(sealed: Iterable[SealedSegment], active: LogSegment) -> EpochAndTimestampLimits:
     """Return the epoch and timestamp of the first intact batch in these segments, as upper bounds."""
     for each in sealed:
         with suppress(FileNotFoundError):
@@ -132,12 +132,12 @@ def first_bounds(sealed: Iterable[SealedSegment], active: LogSegment) -> LostRan
     with suppress(CorruptBatchError):
         if active.end > SEGMENT_HEADER_BYTES:
             return _bounds_at(active, SEGMENT_HEADER_BYTES)
-    return LostRangeUpperBounds()
+    return EpochAndTimestampLimits()
 
 
-def _bounds_at(segment: LogSegment, position: int) -> LostRangeUpperBounds:
+def _bounds_at(segment: LogSegment, position: int) -> EpochAndTimestampLimits:
     _, _, epoch, timestamp, _ = segment.batch_at(position)
-    return LostRangeUpperBounds(epoch, timestamp)
+    return EpochAndTimestampLimits(epoch, timestamp)
 
 
 @dataclass
@@ -154,7 +154,7 @@ class SegmentRepairOperation:
     log: LogState
     sealed: SealedSegment
     before: PreviousBatchInfo
-    behind: LostRangeUpperBounds
+    behind: EpochAndTimestampLimits
     install: Callable[[SealedSegment, Sequence[LogSegment]], SealedSegment]
 
     def run(self, copied: Sequence[ReplicaBatchRange]) -> list[DamagedLogRange]:
@@ -324,7 +324,7 @@ class _SparseSegmentWriter:
             self._check()
 
     def fill(
-        self, first: int, following: int, copied: Iterable[ReplicaBatchRange], behind: LostRangeUpperBounds
+        self, first: int, following: int, copied: Iterable[ReplicaBatchRange], behind: EpochAndTimestampLimits
     ) -> None:
         """Write the received batches of a hole, and mark the other offsets as lost."""
         place = first
@@ -359,7 +359,7 @@ class _SparseSegmentWriter:
         self._lost_last = True
 
     def _receive(
-        self, copied: ReplicaBatchRange, batches: ReceivedBatches, behind: LostRangeUpperBounds
+        self, copied: ReplicaBatchRange, batches: ReceivedBatches, behind: EpochAndTimestampLimits
     ) -> None:
         segment = self._segment
         for number, (_, following, epoch, _) in enumerate(batches):

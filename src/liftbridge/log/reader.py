@@ -51,7 +51,7 @@ from liftbridge.log.segments import (
     scan_to,
 )
 from liftbridge.log.state import LogState, SegmentSnapshot
-from liftbridge.log.summaries import ChunkSummaryStore, FilterCandidateRanges
+from liftbridge.log.summaries import CandidateOffsetRanges, ChunkSummaryStore
 from liftbridge.log.writer import LogWriter
 
 DEFAULT_READ_BYTES = 262144
@@ -218,7 +218,7 @@ class LogReader:
 
     def forecast(
         self, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
-    ) -> FilterCandidateRanges:
+    ) -> CandidateOffsetRanges:
         """Return `ChunkSummaryStore.forecast` for the segment in which a read of these offsets begins.
 
         It is empty if the log does not have that offset. Raises the errors of `read_frames`.
@@ -228,7 +228,7 @@ class LogReader:
             segment = self._open_segment_at(segments, offset, nowait)
             if segment is not None:
                 return self._summaries.forecast(segment, wanted, only, reverse=reverse, nowait=nowait)
-        return FilterCandidateRanges()
+        return CandidateOffsetRanges()
 
     def read_batches(
         self, offset: int, epoch: int, max_bytes: int = DEFAULT_READ_BYTES, nowait: bool = False

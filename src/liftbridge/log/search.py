@@ -18,7 +18,7 @@ from bisect import bisect_right
 
 from liftbridge._log import RecordFilter
 from liftbridge.log.reader import DEFAULT_READ_BYTES, LogReader
-from liftbridge.log.summaries import FilterCandidateRanges
+from liftbridge.log.summaries import CandidateOffsetRanges
 
 
 class FilteredLogReader:
@@ -30,7 +30,7 @@ class FilteredLogReader:
     def __init__(self, only: RecordFilter, *, skips: bool = True) -> None:
         self._only = only
         self._skips = skips
-        self._forecast = FilterCandidateRanges()
+        self._forecast = CandidateOffsetRanges()
         self._found_nothing = False
 
     def read(

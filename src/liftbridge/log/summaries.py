@@ -64,7 +64,7 @@ class _SegmentChunk(NamedTuple):
 
 
 @dataclass
-class FilterCandidateRanges:
+class CandidateOffsetRanges:
     """The ranges of offsets in which records may pass a filter, according to the summaries.
 
     `known` is the range that the forecast covers. `admitted` lists the parts of it that have to be read, in
@@ -75,7 +75,7 @@ class FilterCandidateRanges:
     admitted: list[range] = field(default_factory=list)
 
     @classmethod
-    def of(cls, known: range, pairs: list[tuple[int, int]]) -> FilterCandidateRanges:
+    def of(cls, known: range, pairs: list[tuple[int, int]]) -> CandidateOffsetRanges:
         admitted: list[range] = []
         for first, following in sorted(pairs):
             part = range(max(first, known.start), min(following, known.stop))
@@ -98,7 +98,7 @@ class ChunkSummaryStore:
 
     def forecast(
         self, segment: LogSegment, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
-    ) -> FilterCandidateRanges:
+    ) -> CandidateOffsetRanges:
         """Return a forecast for the first offsets of `wanted`, or with `reverse` for its last ones.
 
         Those offsets must be in `segment`. At most one summary is built. A chunk without a summary counts as
@@ -107,7 +107,7 @@ class ChunkSummaryStore:
         """
         low, high = max(wanted.start, segment.base_offset), min(wanted.stop, segment.next_offset)
         if low >= high or segment.holes or not segment.count or segment.fileno() < 0:
-            return FilterCandidateRanges.of(range(low, high), [(low, high)])
+            return CandidateOffsetRanges.of(range(low, high), [(low, high)])
         offset, pairs = high - 1 if reverse else low, list[tuple[int, int]]()
         for attempt in range(_CHUNKS_AT_ONCE):
             chunk = _SegmentChunk(*chunk_at(segment, offset, CHUNK_BYTES))
@@ -123,7 +123,7 @@ class ChunkSummaryStore:
             if found is None or not low <= offset < high:
                 break
         known = range(max(low, offset + 1), high) if reverse else range(low, min(offset, high))
-        return FilterCandidateRanges.of(known, pairs)
+        return CandidateOffsetRanges.of(known, pairs)
 
     def _is_worthwhile(self, segment: LogSegment, chunk: _SegmentChunk) -> bool:
         """Return whether a chunk is complete, and large enough to be worth summarizing."""

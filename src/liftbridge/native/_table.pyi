@@ -7,7 +7,7 @@ from typing_extensions import Buffer
 
 from liftbridge.client._tables.columns import TableColumnSpec
 
-class PartitionRange:
+class PartitionScanCursor:
     next_offset: Final[int]
     first_taken: Final[int]
     last: Final[int]

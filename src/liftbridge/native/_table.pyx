@@ -4,7 +4,7 @@
 Python makes one call for each chunk of data from a server or a backup. That call creates no Python object per message,
 and releases the GIL.
 
-* `PartitionRange` selects the messages of a partition that lie in the table's range.
+* `PartitionScanCursor` selects the messages of a partition that lie in the table's range.
 * `ArrowBatchBuilder` filters them, parses their JSON, and appends them to columns.
 * `stream_capsule` offers the batches of columns to Polars, DuckDB and others.
 

@@ -88,7 +88,7 @@ class ReceiveCounters:
 
 MAX_UNCONFIRMED_BYTES: int
 
-class NatsCopyBuffer:
+class NatsRepublishBuffer:
     enabled: bool
     generation: Final[int]
     count: Final[int]
@@ -104,7 +104,7 @@ class NatsCopyBuffer:
 
 class DirectPublishState:
     is_open: Final[bool]
-    def __init__(self, copies: NatsCopyBuffer, producer: int) -> None: ...
+    def __init__(self, copies: NatsRepublishBuffer, producer: int) -> None: ...
     def close(self) -> None: ...
 
 class PartitionSink(SubscriptionSink):
@@ -250,7 +250,7 @@ class StreamRoute:
 class RouteTable:
     retentions: dict[bytes, int] | None
     version: int
-    def __init__(self, copies: NatsCopyBuffer | None = None) -> None: ...
+    def __init__(self, copies: NatsRepublishBuffer | None = None) -> None: ...
     def put(self, route: StreamRoute) -> None: ...
     def remove(self, name: bytes) -> None: ...
     def get(self, name: bytes) -> StreamRoute | None: ...

@@ -41,7 +41,7 @@ def _idle_seconds(runnable: int = 0) -> float:
     return 0.0 if busy else now.seconds_to_next_deadline
 
 
-class _SingleTaskDetector(trio.abc.Instrument):
+class _SoleRunnableTaskDetector(trio.abc.Instrument):
     """A Trio instrument that records whether the current run loop iteration runs only one task.
 
     Trio's statistics do not count tasks that are already scheduled in the current iteration.
@@ -58,7 +58,7 @@ class SocketPoller(EpollLoop):
 
     async def serve(self) -> None:
         """Call readers and writers until cancelled."""
-        task = _SingleTaskDetector()
+        task = _SoleRunnableTaskDetector()
         trio.lowlevel.add_instrument(task)
         try:
             while True:

@@ -47,7 +47,7 @@ class InjectedCrashError(Exception):
 
 
 @dataclass
-class SyncLatency:
+class FsyncLatencySettings:
     """The duration of a sync in microseconds; may be changed at any time."""
 
     sync_from: int = 300
@@ -65,7 +65,7 @@ _Write = tuple[int, str, int, Any]  # kind, file, position, record or records
 class SimulatedDisk:
     """The files of one host."""
 
-    def __init__(self, scheduler: EventScheduler, random: Random, speed: SyncLatency) -> None:
+    def __init__(self, scheduler: EventScheduler, random: Random, speed: FsyncLatencySettings) -> None:
         self.speed = speed
         self.full = False
         self._scheduler = scheduler

@@ -12,7 +12,7 @@ from random import Random
 from typing import Any
 
 from liftbridge.sim.clock import HostClock
-from liftbridge.sim.disk import SimulatedDisk, SyncLatency
+from liftbridge.sim.disk import FsyncLatencySettings, SimulatedDisk
 from liftbridge.sim.network import NetworkConditions, SimulatedNetwork
 from liftbridge.sim.scheduler import SECOND, EventScheduler
 
@@ -41,7 +41,7 @@ class SimulatedWorld:
 
     def add_host(self) -> int:
         """Add a machine with a disk and a clock; return its number."""
-        self.disks.append(SimulatedDisk(self.scheduler, self.random, SyncLatency()))
+        self.disks.append(SimulatedDisk(self.scheduler, self.random, FsyncLatencySettings()))
         self.clocks.append(HostClock(self.scheduler))
         return len(self.disks) - 1
 

@@ -20,12 +20,12 @@ from liftbridge.client._tables.query import TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import Gap
-from liftbridge.native._table import PartitionRange, frames_of_backup
+from liftbridge.native._table import PartitionScanCursor, frames_of_backup
 from liftbridge.proto import api_pb2, backup_pb2
 
 
 class BackupFileSource:
-    """The `TableSource` for a backup file. Raises NotFoundError and TableError."""
+    """The `TableMessageSource` for a backup file. Raises NotFoundError and TableError."""
 
     def __init__(self, path: Path, query: TableQuery) -> None:
         self._path = path
@@ -72,7 +72,7 @@ class BackupFileSource:
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         query = self._query
         spans = {
-            each: PartitionRange(query.first or 0, query.last, query.since, query.until)
+            each: PartitionScanCursor(query.first or 0, query.last, query.since, query.until)
             for each in self._partitions
         }
         with self._opened() as file:
@@ -92,7 +92,7 @@ class BackupFileSource:
                 if all(span.done for span in spans.values()):
                     return
 
-    def _note_end(self, end: backup_pb2.PartitionEnd, spans: dict[int, PartitionRange]) -> None:
+    def _note_end(self, end: backup_pb2.PartitionEnd, spans: dict[int, PartitionScanCursor]) -> None:
         """Remove a partition from `spans` once all its messages have been read.
 
         An incomplete partition stays, so that the scan reaches the file's last block, which lists the gaps.
@@ -101,7 +101,7 @@ class BackupFileSource:
             del spans[end.partition]
 
 
-def frames_in_span(messages: backup_pb2.Messages, span: PartitionRange, source: object) -> bytearray:
+def frames_in_span(messages: backup_pb2.Messages, span: PartitionScanCursor, source: object) -> bytearray:
     """Return the messages of a backup block that lie within `span`, as gRPC frames. Raises TableError."""
     try:
         return span.take(frames_of_backup(messages.SerializeToString()))[0]

@@ -27,13 +27,13 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import EntryKind
 from liftbridge.log.errors import LogError
-from liftbridge.native._table import PartitionRange
+from liftbridge.native._table import PartitionScanCursor
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.tables.partition_files import PartitionSegmentReader
 
 
 class DataDirectorySource:
-    """The `TableSource` for a data directory. Raises NotFoundError and TableError."""
+    """The `TableMessageSource` for a data directory. Raises NotFoundError and TableError."""
 
     def __init__(self, path: Path, query: TableQuery) -> None:
         self._query = query
@@ -56,7 +56,7 @@ class DataDirectorySource:
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         query, total, before = self._query, sum(map(len, self._ranges.values())), 0
         for files, offsets in self._ranges.items():
-            span = PartitionRange(offsets.start, offsets.stop - 1, query.since, query.until)
+            span = PartitionScanCursor(offsets.start, offsets.stop - 1, query.since, query.until)
             with _table_errors(files.directory):
                 for found in files.read(span, self._now):
                     if isinstance(found, range):

@@ -20,13 +20,13 @@ from liftbridge.client._tables.query import LATEST, TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
 from liftbridge.client.errors import NotFoundError, StatusCode
 from liftbridge.client.values import Gap
-from liftbridge.native._table import PartitionRange
+from liftbridge.native._table import PartitionScanCursor
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.tables.backup import frames_in_span, gap_affects
 
 
 class ObjectBackupSource:
-    """The `TableSource` for a backup in object storage. Raises NotFoundError and TableError."""
+    """The `TableMessageSource` for a backup in object storage. Raises NotFoundError and TableError."""
 
     def __init__(self, url: str, query: TableQuery) -> None:
         self._query = query
@@ -53,7 +53,7 @@ class ObjectBackupSource:
         with _table_errors():
             for partition, objects in wanted:
                 number = partition.partition
-                span = PartitionRange(
+                span = PartitionScanCursor(
                     max(query.first or 0, partition.first_offset), query.last, query.since, query.until
                 )
                 for blocks in self._reader.contents(self._manifest, partition, objects):

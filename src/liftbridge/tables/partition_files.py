@@ -29,7 +29,7 @@ from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import load_index, read_summary
 from liftbridge.log.segments import scan_through, scan_to
 from liftbridge.log.start_note import read_start
-from liftbridge.native._table import PartitionRange
+from liftbridge.native._table import PartitionScanCursor
 
 _SEGMENT_NAME = re.compile(r"[0-9]{20}\.log(\.swap)?")
 
@@ -51,7 +51,7 @@ class PartitionSegmentReader:
                 return range(self._start(files), last if segment is None else segment.next_offset)
         raise LogError("the partition directory has no segment files")
 
-    def read(self, span: PartitionRange, now: int) -> Iterator[bytearray | range]:
+    def read(self, span: PartitionScanCursor, now: int) -> Iterator[bytearray | range]:
         """Yield the messages in `span` that have not expired at `now`, and the ranges of removed offsets."""
         while not span.done:
             files = self._listed()
@@ -146,7 +146,7 @@ class _SegmentRemovedError(Exception):
     """A running server removed a segment file after it was listed."""
 
 
-def _read_segment(segment: LogSegment, span: PartitionRange, now: int) -> Iterator[bytearray]:
+def _read_segment(segment: LogSegment, span: PartitionScanCursor, now: int) -> Iterator[bytearray]:
     # Search by time only in an undamaged segment, since the search would skip damage unnoticed.
     if span.since != EARLIEST and not segment.holes:
         found = segment.offset_at_or_after(span.since)

@@ -8,7 +8,7 @@ import trio
 import trio.testing
 
 from liftbridge.broker.authz import TokenAuthenticator, token_clients
-from liftbridge.net.rpc import AdmissionPendingSignal, CallContext, RpcFailedError, StatusCode
+from liftbridge.net.rpc import AdmissionPendingException, CallContext, RpcFailedError, StatusCode
 from liftbridge.protocol import token_file as tokens
 from liftbridge.protocol.token_file import NEVER, TokenEntry, TokenFileError
 
@@ -35,7 +35,7 @@ async def identified(clients, context) -> str | None:
     while True:
         try:
             return clients.identify(context)
-        except AdmissionPendingSignal as undecided:
+        except AdmissionPendingException as undecided:
             wait = undecided.wait
         await wait()
 

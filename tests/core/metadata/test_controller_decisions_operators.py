@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from controller_cases import TICK, WHERE, Controlled
 
-from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, MarkBrokerOperation
+from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.operations import ChangeCoordinatorOperation, JoinGroupOperation
 from liftbridge.core.metadata.replica_operations import ElectionMode
 
-DRAIN = MarkBrokerOperation("a", BrokerMaintenanceFlag.DRAINED)
+DRAIN = SetMaintenanceFlagOperation("a", BrokerMaintenanceFlag.DRAINED)
 
 
 def leaders(cluster: Controlled) -> list[str]:
@@ -40,7 +40,7 @@ def test_drain_lasts_over_restarts_and_controller_changes():
         cluster.isr("a", "b", "c", partition=number)
     assert "a" not in leaders(cluster)
     assert cluster.run(60) == []  # it is not given anything, to be relieved of it at once
-    cluster.apply(MarkBrokerOperation("a", BrokerMaintenanceFlag.DRAINED, end=True))
+    cluster.apply(SetMaintenanceFlagOperation("a", BrokerMaintenanceFlag.DRAINED, end=True))
     cluster.run(60)
     assert cluster.partition.leader == "a"
 
@@ -71,7 +71,7 @@ def test_drained_broker_replaces_a_stopping_leader_as_last_resort():
 
 def test_drained_broker_is_the_last_choice_after_a_leader_failure():
     cluster = Controlled()
-    cluster.apply(MarkBrokerOperation("b", BrokerMaintenanceFlag.DRAINED))
+    cluster.apply(SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.DRAINED))
     cluster.up = {"b", "c"}
     cluster.run(4)
     assert cluster.partition.leader == "c"

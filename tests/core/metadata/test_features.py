@@ -9,8 +9,8 @@ from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata.broker_operations import (
     BrokerMaintenanceFlag,
-    MarkBrokerOperation,
     RegisterBrokerOperation,
+    SetMaintenanceFlagOperation,
     UnfenceBrokerOperation,
     UnregisterBrokerOperation,
 )
@@ -27,7 +27,7 @@ from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
-DRAIN = MarkBrokerOperation("a", BrokerMaintenanceFlag.DRAINED)
+DRAIN = SetMaintenanceFlagOperation("a", BrokerMaintenanceFlag.DRAINED)
 
 
 def apply(state: ClusterState, operation) -> object:
@@ -89,13 +89,19 @@ def test_place_of_a_member_is_taken_only_when_every_broker_supports_it(instance)
 
 def test_outdated_broker_can_be_removed_only_when_dead():
     state = cluster(a=1, b=0, c=1)
-    refuses(state, MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED), "broker 'b' runs a version")
+    refuses(
+        state, SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.REMOVED), "broker 'b' runs a version"
+    )
     apply(
         state, RegisterBrokerOperation("b", uuid.UUID(int=10), feature_level=0)
     )  # fenced until it is heard of
-    refuses(state, MarkBrokerOperation("a", BrokerMaintenanceFlag.REMOVED), "broker 'b' runs a version")
-    refuses(state, MarkBrokerOperation("b", BrokerMaintenanceFlag.DRAINED), "broker 'b' runs a version")
-    apply(state, MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED))
+    refuses(
+        state, SetMaintenanceFlagOperation("a", BrokerMaintenanceFlag.REMOVED), "broker 'b' runs a version"
+    )
+    refuses(
+        state, SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.DRAINED), "broker 'b' runs a version"
+    )
+    apply(state, SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.REMOVED))
 
 
 def test_outdated_broker_cannot_register_after_use_of_a_new_feature():

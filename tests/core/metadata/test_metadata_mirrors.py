@@ -10,8 +10,8 @@ from metadata_cases import copy_of, create
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.mirror_operations import (
-    CheckMirrorOperation,
     PromoteMirrorOperation,
+    RecordMirrorCheckOperation,
     StopMirrorOperation,
     SyncMirrorSettingsOperation,
 )
@@ -61,7 +61,7 @@ def test_a_late_check_undoes_no_earlier_one():
         MirrorDivergenceResult(0, divergence="has lost"),
         MirrorDivergenceResult(0, 4),
     ):
-        stream = apply(state, CheckMirrorOperation("orders", STREAM, check))
+        stream = apply(state, RecordMirrorCheckOperation("orders", STREAM, check))
     assert stream.mirror.checks == (MirrorDivergenceResult(0, 9, "has lost"),)
 
 

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from metadata_cases import copy_of, create, histories, run
 
-from liftbridge.core.metadata.model import NEVER, ChangeTimestamps, PartitionRecord
+from liftbridge.core.metadata.model import NEVER, FirstAndLatestChangeTimes, PartitionRecord
 from liftbridge.core.metadata.operations import (
     DeleteStreamOperation,
     PauseStreamOperation,
@@ -93,15 +93,18 @@ def test_pause_sets_resume_all_and_resume_clears_it():
 def test_first_and_latest_time_of_changes_are_kept():
     state = after(pause(0, at=10), pause(0, at=20), readonly(0, at=25))
     first, second, _ = state.stream("orders").partitions
-    assert (first.pause_times, first.readonly_times) == (ChangeTimestamps(10, 10), ChangeTimestamps(25, 25))
+    assert (first.pause_times, first.readonly_times) == (
+        FirstAndLatestChangeTimes(10, 10),
+        FirstAndLatestChangeTimes(25, 25),
+    )
     assert (second.pause_times, second.readonly_times) == (NEVER, NEVER)
     for operation in (resume(at=30), readonly(0, value=False, at=40), readonly(value=False, at=50)):
         state.apply(state.applied_index + 1, operation)
     for restored in (state, copy_of(state)):
         first, second, _ = restored.stream("orders").partitions
         assert (first.pause_times, first.readonly_times) == (
-            ChangeTimestamps(10, 30),
-            ChangeTimestamps(25, 40),
+            FirstAndLatestChangeTimes(10, 30),
+            FirstAndLatestChangeTimes(25, 40),
         )
         assert (second.pause_times, second.readonly_times) == (NEVER, NEVER)
 
@@ -163,7 +166,9 @@ def test_other_operations_do_not_pause_partitions(history):
                     assert isinstance(operation, SetStreamReadonlyOperation)
 
 
-def what_was_set(partition: PartitionRecord) -> tuple[bool, bool, ChangeTimestamps, ChangeTimestamps]:
+def what_was_set(
+    partition: PartitionRecord,
+) -> tuple[bool, bool, FirstAndLatestChangeTimes, FirstAndLatestChangeTimes]:
     return partition.paused, partition.readonly, partition.pause_times, partition.readonly_times
 
 

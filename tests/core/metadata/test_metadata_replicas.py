@@ -14,8 +14,8 @@ from liftbridge.core.metadata.broker_operations import (
     BrokerMaintenanceFlag,
     DrainBrokerOperation,
     FenceBrokerOperation,
-    MarkBrokerOperation,
     RegisterBrokerOperation,
+    SetMaintenanceFlagOperation,
     ShutdownKind,
     UnfenceBrokerOperation,
     UnregisterBrokerOperation,
@@ -473,7 +473,7 @@ def test_removed_broker_has_no_replicas_and_cannot_return():
 
 def test_removed_broker_that_begins_anew_returns_without_its_marks():
     cluster = Cluster("abcd")
-    cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.REMOVED))
+    cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.REMOVED))
     cluster.apply(UnregisterBrokerOperation("d", cluster.epoch("d")))
     cluster.apply(
         RegisterBrokerOperation("d", uuid.uuid4(), feature_level=FEATURE_LEVEL, node_id=7, returns=True)

@@ -12,7 +12,7 @@ from metadata_cases import copy_of, create
 
 from liftbridge.core.metadata.broker_operations import (
     BrokerMaintenanceFlag,
-    MarkBrokerOperation,
+    SetMaintenanceFlagOperation,
     UnregisterBrokerOperation,
 )
 from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
@@ -164,7 +164,7 @@ def test_reassignment_to_current_replicas_does_nothing():
 )
 def test_impossible_reassignment_is_refused(stream, partition, replicas, code, text):
     cluster = Controlled("abcde", min_isr=2)
-    cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.DRAINED))
+    cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.DRAINED))
     require_two(cluster)
     with refused(code, text):
         placed_by_hand(cluster.state, [PlannedReplicaMove(stream, partition, tuple(replicas))])
@@ -200,16 +200,16 @@ def test_additional_replicas_go_to_the_least_loaded_brokers():
 def test_lower_replication_factor_removes_the_least_needed_replicas():
     cluster = Controlled("abcd", partitions=3)
     cluster.isr("a", "c")  # b lags
-    cluster.apply(MarkBrokerOperation("c", BrokerMaintenanceFlag.DRAINED))
+    cluster.apply(SetMaintenanceFlagOperation("c", BrokerMaintenanceFlag.DRAINED))
     assert replicas_of(resized(cluster.state, "orders", 2)) == ["ab", "ab", "ab"]
-    cluster.apply(MarkBrokerOperation("c", BrokerMaintenanceFlag.DRAINED, end=True))
+    cluster.apply(SetMaintenanceFlagOperation("c", BrokerMaintenanceFlag.DRAINED, end=True))
     assert replicas_of(resized(cluster.state, "orders", 2))[0] == "ac"
 
 
 def test_lower_replication_factor_keeps_the_leader_and_a_complete_replica():
     cluster = Controlled()
     cluster.isr("a", "c")
-    cluster.apply(MarkBrokerOperation("a", BrokerMaintenanceFlag.DRAINED))
+    cluster.apply(SetMaintenanceFlagOperation("a", BrokerMaintenanceFlag.DRAINED))
     cluster.run(TICK)
     assert cluster.partition.leader == "c"
     assert replicas_of(resized(cluster.state, "orders", 1)) == ["c"]
@@ -321,7 +321,7 @@ def go_on(cluster: Controlled) -> list[object]:
     raise AssertionError(f"there is no end to it: {done}")
 
 
-REMOVE = MarkBrokerOperation("a", BrokerMaintenanceFlag.REMOVED)
+REMOVE = SetMaintenanceFlagOperation("a", BrokerMaintenanceFlag.REMOVED)
 
 
 def test_no_replica_moves_without_a_request():
@@ -343,7 +343,7 @@ def test_removed_broker_gives_up_its_replicas_a_few_at_a_time():
 
 def test_removal_continues_after_a_change_of_controller():
     cluster = Controlled("abcde")
-    cluster.apply(MarkBrokerOperation("e", BrokerMaintenanceFlag.REMOVED))
+    cluster.apply(SetMaintenanceFlagOperation("e", BrokerMaintenanceFlag.REMOVED))
     assert next_one(cluster) == UnregisterBrokerOperation("e", cluster.epoch("e"))
     cluster.apply(REMOVE)
     cluster.begin()
@@ -355,7 +355,7 @@ def test_cancelled_removal_keeps_the_remaining_replicas():
     cluster = Controlled("abcde", partitions=9)
     cluster.apply(REMOVE)
     cluster.apply(next_one(cluster))
-    cluster.apply(MarkBrokerOperation("a", BrokerMaintenanceFlag.REMOVED, end=True))
+    cluster.apply(SetMaintenanceFlagOperation("a", BrokerMaintenanceFlag.REMOVED, end=True))
     assert next_one(cluster) is None
     arrive(cluster)
     assert 0 < cluster.state.load("a").partitions < 9
@@ -407,18 +407,18 @@ def test_cancelled_rebalance_begins_no_more_moves():
 
 def test_broker_needed_for_replicas_is_not_removed():
     cluster = Controlled("abcd")
-    cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.DRAINED))
+    cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.DRAINED))
     with refused(
         MetadataErrorCode.FAILED_PRECONDITION, "'a' cannot be removed: partition 0 .* has 3 replicas"
     ):
         cluster.apply(REMOVE)
-    cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.DRAINED, end=True))
+    cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.DRAINED, end=True))
     cluster.apply(REMOVE)
     with refused(
         MetadataErrorCode.FAILED_PRECONDITION, "'b' cannot be removed"
     ):  # one place is not enough for two
-        cluster.apply(MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED))
-    cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.REMOVED, end=True))
+        cluster.apply(SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.REMOVED))
+    cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.REMOVED, end=True))
 
 
 def test_dead_broker_with_the_only_complete_replica_is_not_removed():
@@ -441,7 +441,7 @@ def test_removed_broker_is_unknown():
     cluster = Controlled("abcd")
     cluster.apply(UnregisterBrokerOperation("d", cluster.epoch("d")))
     with refused(MetadataErrorCode.NOT_FOUND, "'d' was removed"):
-        cluster.apply(MarkBrokerOperation("d", BrokerMaintenanceFlag.REMOVED))
+        cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.REMOVED))
 
 
 # -- the servers' own streams
@@ -451,7 +451,7 @@ def grown(*brokers: str, min_isr: int = 1) -> Controlled:
     """The first of them has made the stream of cursors, alone."""
     cluster = Controlled("abcde")
     for name in set("abcde") - {*brokers}:
-        cluster.apply(MarkBrokerOperation(name, BrokerMaintenanceFlag.DRAINED))
+        cluster.apply(SetMaintenanceFlagOperation(name, BrokerMaintenanceFlag.DRAINED))
     placed = (ReplicaPlacement(("a",), "a"),) * 2
     cluster.apply(create("__cursors", 7, partitions=placed, guarantees=DurabilitySettings(min_isr)))
     return cluster
@@ -471,7 +471,7 @@ def test_internal_streams_get_replicas_on_new_brokers():
     cluster = grown("a")
     assert follow(cluster, 3) == [("a",)] * 2
     for name, count in ("b", 2), ("c", 3), ("d", 3):
-        cluster.apply(MarkBrokerOperation(name, BrokerMaintenanceFlag.DRAINED, end=True))
+        cluster.apply(SetMaintenanceFlagOperation(name, BrokerMaintenanceFlag.DRAINED, end=True))
         assert [len(each) for each in follow(cluster, 3)] == [count] * 2
     assert next_one(cluster) is None, "streams that are not named are left alone"
     assert [len(each) for each in follow(cluster, 2)] == [3] * 2, "nor do they get fewer"
@@ -483,17 +483,17 @@ def test_internal_streams_leave_a_removed_broker():
     cluster = grown("a", "b", "c", min_isr=2)
     cluster.apply(DeleteStreamOperation("orders", STREAM))
     follow(cluster, 3)
-    cluster.apply(MarkBrokerOperation("a", BrokerMaintenanceFlag.REMOVED))
+    cluster.apply(SetMaintenanceFlagOperation("a", BrokerMaintenanceFlag.REMOVED))
     assert {frozenset(each) for each in follow(cluster, 3)} == {frozenset("bc")}
     assert cluster.is_("a", BrokerState.REMOVED)
     with refused(MetadataErrorCode.FAILED_PRECONDITION, "stream '__cursors' has 2 replicas.*upgrade all"):
         check_removal(
-            MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED),
+            SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.REMOVED),
             cluster.state.streams.values(),
             at_level(cluster, 4),
         )
     check_removal(
-        MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED),
+        SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.REMOVED),
         cluster.state.streams.values(),
         at_level(cluster, 5),
     )
@@ -544,7 +544,7 @@ def test_rebalance_leaves_partitions_with_a_dead_replica():
 
 def test_dead_replica_is_dropped_before_a_drained_one():
     cluster = Controlled()
-    cluster.apply(MarkBrokerOperation("b", BrokerMaintenanceFlag.DRAINED))
+    cluster.apply(SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.DRAINED))
     kill(cluster, "c")
     assert replicas_of(resized(cluster.state, "orders", 2)) == ["ab"]
 
@@ -566,7 +566,7 @@ def test_removal_ends_a_move_that_waits_for_the_dead_broker():
     arrive(cluster)
     assert cluster.partition.moving
     assert "while c is down; start c" in hindered(cluster, "a")
-    cluster.apply(MarkBrokerOperation("c", BrokerMaintenanceFlag.REMOVED))
+    cluster.apply(SetMaintenanceFlagOperation("c", BrokerMaintenanceFlag.REMOVED))
     go_on(cluster)
     assert cluster.is_("c", BrokerState.REMOVED)
     assert not cluster.partition.moving
@@ -586,6 +586,6 @@ def test_move_of_an_internal_stream_to_a_dead_broker_is_cancelled():
     cluster.apply(next_one(cluster, __cursors=3))
     cluster.up.discard("b")
     cluster.run(4)
-    cluster.apply(MarkBrokerOperation("b", BrokerMaintenanceFlag.REMOVED))
+    cluster.apply(SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.REMOVED))
     assert follow(cluster, 3) == [("a",)] * 2
     assert cluster.is_("b", BrokerState.REMOVED)

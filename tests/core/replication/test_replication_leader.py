@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from replication_cases import BROKER_EPOCHS, EPOCH, leader, log_of, partition, said
 
-from liftbridge.core.replication.acks import AckOffsetLimits
+from liftbridge.core.replication.acks import HighestAckableOffsets
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.core.replication.messages import (
     BatchInfo,
@@ -299,7 +299,7 @@ def test_each_ack_policy_releases_acks_at_its_time():
     lease.confirmed(1, 10.0)
     log.append(EPOCH, "x", "y")
     machine.handle_fetch(said("b", 7), 11.0)
-    assert machine.acks(lease, 11.0) == AckOffsetLimits(leader=7, all=6)
+    assert machine.acks(lease, 11.0) == HighestAckableOffsets(leader=7, all=6)
 
 
 def test_leader_acks_wait_for_its_disk_with_sync_always():
@@ -321,9 +321,9 @@ def test_leader_without_lease_acks_only_committed_records():
     assert machine.acks(lease, 11.0).leader == 5
     log.append(EPOCH, "x", "y")
     machine.handle_fetch(said("b", 7), 0.0)
-    assert machine.acks(lease, 12.0) == AckOffsetLimits(leader=6, all=6)
+    assert machine.acks(lease, 12.0) == HighestAckableOffsets(leader=6, all=6)
     lease.confirmed(0, 12.0)
-    assert machine.acks(lease, 13.0) == AckOffsetLimits(leader=7, all=6)
+    assert machine.acks(lease, 13.0) == HighestAckableOffsets(leader=7, all=6)
 
 
 def test_leader_open_to_unclean_election_acks_nothing_without_lease():
@@ -333,19 +333,19 @@ def test_leader_open_to_unclean_election_acks_nothing_without_lease():
     lease = PartitionLeaderLease(2.0)
     lease.confirmed(0, 10.0)
     machine.commit()
-    assert machine.acks(lease, 11.0) == AckOffsetLimits(leader=5, all=5)
+    assert machine.acks(lease, 11.0) == HighestAckableOffsets(leader=5, all=5)
     log.append(EPOCH, "x")
     machine.commit()
-    assert machine.acks(lease, 12.0) == AckOffsetLimits(leader=5, all=5)
+    assert machine.acks(lease, 12.0) == HighestAckableOffsets(leader=5, all=5)
     lease.confirmed(0, 12.0)
-    assert machine.acks(lease, 13.0) == AckOffsetLimits(leader=6, all=6)
+    assert machine.acks(lease, 13.0) == HighestAckableOffsets(leader=6, all=6)
 
 
 def test_leader_alone_in_sync_acks_without_lease():
     log = log_of((2, 6))
     machine = leader(log, ("a",), min_isr=1)
     machine.commit()
-    assert machine.acks(PartitionLeaderLease(2.0), 12.0) == AckOffsetLimits(leader=5, all=5)
+    assert machine.acks(PartitionLeaderLease(2.0), 12.0) == HighestAckableOffsets(leader=5, all=5)
 
 
 def test_responsive_followers_extend_the_lease():
@@ -388,7 +388,7 @@ def test_deposed_leader_acks_commits_and_proposes_nothing():
     machine.handle_fetch(said("b", 6, 2), 10.0)
     machine.retire()
     log.append(EPOCH, "x")
-    assert machine.acks(lease, 11.0) == AckOffsetLimits(-1, -1)
+    assert machine.acks(lease, 11.0) == HighestAckableOffsets(-1, -1)
     assert machine.commit() == 5
     assert machine.propose(1000.0) is None
     assert machine.send_from("b") is None

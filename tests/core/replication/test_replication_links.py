@@ -7,7 +7,7 @@ from collections import Counter, deque
 from hypothesis import given
 from hypothesis import strategies as st
 
-from liftbridge.core.replication.acks import AckLimitTracker, AckOffsetLimits
+from liftbridge.core.replication.acks import AckLimitTracker, HighestAckableOffsets
 from liftbridge.core.replication.credit import CreditScheduler, FlowCreditReturner
 from liftbridge.core.replication.lease import PartitionLeaderLease
 
@@ -50,11 +50,11 @@ def test_in_sync_replicas_extend_lease_without_controller():
 
 def test_ack_limits_do_not_fall():
     gate = AckLimitTracker(durable=False, unclean=False)
-    assert gate.limits(8, 5, 4, leased=True, confirmed=True) == AckOffsetLimits(7, 4)
-    assert gate.limits(7, 5, 3, leased=True, confirmed=True) == AckOffsetLimits(7, 4)
-    assert gate.limits(9, 5, 6, leased=False, confirmed=False) == AckOffsetLimits(7, 6)
+    assert gate.limits(8, 5, 4, leased=True, confirmed=True) == HighestAckableOffsets(7, 4)
+    assert gate.limits(7, 5, 3, leased=True, confirmed=True) == HighestAckableOffsets(7, 4)
+    assert gate.limits(9, 5, 6, leased=False, confirmed=False) == HighestAckableOffsets(7, 6)
     gate.close()
-    assert gate.limits(9, 9, 8, leased=True, confirmed=True) == AckOffsetLimits(-1, -1)
+    assert gate.limits(9, 9, 8, leased=True, confirmed=True) == HighestAckableOffsets(-1, -1)
 
 
 # -- credit

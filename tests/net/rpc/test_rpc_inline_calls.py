@@ -7,7 +7,7 @@ from hyperframe.frame import DataFrame, RstStreamFrame, WindowUpdateFrame
 from rpc_support import length_prefixed
 
 from liftbridge.net.rpc import RpcServer, StatusCode, inline, rpc_error
-from liftbridge.net.rpc.inline_calls import InlineCallDeadlines
+from liftbridge.net.rpc.inline_calls import InlineCallDeadlineScheduler
 from liftbridge.proto import api_grpc, api_pb2
 
 
@@ -260,7 +260,7 @@ class Ended:
 
 
 def test_deadlines_of_ended_calls_are_dropped():
-    deadlines = InlineCallDeadlines()
+    deadlines = InlineCallDeadlineScheduler()
     for number in range(100_000):
         deadlines.add(1e9 - number, Ended())
         assert len(deadlines) <= 512

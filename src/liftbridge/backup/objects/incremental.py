@@ -88,7 +88,7 @@ class ObjectUploader:
         return name, len(data), missing
 
 
-class _ObjectSplitter:
+class _PartitionBackupChunker:
     """A splitter of a partition's messages into objects.
 
     It cuts where the previous backup did, so that unchanged objects can be reused.
@@ -187,7 +187,7 @@ class IncrementalBackup(StreamExporter):
         self._base = base
         self._usable = usable
         self._uploads = uploads
-        self._cutter: _ObjectSplitter | None = None
+        self._cutter: _PartitionBackupChunker | None = None
         self._compacted: dict[str, bool] = {}
 
     async def run(self) -> None:
@@ -263,7 +263,7 @@ class IncrementalBackup(StreamExporter):
             start, usable = kept[-1].last_offset + 1 if kept else found.first_offset, objects[len(kept) :]
             advance(start - found.first_offset)
             found = replace(found, first_offset=start)
-        self._cutter = _ObjectSplitter(new, usable, self._uploads)
+        self._cutter = _PartitionBackupChunker(new, usable, self._uploads)
         await super()._write_partition(name, number, found, advance)
         await self._cutter.cut()
         new.next_offset = found.high_watermark + 1

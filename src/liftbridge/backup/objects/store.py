@@ -36,7 +36,7 @@ _RETRY_LIMITS = timedelta(minutes=5), {"max_retries": 1 << 20, "retry_timeout": 
 _T = TypeVar("_T")
 
 
-class _ProviderEnvVariables(NamedTuple):
+class _StorageProviderEnvVarNames(NamedTuple):
     """The environment variables that configure one storage provider."""
 
     prefix: str
@@ -45,13 +45,13 @@ class _ProviderEnvVariables(NamedTuple):
 
 
 _PROVIDERS = {
-    "s3": _ProviderEnvVariables(
+    "s3": _StorageProviderEnvVarNames(
         "AWS_",
         "AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY",
         ("AWS_ENDPOINT_URL", "AWS_ENDPOINT", "AWS_ENDPOINT_URL_S3"),
     ),
-    "gs": _ProviderEnvVariables("GOOGLE_", "GOOGLE_APPLICATION_CREDENTIALS", ("GOOGLE_BASE_URL",)),
-    "az": _ProviderEnvVariables(
+    "gs": _StorageProviderEnvVarNames("GOOGLE_", "GOOGLE_APPLICATION_CREDENTIALS", ("GOOGLE_BASE_URL",)),
+    "az": _StorageProviderEnvVarNames(
         "AZURE_",
         "AZURE_STORAGE_ACCOUNT_NAME and AZURE_STORAGE_ACCOUNT_KEY",
         ("AZURE_STORAGE_ENDPOINT", "AZURE_ENDPOINT"),
@@ -353,7 +353,7 @@ def _tag(name: str, text: str) -> str:
     return found[1] if found else ""
 
 
-def _check_variables(variables: Mapping[str, str], provider: _ProviderEnvVariables) -> None:
+def _check_variables(variables: Mapping[str, str], provider: _StorageProviderEnvVarNames) -> None:
     """Reject variables that would make the library panic or print them. Raises ObjectStoreError."""
     for name, text in variables.items():
         # Skip the key of a service account: it is a JSON document, with spaces and quotes.

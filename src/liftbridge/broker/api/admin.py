@@ -23,7 +23,7 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.core.metadata.balance import plan
-from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, MarkBrokerOperation
+from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.moves import (
@@ -87,7 +87,9 @@ class ClusterAdmin:
 
         Returns when the broker leads no partition that another one could lead, or after a timeout.
         """
-        await self._controller.propose(MarkBrokerOperation(broker, BrokerMaintenanceFlag.DRAINED, end))
+        await self._controller.propose(
+            SetMaintenanceFlagOperation(broker, BrokerMaintenanceFlag.DRAINED, end)
+        )
         if not end:
             await self._wait(lambda: not _has_movable_leadership(self._controller.state, broker))
 
@@ -325,7 +327,7 @@ class ClusterAdmin:
         """
         if end:
             await self._controller.propose(
-                MarkBrokerOperation(broker, BrokerMaintenanceFlag.REMOVED, end=True)
+                SetMaintenanceFlagOperation(broker, BrokerMaintenanceFlag.REMOVED, end=True)
             )
             return ()
         await self._controller.refresh()
@@ -335,7 +337,7 @@ class ClusterAdmin:
         given_up = await self._give_up_stranded(broker) if accept_loss else ()
         if stranded(broker, state.streams.values(), state.registry):
             raise refusal(broker, hindrance(broker, state.streams.values(), state.registry))
-        await self._controller.propose(MarkBrokerOperation(broker, BrokerMaintenanceFlag.REMOVED))
+        await self._controller.propose(SetMaintenanceFlagOperation(broker, BrokerMaintenanceFlag.REMOVED))
         return given_up
 
     async def _give_up_stranded(self, broker: str) -> Sequence[ElectedLeader]:

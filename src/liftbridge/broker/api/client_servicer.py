@@ -16,7 +16,7 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.api.group_starts import GroupStartWriter
+from liftbridge.broker.api.group_starts import GroupStartPositionWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.broker.api.open_subscriptions import SubscriptionRegistry
 from liftbridge.broker.api.publish_servicer import PublishServicer
@@ -72,7 +72,7 @@ class ApiServicer(PublishServicer):
         services: ServiceRegistry,
         cursors: CursorStore,
         groups: ConsumerGroupManager,
-        group_starts: GroupStartWriter,
+        group_starts: GroupStartPositionWriter,
         subscriptions: SubscriptionRegistry,
         metadata: MetadataResponseBuilder,
         forwarder: RpcForwarder,

@@ -46,7 +46,7 @@ _OLDEST = api_pb2.GroupStart(position=api_pb2.EARLIEST)
 _logger = logging.getLogger("liftbridge.groups")
 
 
-class GroupStartWriter:
+class GroupStartPositionWriter:
     """The writer of start positions for the consumer groups that this server coordinates."""
 
     def __init__(

@@ -82,7 +82,7 @@ class _ServerStoppingError(Exception):
     """The server is shutting down and accepts no more messages on this call."""
 
 
-class _PublishCallSignals:
+class _PublishCallWakeupEvents:
     """The signals that wake the tasks of one publish call.
 
     Attributes:
@@ -166,7 +166,7 @@ class PublishServicer(api_grpc.APIServicer):
 
     async def _feed(
         self,
-        call: PublishCall[_PublishCallSignals],
+        call: PublishCall[_PublishCallWakeupEvents],
         frames: memoryview,
         wait: Callable[[PublishWaitReason], Awaitable[str | None]],
     ) -> None:
@@ -278,7 +278,7 @@ class PublishServicer(api_grpc.APIServicer):
     async def Publish(
         self, input_message: api_pb2.PublishRequest, request: RpcRequest
     ) -> EncodedGrpcMessages:
-        call = self._open(_PublishCallSignals(), request.context, unary=True)
+        call = self._open(_PublishCallWakeupEvents(), request.context, unary=True)
         return await self._publish_one(call, input_message, request)
 
     async def PublishToSubject(
@@ -305,13 +305,13 @@ class PublishServicer(api_grpc.APIServicer):
             correlationId=input_message.correlationId,
             ackPolicy=input_message.ackPolicy,
         )
-        call = self._publisher.open(_PublishCallSignals(), unary=True)
+        call = self._publisher.open(_PublishCallWakeupEvents(), unary=True)
         # The response has the same encoding as that of `Publish`.
         return await self._publish_one(call, message, request, subject)
 
     async def _publish_one(
         self,
-        call: PublishCall[_PublishCallSignals],
+        call: PublishCall[_PublishCallWakeupEvents],
         message: api_pb2.PublishRequest,
         request: RpcRequest,
         subject: str = "",
@@ -396,7 +396,7 @@ class PublishServicer(api_grpc.APIServicer):
     async def PublishAsync(
         self, input_messages: AsyncIterator[EncodedGrpcMessages], request: RpcRequest
     ) -> None:
-        wakeups = _PublishCallSignals()
+        wakeups = _PublishCallWakeupEvents()
         call = self._open(wakeups, request.context, unary=False)
         closing = trio.Event()
         self._publishing += 1
@@ -425,8 +425,8 @@ class PublishServicer(api_grpc.APIServicer):
 
     async def _take_requests(
         self,
-        call: PublishCall[_PublishCallSignals],
-        wakeups: _PublishCallSignals,
+        call: PublishCall[_PublishCallWakeupEvents],
+        wakeups: _PublishCallWakeupEvents,
         batches: AsyncIterator[EncodedGrpcMessages],
         request: RpcRequest,
     ) -> bool:
@@ -476,7 +476,7 @@ class PublishServicer(api_grpc.APIServicer):
 
 
 async def _wait_until(
-    call: PublishCall[Any], wakeups: _PublishCallSignals, condition: Callable[[], bool]
+    call: PublishCall[Any], wakeups: _PublishCallWakeupEvents, condition: Callable[[], bool]
 ) -> None:
     """Wait for a condition that changes when responses arrive or are sent."""
     try:
@@ -488,7 +488,7 @@ async def _wait_until(
 
 
 async def _send_answers(
-    call: PublishCall[Any], wakeups: _PublishCallSignals, request: RpcRequest, closing: trio.Event
+    call: PublishCall[Any], wakeups: _PublishCallWakeupEvents, request: RpcRequest, closing: trio.Event
 ) -> None:
     """Send responses as they become available, until the call is closing and none are left."""
     while True:

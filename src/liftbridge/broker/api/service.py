@@ -20,7 +20,7 @@ from liftbridge.broker.api.erasing import ERASURE_STATE, PLAN_ERASURE, EraseHand
 from liftbridge.broker.api.explaining import EXPLAIN, ExplainHandler
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.group_lag import GroupLagMonitor
-from liftbridge.broker.api.group_starts import GroupStartWriter
+from liftbridge.broker.api.group_starts import GroupStartPositionWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, SubscriptionRegistry
 from liftbridge.broker.api.partition_offsets import COUNT, FIND_TIME, PartitionOffsetLookup
@@ -140,7 +140,7 @@ class ApiService(BaseServerService):
             controller, streams, partitions.pausing, self._health.describe, cluster.ask_any
         )
         missing_cursors = CursorInitializer(broker, state, cursors, ask)
-        group_starts = GroupStartWriter(state, cursors, missing_cursors, listing, offsets)
+        group_starts = GroupStartPositionWriter(state, cursors, missing_cursors, listing, offsets)
         controller.subscribe(group_starts.note)
         cluster.answers |= {
             LIST: listing.answer,

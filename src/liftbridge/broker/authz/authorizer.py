@@ -44,7 +44,7 @@ from liftbridge.broker.authz.rpcs import (
 from liftbridge.broker.authz.token_clients import WRONG, TokenAuthenticator
 from liftbridge.core.metadata.validation import RESERVED_NAMES, belongs_to_servers, shown
 from liftbridge.net.rpc import (
-    AdmissionPendingSignal,
+    AdmissionPendingException,
     CallContext,
     RpcFailedError,
     Status,
@@ -203,7 +203,8 @@ class RpcAuthorizer:
         return None
 
     def _identify(self, context: CallContext, action: str, resource: str) -> str:
-        """Return the name of a caller. Raises RpcFailedError UNAUTHENTICATED, and AdmissionPendingSignal."""
+        """Return the name of a caller. Raises RpcFailedError UNAUTHENTICATED, and
+        AdmissionPendingException."""
         if self._tokens is None:
             return identity_of(context)
         try:
@@ -231,7 +232,7 @@ class RpcAuthorizer:
         `message` is the request, or None for a stream of requests. `end` aborts the call if it later loses
         its permission. Returns a function to call when the call ends, or None.
 
-        Raises RpcFailedError with PERMISSION_DENIED or UNAUTHENTICATED, or AdmissionPendingSignal if a
+        Raises RpcFailedError with PERMISSION_DENIED or UNAUTHENTICATED, or AdmissionPendingException if a
         password has to be verified first.
         """
         if context.method.startswith(HEALTH):
@@ -271,7 +272,7 @@ class RpcAuthorizer:
         while True:
             try:
                 return self.admit(context, message, end)
-            except AdmissionPendingSignal as undecided:
+            except AdmissionPendingException as undecided:
                 wait = undecided.wait
             await wait()
 
@@ -281,7 +282,7 @@ class RpcAuthorizer:
             try:
                 client = self._identify(context, action, resource)
                 break
-            except AdmissionPendingSignal as undecided:
+            except AdmissionPendingException as undecided:
                 wait = undecided.wait
             await wait()
         if not client or not self._policy.allows(client, resource, action):

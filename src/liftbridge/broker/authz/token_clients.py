@@ -27,7 +27,7 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.net.rpc import AdmissionPendingSignal, CallContext, StatusCode, rpc_error
+from liftbridge.net.rpc import AdmissionPendingException, CallContext, StatusCode, rpc_error
 from liftbridge.protocol.credentials import HEADER, MAX_CHARACTERS
 from liftbridge.protocol.token_file import NEVER, TokenEntry, digest_of, read
 
@@ -103,7 +103,7 @@ class TokenAuthenticator:
 
         Raises:
             RpcFailedError: UNAUTHENTICATED for a wrong token, RESOURCE_EXHAUSTED if too many passwords wait.
-            AdmissionPendingSignal: a password has to be checked first.
+            AdmissionPendingException: a password has to be checked first.
         """
         name = self.name_of(context)
         if name != "":
@@ -122,7 +122,9 @@ class TokenAuthenticator:
                 self._known[text] = entry
                 return entry.name
         if ":" in secret and self._passwords:
-            raise AdmissionPendingSignal(partial(self._check, text, secret, context.peer.rpartition(":")[0]))
+            raise AdmissionPendingException(
+                partial(self._check, text, secret, context.peer.rpartition(":")[0])
+            )
         self._reject(text)
         raise rpc_error(StatusCode.UNAUTHENTICATED, WRONG)
 

@@ -37,7 +37,7 @@ CLAIM_CHECK_INTERVAL = 0.25  # between two checks of a claim
 SEED_EXPIRY = 2.5
 
 
-class _SeedClaimReason(Enum):
+class _ClusterBootstrapReason(Enum):
     """Why a seed may claim the cluster."""
 
     SOLE = "it is the only one that listens"
@@ -45,7 +45,7 @@ class _SeedClaimReason(Enum):
 
 
 @dataclass(frozen=True)
-class SeedElectionAction:
+class BootstrapElectionDecision:
     """The next action of a seed in the election.
 
     Attributes:
@@ -75,10 +75,10 @@ class SeedElectionStateMachine:
     def __init__(self, own_id: str, now: float, *, crowded: bool, clustered: bool) -> None:
         self._own_id = own_id
         self._silent_since = now
-        self._claimed: tuple[_SeedClaimReason, float] | None = None
+        self._claimed: tuple[_ClusterBootstrapReason, float] | None = None
         self._wait = NATS_CLUSTER_SECONDS if clustered else CROWDED_SECONDS if crowded else 0.0
 
-    def step(self, now: float, *, sole: bool | None, rivals: Mapping[str, bool]) -> SeedElectionAction:
+    def step(self, now: float, *, sole: bool | None, rivals: Mapping[str, bool]) -> BootstrapElectionDecision:
         """Return the seed's next action.
 
         Arguments:
@@ -91,22 +91,22 @@ class SeedElectionStateMachine:
             return self._yield(rivals, f"{min(claimants)} creates the cluster")
         first = all(self._own_id < server_id for server_id in rivals)
         if sole:
-            basis = _SeedClaimReason.SOLE
+            basis = _ClusterBootstrapReason.SOLE
         elif first and now >= self._silent_since + SILENCE_SECONDS:
-            basis = _SeedClaimReason.SILENCE
+            basis = _ClusterBootstrapReason.SILENCE
         else:
             return self._yield(rivals, "looking for an existing cluster")
         if self._claimed is None or self._claimed[0] is not basis:
             self._claimed = basis, now
-        wait = self._wait if basis is _SeedClaimReason.SOLE else max(self._wait, CROWDED_SECONDS)
+        wait = self._wait if basis is _ClusterBootstrapReason.SOLE else max(self._wait, CROWDED_SECONDS)
         if now >= self._claimed[1] + wait:
-            return SeedElectionAction(True, True, True, 0.0, "")
-        return SeedElectionAction(
+            return BootstrapElectionDecision(True, True, True, 0.0, "")
+        return BootstrapElectionDecision(
             False, True, True, CLAIM_CHECK_INTERVAL, "looking for an existing cluster before creating one"
         )
 
-    def _yield(self, rivals: Mapping[str, bool], reason: str) -> SeedElectionAction:
+    def _yield(self, rivals: Mapping[str, bool], reason: str) -> BootstrapElectionDecision:
         """Drop the claim and back off. The seed with the lowest id retries first."""
         self._claimed = None
         rank = min(sum(server_id < self._own_id for server_id in rivals), MAX_RANK)
-        return SeedElectionAction(False, False, False, RETRY_SECONDS + rank * RANK_SECONDS, reason)
+        return BootstrapElectionDecision(False, False, False, RETRY_SECONDS + rank * RANK_SECONDS, reason)

@@ -7,7 +7,11 @@ import uuid
 import trio
 
 from liftbridge.broker.cluster.discovery import ServerDiscovery
-from liftbridge.broker.cluster.seed_election import SEED_EXPIRY, SeedElectionAction, SeedElectionStateMachine
+from liftbridge.broker.cluster.seed_election import (
+    SEED_EXPIRY,
+    BootstrapElectionDecision,
+    SeedElectionStateMachine,
+)
 from liftbridge.net.nats.presence import SubscriberPresenceProbe
 
 
@@ -42,7 +46,7 @@ class SeedElectionRunner:
             clustered=self._presence.is_clustered,
         )
 
-    async def step(self) -> SeedElectionAction:
+    async def step(self) -> BootstrapElectionDecision:
         """Check for other seeds and return the next action."""
         assert self._election is not None, "begin() must be called first"
         now = trio.current_time()

@@ -30,7 +30,7 @@ from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding.callers import FORWARDED, ForwardedIdentityVerifier, metadata_value
 from liftbridge.broker.forwarding.errors import WrongServerError
-from liftbridge.broker.forwarding.go_subscriptions import GoSubscriptionTracker
+from liftbridge.broker.forwarding.go_subscriptions import GoClientSubscriptionRegistry
 from liftbridge.broker.forwarding.redirects import RedirectPolicy
 from liftbridge.broker.forwarding.upstreams import UpstreamConnectionPool
 from liftbridge.broker.services import ServiceRegistry
@@ -81,7 +81,7 @@ class RpcForwarder:
         self._callers = callers
         self.upstreams = UpstreamConnectionPool(services, tasks)
         self.redirects = RedirectPolicy(self._broker, servers_at)
-        self.go_subscriptions = GoSubscriptionTracker(services[MetadataService].cluster, servers_at)
+        self.go_subscriptions = GoClientSubscriptionRegistry(services[MetadataService].cluster, servers_at)
         self._state = services[MetadataService].controller.state
         self._authorizes = services[AccessControlService].authorizer is not None
         self._election_seconds = 2 * services[MetadataService].cluster.timeouts.session

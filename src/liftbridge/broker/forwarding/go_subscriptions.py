@@ -38,7 +38,7 @@ HOLD_SECONDS = 2.0
 _STOPPING = "a server is shutting down; subscribe again"
 
 
-class GoSubscriptionTracker:
+class GoClientSubscriptionRegistry:
     """The registry of Go clients' subscriptions that must be interrupted before a server stops.
 
     `servers_at` returns the servers that are advertised under an address.

@@ -17,10 +17,10 @@ from typing import Protocol
 
 from google.protobuf.message import DecodeError
 
-from liftbridge.core.metadata.broker_operations import MarkBrokerOperation, RegisterBrokerOperation
+from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.mirror_operations import (
-    CheckMirrorOperation,
     PromoteMirrorOperation,
+    RecordMirrorCheckOperation,
     StopMirrorOperation,
 )
 from liftbridge.core.metadata.operations import (
@@ -56,12 +56,12 @@ _REPEATABLE = (
     SetStreamReadonlyOperation,
     EditStreamOperation,
     PurgeStreamOperation,
-    CheckMirrorOperation,
+    RecordMirrorCheckOperation,
     StopMirrorOperation,
     PromoteMirrorOperation,
     EraseMessagesOperation,
     RegisterBrokerOperation,
-    MarkBrokerOperation,
+    SetMaintenanceFlagOperation,
     RebalanceOperation,
     FinishUpgradeOperation,
 )

@@ -32,7 +32,7 @@ from liftbridge.broker.mirrors.sources import (
     METADATA_POLL_INTERVAL,
     RESPONSE_TIMEOUT,
     MirrorSourceRegistry,
-    SourceStreamHandle,
+    MirrorSourceStreamClient,
     SourceStreamMetadata,
     end_of,
 )
@@ -69,7 +69,7 @@ class _SourceSubscription:
             offset at which the source continues.
     """
 
-    source: SourceStreamHandle
+    source: MirrorSourceStreamClient
     connection: GrpcClientConnection
     call: GrpcClientCall
     stop: int | None
@@ -130,7 +130,9 @@ class MirrorMessageCopier:
         if trio.current_time() >= self._failing_since + PROBLEM_DELAY:
             report(self._target.partition, error.problem)
 
-    async def _note_source_metadata(self, source: SourceStreamHandle, metadata: SourceStreamMetadata) -> None:
+    async def _note_source_metadata(
+        self, source: MirrorSourceStreamClient, metadata: SourceStreamMetadata
+    ) -> None:
         """Record the end offset of a healthy source, add its new partitions, and clear any problem."""
         target, there = self._target, metadata.stream.partitions[self._number]
         if metadata.asked > target.appended_at and end_of(there) < target.next_offset:
@@ -154,7 +156,7 @@ class MirrorMessageCopier:
 
     # -- one subscription --------------------------------------------------------------------------------
 
-    async def _copy_once(self, source: SourceStreamHandle) -> None:
+    async def _copy_once(self, source: MirrorSourceStreamClient) -> None:
         """Run one subscription, or wait briefly if the source partition is closed and fully copied."""
         target = self._target
         target.mirror()

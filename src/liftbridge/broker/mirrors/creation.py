@@ -21,7 +21,7 @@ from liftbridge.broker.config.partition_settings import complete_settings
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.mirrors.errors import MirrorError, source_error
-from liftbridge.broker.mirrors.sources import OPTIONS, MirrorSourceRegistry, SourceStreamHandle
+from liftbridge.broker.mirrors.sources import OPTIONS, MirrorSourceRegistry, MirrorSourceStreamClient
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.stream_state.description import (
@@ -239,7 +239,7 @@ class MirrorCreator:
         return stream
 
     async def follow_dead_letters(
-        self, parent: StreamRecord, source: SourceStreamHandle, exported: ExportedStream
+        self, parent: StreamRecord, source: MirrorSourceStreamClient, exported: ExportedStream
     ) -> StreamRecord | None:
         """Return the mirror of the source's dead-letter stream, creating it if necessary.
 

@@ -59,7 +59,7 @@ class _SourceConnections:
     router: RpcRouter
     stack: AsyncExitStack
     users: int = 0
-    streams: dict[tuple[str, int], SourceStreamHandle] = field(default_factory=dict)
+    streams: dict[tuple[str, int], MirrorSourceStreamClient] = field(default_factory=dict)
 
 
 class MirrorSourceRegistry:
@@ -130,13 +130,13 @@ class MirrorSourceRegistry:
             yield link.router
 
     @asynccontextmanager
-    async def stream(self, mirror: MirrorRecord) -> AsyncIterator[SourceStreamHandle]:
+    async def stream(self, mirror: MirrorRecord) -> AsyncIterator[MirrorSourceStreamClient]:
         """Borrow the shared handle on a mirror's source stream. Raises MirrorError."""
         source = self.find(mirror.source)
         async with self._linked(source) as link:
             key = mirror.stream, mirror.creation_ns
             if key not in link.streams:
-                link.streams[key] = SourceStreamHandle(source, link.router, *key)
+                link.streams[key] = MirrorSourceStreamClient(source, link.router, *key)
             stream = link.streams[key]
             stream.users += 1
             try:
@@ -210,7 +210,7 @@ def end_of(partition: api_pb2.PartitionMetadata) -> int:
     return max(partition.newestOffset, partition.highWatermark) + 1
 
 
-class SourceStreamHandle:
+class MirrorSourceStreamClient:
     """A handle on a stream in a source cluster, whose metadata cache all mirror partitions share."""
 
     def __init__(self, source: MirrorSource, router: RpcRouter, name: str, creation_ns: int) -> None:

@@ -34,12 +34,12 @@ from liftbridge.broker.mirrors.creation import MirrorCreator
 from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher, PartitionEnd
 from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.mirrors.missed_erasures import absent_ranges
-from liftbridge.broker.mirrors.sources import MirrorSourceRegistry, SourceStreamHandle
+from liftbridge.broker.mirrors.sources import MirrorSourceRegistry, MirrorSourceStreamClient
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter
 from liftbridge.broker.partition_health import (
     PartitionHealthProblem,
+    PartitionProblemCategory,
     PartitionProblemCause,
-    PartitionProblemSource,
 )
 from liftbridge.broker.stream_state import state
 from liftbridge.broker.stream_state.description import definition_of, settings_in_effect, subjects_of
@@ -152,9 +152,9 @@ class MirrorStateCopier:
 
     def _report(self, problem: PartitionHealthProblem | None) -> None:
         partition = self._target.partition
-        if problem is not None and partition.data.problems.get(PartitionProblemSource.MIRROR_STATE) is None:
+        if problem is not None and partition.data.problems.get(PartitionProblemCategory.MIRROR_STATE) is None:
             _logger.warning("mirror %s: %s", partition.stream.name, problem)
-        partition.data.problems.set(PartitionProblemSource.MIRROR_STATE, problem)
+        partition.data.problems.set(PartitionProblemCategory.MIRROR_STATE, problem)
 
     def _stream(self) -> StreamRecord:
         self._target.mirror()
@@ -162,7 +162,7 @@ class MirrorStateCopier:
 
     # -- one poll ----------------------------------------------------------------------------------------
 
-    async def _copy(self, source: SourceStreamHandle, stores: StreamStateAccessor) -> None:
+    async def _copy(self, source: MirrorSourceStreamClient, stores: StreamStateAccessor) -> None:
         exported = await source.export()
         followed = self._followed(exported)
         # Attempt every step, so that unreadable dead letters or cursors do not hold up erasures.
@@ -262,7 +262,7 @@ class MirrorStateCopier:
 
     async def _erase_missed(
         self,
-        source: SourceStreamHandle,
+        source: MirrorSourceStreamClient,
         stores: StreamStateAccessor,
         exported: ExportedStream,
         ends: Mapping[int, PartitionEnd],

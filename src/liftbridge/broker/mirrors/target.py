@@ -19,10 +19,10 @@ import trio
 
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemSource
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
 from liftbridge.broker.partitions.appended_copies import append_copies
 from liftbridge.broker.partitions.partition import PartitionReplica
-from liftbridge.core.metadata.mirror_operations import CheckMirrorOperation
+from liftbridge.core.metadata.mirror_operations import RecordMirrorCheckOperation
 from liftbridge.core.metadata.model import MirrorDivergenceResult, MirrorRecord
 from liftbridge.log import Log
 from liftbridge.proto import api_pb2
@@ -117,17 +117,17 @@ class MirrorWriter:
     async def keep(self, check: MirrorDivergenceResult) -> None:
         """Store the result of a history comparison in the metadata."""
         stream = self._data.stream
-        await self._controller.propose(CheckMirrorOperation(stream.name, stream.stream_id, check))
+        await self._controller.propose(RecordMirrorCheckOperation(stream.name, stream.stream_id, check))
 
 
 def report(partition: PartitionReplica, problem: PartitionHealthProblem | None) -> None:
     """Set or clear the problem of a mirror, and log a change of its cause."""
-    before = partition.data.problems.get(PartitionProblemSource.MIRROR)
+    before = partition.data.problems.get(PartitionProblemCategory.MIRROR)
     if problem is not None and (before is None or before.cause is not problem.cause):
         _logger.warning("mirror %s does not copy: %s", partition, problem)
     elif problem is None and before is not None:
         _logger.info("mirror %s copies again", partition)
-    partition.data.problems.set(PartitionProblemSource.MIRROR, problem)
+    partition.data.problems.set(PartitionProblemCategory.MIRROR, problem)
 
 
 def _last_message(log: Log) -> api_pb2.Message | None:

@@ -30,7 +30,7 @@ from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import answer, answer_not_controller, answer_refused
-from liftbridge.broker.partitions.group_fencing import ConsumerGroupFencing
+from liftbridge.broker.partitions.group_fencing import GroupSubscriptionFencer
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.coordinator_reports import CoordinatorFailureTracker
 from liftbridge.core.metadata.groups import (
@@ -111,7 +111,7 @@ class ConsumerGroupManager:
     def __init__(self, controller: MetadataController, config: GroupsConfig) -> None:
         self.consumer_timeout = config.consumer_timeout
         self.coordinator_timeout = config.coordinator_timeout
-        self.fences = ConsumerGroupFencing(controller.state)
+        self.fences = GroupSubscriptionFencer(controller.state)
         self._controller = controller
         self._liveness = MemberHeartbeats(config.consumer_timeout / 1e9)
         self._reports = CoordinatorFailureTracker(config.coordinator_timeout / 1e9)

@@ -13,9 +13,9 @@ The outcome must be the same as through NATS, so the direct path is used only if
 | the leader receives from NATS, has its lease, and is not about to hand over | `LeaderRole.admits` |
 | all messages that this server sent through NATS earlier have reached the leader | `DirectPublishState` |
 | NATS has just shown that it delivers a message of this subject and size | `DirectPublishState` |
-| at most a few MiB of copies are still unconfirmed by NATS | `NatsCopyBuffer` |
+| at most a few MiB of copies are still unconfirmed by NATS | `NatsRepublishBuffer` |
 
-`DirectPublishState` and `NatsCopyBuffer` are in `native/wire/direct.pxi`.
+`DirectPublishState` and `NatsRepublishBuffer` are in `native/wire/direct.pxi`.
 
 NATS also delivers the copy back to the leader. The copy carries a mark that identifies the partition, and
 every current or future leader of that partition drops it. This holds even if the message was lost in a leader

@@ -55,7 +55,7 @@ class _GroupSubscription:
         self.waiting.cancel()
 
 
-class ConsumerGroupFencing:
+class GroupSubscriptionFencer:
     """The table that allows only one subscription per consumer group to read each partition."""
 
     def __init__(self, state: ClusterState) -> None:

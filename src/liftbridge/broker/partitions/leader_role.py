@@ -27,8 +27,8 @@ import trio
 from liftbridge.broker.datadir.free_space import write_trial
 from liftbridge.broker.partition_health import (
     PartitionHealthProblem,
+    PartitionProblemCategory,
     PartitionProblemCause,
-    PartitionProblemSource,
     log_problem,
 )
 from liftbridge.broker.partitions.mirror_progress import MirrorProgress
@@ -47,12 +47,12 @@ MAY_BE_STORED = "; the message may have been stored or not"
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
 # Health problems from these sources are cleared when the leadership ends.
 _LEADER_PROBLEMS = (
-    PartitionProblemSource.SUBSCRIPTION,
-    PartitionProblemSource.MORE_SUBJECTS,
-    PartitionProblemSource.WRITES,
-    PartitionProblemSource.IDS,
-    PartitionProblemSource.MIRROR,
-    PartitionProblemSource.MIRROR_STATE,
+    PartitionProblemCategory.SUBSCRIPTION,
+    PartitionProblemCategory.MORE_SUBJECTS,
+    PartitionProblemCategory.WRITES,
+    PartitionProblemCategory.IDS,
+    PartitionProblemCategory.MIRROR,
+    PartitionProblemCategory.MIRROR_STATE,
 )
 
 logger = logging.getLogger("liftbridge.partition")
@@ -152,11 +152,11 @@ class LeaderRole(ReplicaRole):
         other = next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
         problems = self._replica.problems
         problems.set(
-            PartitionProblemSource.SUBSCRIPTION,
+            PartitionProblemCategory.SUBSCRIPTION,
             PartitionHealthProblem(PartitionProblemCause.NATS_REFUSED, first) if first else None,
         )
         problems.set(
-            PartitionProblemSource.MORE_SUBJECTS,
+            PartitionProblemCategory.MORE_SUBJECTS,
             PartitionHealthProblem(PartitionProblemCause.NATS_REFUSED, other, stores=True) if other else None,
         )
 
@@ -317,7 +317,7 @@ class LeaderRole(ReplicaRole):
                 stores=True,
             )
         self._ids_dropped = known.dropped
-        self._replica.problems.set(PartitionProblemSource.IDS, problem)
+        self._replica.problems.set(PartitionProblemCategory.IDS, problem)
 
     # -- callbacks of the committer
 
@@ -369,13 +369,13 @@ class LeaderRole(ReplicaRole):
             text = "%s cannot store messages and refuses them until it can; reading continues: %s"
             logger.error(text, replica, error)
         self._committer.refused_batches += 1
-        replica.problems.set(PartitionProblemSource.WRITES, problem)
+        replica.problems.set(PartitionProblemCategory.WRITES, problem)
 
     def note_stored_again(self) -> None:
         """Report that writes work again."""
         refused, self._committer.refused_batches = self._committer.refused_batches, 0
         logger.warning("%s stores messages again; %d batches were refused", self._replica, refused)
-        self._replica.problems.set(PartitionProblemSource.WRITES, None)
+        self._replica.problems.set(PartitionProblemCategory.WRITES, None)
 
     async def try_to_write(self) -> None:
         """Probe the disk with a test write, so that recovery is detected even if no messages arrive."""
@@ -394,7 +394,7 @@ class LeaderRole(ReplicaRole):
         """
         replica, sink = self._replica, self._sink
         if not enough_in_sync:
-            sink.reason = str(replica.problems.get(PartitionProblemSource.METADATA) or "")
+            sink.reason = str(replica.problems.get(PartitionProblemCategory.METADATA) or "")
             sink.refuse_uncommitted(self._clock())
             replica.send_refusals(sink)
         else:

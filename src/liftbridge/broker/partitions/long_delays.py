@@ -26,7 +26,7 @@ from liftbridge.util.quantities import SECOND
 DELAY_BEYOND_RETENTION = "delay_beyond_retention"
 
 
-class RetentionAgeCache(dict[bytes, int]):
+class RetentionMaxAgeCache(dict[bytes, int]):
     """A cache of each stream's retention age in ns (0 for unlimited), keyed by stream name. The C publish
     pipeline reads it."""
 

@@ -21,7 +21,7 @@ from liftbridge.core.metadata.subject_index import SubjectIndex
 from liftbridge.core.metadata.validation import shown
 
 
-class AckingStreamIndex:
+class NatsAckSubjectLookup:
     """An index of the streams that ack plain NATS messages (the setting `nats-acks`)."""
 
     def __init__(self, state: ClusterState, config: ServerConfig) -> None:

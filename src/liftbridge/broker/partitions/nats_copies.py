@@ -17,7 +17,7 @@ import logging
 
 import trio
 
-from liftbridge.native._wire import MAX_UNCONFIRMED_BYTES, NatsCopyBuffer
+from liftbridge.native._wire import MAX_UNCONFIRMED_BYTES, NatsRepublishBuffer
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.sockets import ReadCycle
 
@@ -31,7 +31,7 @@ BUSY_CONFIRM_DELAY = 0.02
 logger = logging.getLogger("liftbridge.nats.publishes")
 
 
-class NatsRepublishQueue(NatsCopyBuffer):
+class NatsRepublishQueue(NatsRepublishBuffer):
     """The queue of NATS copies of directly stored messages.
 
     The owner must run the task `run`, and call `lose` when the connection is lost.

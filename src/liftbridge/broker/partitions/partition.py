@@ -36,8 +36,8 @@ from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
 from liftbridge.broker.partition_health import (
     PartitionHealthProblem,
+    PartitionProblemCategory,
     PartitionProblemCause,
-    PartitionProblemSource,
     log_problem,
     metadata_problem,
 )
@@ -283,7 +283,7 @@ class PartitionReplica:
         if self.closing or self._state in ENDED:
             return None
         return (
-            self._problems.get(PartitionProblemSource.WRITES)
+            self._problems.get(PartitionProblemCategory.WRITES)
             if self.offline is None
             else self.offline.problem
         )
@@ -292,7 +292,7 @@ class PartitionReplica:
     def subscription_refused(self) -> bool:
         """Whether NATS refuses the subscription to the main subject, so that publishers would
         never get an ack."""
-        return self._problems.get(PartitionProblemSource.SUBSCRIPTION) is not None
+        return self._problems.get(PartitionProblemCategory.SUBSCRIPTION) is not None
 
     @property
     def reason(self) -> str:
@@ -332,7 +332,7 @@ class PartitionReplica:
         problem = (
             PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, text, stores=True) if text else None
         )
-        self._problems.set(PartitionProblemSource.DAMAGE, problem)
+        self._problems.set(PartitionProblemCategory.DAMAGE, problem)
 
     def differences_changed(self, texts: Sequence[str]) -> None:
         """Set the problem that describes differences between the replicas, or clear it if there are none."""
@@ -345,7 +345,7 @@ class PartitionReplica:
             if texts
             else None
         )
-        self._problems.set(PartitionProblemSource.DIFFERENCE, problem)
+        self._problems.set(PartitionProblemCategory.DIFFERENCE, problem)
 
     def report_damage(self, offset: int, finder: str) -> None:
         """Request the repair of damage at an offset. `finder` names the component that detected it."""
@@ -481,7 +481,7 @@ class PartitionReplica:
             self.predecessor = self.model.leader if self._hands_over(self.model.leader, model) else ""
         self._set_metadata(stream, model)
         if affected:
-            self._problems.set(PartitionProblemSource.METADATA, metadata_problem(stream, model))
+            self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(stream, model))
             if model.paused and not self.replicates_only and self._state not in ENDED:
                 self.transition(ReplicaEvent.PAUSED)
                 self.ready.set()
@@ -509,7 +509,7 @@ class PartitionReplica:
 
     def apply_settings(self, settings: PartitionSettings) -> None:
         """Apply changed settings or subjects of the stream, whose metadata was applied already."""
-        self._problems.set(PartitionProblemSource.METADATA, metadata_problem(self.stream, self.model))
+        self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(self.stream, self.model))
         self.data.apply_settings(settings)
         if self.leading is not None:
             self.leading.apply_settings()

@@ -1,9 +1,9 @@
 """The problems of one partition, and which of them matters most.
 
 Several components can keep a partition from storing messages or from being read. Each
-`PartitionProblemSource` has at most one problem at a time. A lost NATS connection and a full disk affect all
-partitions, so these problems are looked up and not stored here. The problem of an unusable log belongs to the
-role `OfflineRole` (`offline_role.py`).
+`PartitionProblemCategory` has at most one problem at a time. A lost NATS connection and a full disk affect
+all partitions, so these problems are looked up and not stored here. The problem of an unusable log belongs to
+the role `OfflineRole` (`offline_role.py`).
 
 Invariant: a problem keeps the time at which it began, even if its description changes.
 """
@@ -14,12 +14,12 @@ from collections.abc import Callable
 from dataclasses import replace
 
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
-from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemSource
+from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCategory
 from liftbridge.broker.partitions.ingest import IngestConnection
 
 
 class PartitionProblems:
-    """The current health problems of one partition, at most one per `PartitionProblemSource`.
+    """The current health problems of one partition, at most one per `PartitionProblemCategory`.
 
     Arguments:
         space: the free space of the disk. None if it does not matter for the partition.
@@ -39,12 +39,12 @@ class PartitionProblems:
         self._ingest = ingest
         self._space = space
         self.changed = changed
-        self._found = {} if metadata is None else {PartitionProblemSource.METADATA: metadata}
+        self._found = {} if metadata is None else {PartitionProblemCategory.METADATA: metadata}
 
-    def get(self, source: PartitionProblemSource) -> PartitionHealthProblem | None:
+    def get(self, source: PartitionProblemCategory) -> PartitionHealthProblem | None:
         return self._found.get(source)
 
-    def set(self, source: PartitionProblemSource, problem: PartitionHealthProblem | None) -> None:
+    def set(self, source: PartitionProblemCategory, problem: PartitionHealthProblem | None) -> None:
         """Set or clear the problem of a source."""
         before = self._found.get(source)
         if problem is None:
@@ -64,10 +64,10 @@ class PartitionProblems:
         """The most severe of the problems that affect only some messages."""
         found = self._found
         return (
-            found.get(PartitionProblemSource.MORE_SUBJECTS)
-            or found.get(PartitionProblemSource.DAMAGE)
-            or found.get(PartitionProblemSource.DIFFERENCE)
-            or found.get(PartitionProblemSource.IDS)
+            found.get(PartitionProblemCategory.MORE_SUBJECTS)
+            or found.get(PartitionProblemCategory.DAMAGE)
+            or found.get(PartitionProblemCategory.DIFFERENCE)
+            or found.get(PartitionProblemCategory.IDS)
         )
 
     def worst(self, *, leads: bool) -> PartitionHealthProblem | None:
@@ -75,15 +75,15 @@ class PartitionProblems:
         for a leader."""
         own = self._found
         if not leads:
-            return own.get(PartitionProblemSource.METADATA) or self._flaw
+            return own.get(PartitionProblemCategory.METADATA) or self._flaw
         space = None if self._space is None else self._space.problem
         return (
-            own.get(PartitionProblemSource.SUBSCRIPTION)
+            own.get(PartitionProblemCategory.SUBSCRIPTION)
             or self._ingest.problem
-            or own.get(PartitionProblemSource.WRITES)
+            or own.get(PartitionProblemCategory.WRITES)
             or space
-            or own.get(PartitionProblemSource.METADATA)
-            or own.get(PartitionProblemSource.MIRROR)
+            or own.get(PartitionProblemCategory.METADATA)
+            or own.get(PartitionProblemCategory.MIRROR)
             or self._flaw
-            or own.get(PartitionProblemSource.MIRROR_STATE)
+            or own.get(PartitionProblemCategory.MIRROR_STATE)
         )

@@ -28,7 +28,7 @@ from liftbridge.broker.partition_health import PartitionHealthProblem, Partition
 from liftbridge.broker.partitions.commit_waiters import CommitWaiters
 from liftbridge.broker.partitions.direct_paths import DirectPublishRegistry
 from liftbridge.broker.partitions.ingest import IngestConnection
-from liftbridge.broker.partitions.nats_ack_streams import AckingStreamIndex
+from liftbridge.broker.partitions.nats_ack_streams import NatsAckSubjectLookup
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.plain_subjects import plain_route, private_prefix
 from liftbridge.broker.partitions.problems import PartitionProblems
@@ -69,7 +69,7 @@ class ReplicaDependencies(NamedTuple):
     repairer: DamagedLogRepairer
     held_messages: LeaderHandoverBuffer
     writable_subjects: WritableSubjects
-    answering: AckingStreamIndex
+    answering: NatsAckSubjectLookup
     clock: Callable[[], int] = time.time_ns
 
 

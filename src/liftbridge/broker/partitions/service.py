@@ -25,7 +25,7 @@ from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.leadership_transfer import HOLD, MOVE, RESUME, LeadershipTransfer
-from liftbridge.broker.partitions.long_delays import RetentionAgeCache
+from liftbridge.broker.partitions.long_delays import RetentionMaxAgeCache
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.publisher import NatsPublisher
@@ -76,7 +76,7 @@ class PartitionService(BaseServerService):
         self.publisher = NatsPublisher(
             connections.publishes, config.clustering.namespace, services.read_cycle
         )
-        self.retentions = self.publisher.routes.retentions = RetentionAgeCache(config, controller)
+        self.retentions = self.publisher.routes.retentions = RetentionMaxAgeCache(config, controller)
         self.streams = ReplicaManager(
             config,
             services.data.path,

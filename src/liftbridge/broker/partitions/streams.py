@@ -53,7 +53,7 @@ from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.ingest import IngestConnection
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
-from liftbridge.broker.partitions.nats_ack_streams import AckingStreamIndex
+from liftbridge.broker.partitions.nats_ack_streams import NatsAckSubjectLookup
 from liftbridge.broker.partitions.partition import LOST, PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.plain_subjects import plain_route
 from liftbridge.broker.partitions.publisher import NatsPublisher
@@ -197,7 +197,7 @@ class ReplicaManager:
         self._cleaner = cleaner
         self._eraser = eraser
         self._space = storage.space
-        self.answering = AckingStreamIndex(state, config)
+        self.answering = NatsAckSubjectLookup(state, config)
         self._services = ReplicaDependencies(
             ingest,
             connections.acks,

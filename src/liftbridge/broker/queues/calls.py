@@ -2,7 +2,7 @@
 
 A response is normally sent inline, in the read cycle that caused it. The call's task sends it only if the
 worker's flow-control window is full. Until then the worker gets no more jobs, and status updates
-(confirmations and lost jobs) accumulate in its `WorkerCall`.
+(confirmations and lost jobs) accumulate in its `WorkerCallState`.
 
 Jobs are never held back for a read quota once they are assigned, because their leases are already running.
 Instead, a worker that has exceeded its quota gets no further jobs for a while, but still gets status updates.
@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 
 from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.quotas.reading import ReadThrottle
-from liftbridge.core.queues.state import WorkerCall
+from liftbridge.core.queues.state import WorkerCallState
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcFailedError, RpcRequest
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import message_frame
@@ -32,7 +32,7 @@ class WorkResponseSender:
     """
 
     def __init__(
-        self, call: WorkerCall, request: RpcRequest, opened: pb.Opened, reader: ReadThrottle | None
+        self, call: WorkerCallState, request: RpcRequest, opened: pb.Opened, reader: ReadThrottle | None
     ) -> None:
         self.call = call
         self.opened: pb.Opened | None = opened

@@ -25,7 +25,7 @@ Reserve = Callable[[tuple[str, int, str], pb.IsolationPoll], Awaitable[list[str]
 """A function that passes a poll to the queue (stream, partition, group) and returns its busy workers."""
 
 
-class WorkerIsolationPoller:
+class WorkerIsolationCoordinator:
     """The sender and receiver of isolation polls between the leaders of a queue's partitions."""
 
     def __init__(self, leaders: PartitionLeaderClient, reserve: Reserve) -> None:

@@ -20,7 +20,7 @@ import trio
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.queues.dead_letters import DeadLetterStore, extend_retention
 from liftbridge.broker.queues.description import add_metrics, count_unread, describe
-from liftbridge.broker.queues.isolation_polls import WorkerIsolationPoller
+from liftbridge.broker.queues.isolation_polls import WorkerIsolationCoordinator
 from liftbridge.broker.queues.leaders import PartitionLeaderClient, deposed
 from liftbridge.broker.queues.loading import BackgroundLoader
 from liftbridge.broker.queues.running import QueueDependencies, RunningQueue, now
@@ -64,7 +64,7 @@ class QueueManager:
         self.store = QueueStateStore(self.leaders, tasks, erase)
         self.max_open = services.config.queues.max_open_jobs
         self.dead_letters = DeadLetterStore(services.config, self.leaders)
-        polls = WorkerIsolationPoller(self.leaders, self._reserve_workers)
+        polls = WorkerIsolationCoordinator(self.leaders, self._reserve_workers)
         self._services = QueueDependencies(self.leaders.state, self.store, self.dead_letters, polls)
         self._config = services.config
         self._max_metrics = services.config.http.metrics_max_partitions

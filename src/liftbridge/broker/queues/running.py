@@ -33,7 +33,7 @@ from liftbridge.broker.partitions.subscriptions import READ_BYTES, read_batch
 from liftbridge.broker.queues.calls import WorkResponseSender
 from liftbridge.broker.queues.dead_jobs import RETRY_DELAY, DeadJobManager, DeadLettersUnavailableError
 from liftbridge.broker.queues.dead_letters import DeadLetterStore
-from liftbridge.broker.queues.isolation_polls import WorkerIsolationPoller
+from liftbridge.broker.queues.isolation_polls import WorkerIsolationCoordinator
 from liftbridge.broker.queues.leaders import deposed
 from liftbridge.broker.queues.store import QueueStateStore
 from liftbridge.core.metadata.state import ClusterState
@@ -41,7 +41,7 @@ from liftbridge.core.metadata.validation import shown
 from liftbridge.core.queues.core import MAX_DELAYED, QueueStateMachine
 from liftbridge.core.queues.delays import SECOND, due_time
 from liftbridge.core.queues.jobs import NO_LETTER, between
-from liftbridge.core.queues.state import ClockReading, WorkerCall
+from liftbridge.core.queues.state import ClockReading, WorkerCallState
 from liftbridge.core.queues.stored import FORMAT_LEVEL
 from liftbridge.core.queues.table import Answer, Request
 from liftbridge.log import LogError
@@ -72,7 +72,7 @@ class QueueDependencies(NamedTuple):
     cluster: ClusterState
     store: QueueStateStore
     dead_letters: DeadLetterStore
-    polls: WorkerIsolationPoller
+    polls: WorkerIsolationCoordinator
 
 
 class JobBatch(NamedTuple):
@@ -119,7 +119,7 @@ class RunningQueue:
         self._services = services
         self.dead_jobs = DeadJobManager(self, services.dead_letters)
         core.isolation.partition = fence.name.partition
-        self._senders: dict[WorkerCall, WorkResponseSender] = {}
+        self._senders: dict[WorkerCallState, WorkResponseSender] = {}
         self._scope = trio.CancelScope()
         self._to_read, self._to_write, self._to_poll, self._to_tick = (
             AutoResetEvent(),
@@ -209,7 +209,7 @@ class RunningQueue:
         self.partition.subscribers -= 1
         self.core.disconnect(sender.call)
 
-    def drained(self, call: WorkerCall) -> None:
+    def drained(self, call: WorkerCallState) -> None:
         """Resume deliveries to a worker that has read its buffered responses or is back within its quota."""
         sender = self._senders[call]
         self.core.block(call, blocked=sender.above_quota or not sender.has_room)

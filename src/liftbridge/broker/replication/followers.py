@@ -28,7 +28,7 @@ from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
 from liftbridge.core.metadata.replica_operations import AlterIsrOperation, IsrChange
 from liftbridge.core.metadata.replicas import ClusterOperationResult
-from liftbridge.core.replication.acks import AckOffsetLimits
+from liftbridge.core.replication.acks import HighestAckableOffsets
 from liftbridge.core.replication.isr import UnknownProposalOutcome
 from liftbridge.core.replication.leader import LeaderStateMachine, SendPosition
 from liftbridge.core.replication.lease import PartitionLeaderLease
@@ -380,7 +380,7 @@ class PartitionFollowerTracker:
         for follower, session in self._sessions.items():
             self.machine.followed(follower.link.broker, session.number, follower.link.followed_at)
 
-    def commit(self) -> AckOffsetLimits:
+    def commit(self) -> HighestAckableOffsets:
         """Advance the high watermark after a local append or sync. Returns the resulting ack limits."""
         machine, led = self.machine, self._led
         before, now = machine.high_watermark, led.now()

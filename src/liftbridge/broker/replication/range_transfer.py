@@ -29,7 +29,7 @@ class RangeRequestRefusedError(Exception):
     """A replica refused a range request, or its response is unusable. The message gives the reason."""
 
 
-class RepairRangeServer:
+class LogRepairRequestHandler:
     """Serves ranges of the local logs to replicas that are repairing theirs.
 
     Arguments:

@@ -65,7 +65,7 @@ MIN_IDLE_REPORT_INTERVAL = 0.5
 logger = logging.getLogger("liftbridge.replication")
 
 
-class _LeaderBrokerFetchers:
+class _PerLeaderFetcherGroup:
     """The partitions that this broker follows on one other broker."""
 
     def __init__(self) -> None:
@@ -114,7 +114,7 @@ class PartitionReplicator:
         )
         self.lease = lease
         self._led = LedPartitionRegistry(controller, lease, max_lag, peers.read_cycle)
-        self._upstreams: dict[str, _LeaderBrokerFetchers] = {}
+        self._upstreams: dict[str, _PerLeaderFetcherGroup] = {}
         self._sessions_epoch = 0
         self._sessions: Iterator[int] = iter(())
         self._nursery: trio.Nursery | None = None
@@ -145,7 +145,7 @@ class PartitionReplicator:
         fetcher = ReplicaFetcher(self, partition, machine, model.leader, epoch)
         upstream = self._upstreams.get(model.leader)
         if upstream is None:
-            upstream = self._upstreams[model.leader] = _LeaderBrokerFetchers()
+            upstream = self._upstreams[model.leader] = _PerLeaderFetcherGroup()
             self.spawn(partial(self._follow, model.leader, upstream))
         upstream.fetchers[fetcher.key] = fetcher
         fetcher.connected(upstream.link)
@@ -200,12 +200,12 @@ class PartitionReplicator:
             finally:
                 self._nursery = None  # partitions close later, and need no more tasks
 
-    async def _follow(self, leader: str, upstream: _LeaderBrokerFetchers) -> None:
+    async def _follow(self, leader: str, upstream: _PerLeaderFetcherGroup) -> None:
         """Keep the link to another leader as long as this broker follows one of its partitions."""
         with upstream.scope:
             await self._peers.follow(leader, partial(self._run_follow_link, upstream))
 
-    async def _run_follow_link(self, upstream: _LeaderBrokerFetchers, link: LinkToLeader) -> None:
+    async def _run_follow_link(self, upstream: _PerLeaderFetcherGroup, link: LinkToLeader) -> None:
         upstream.link = link
         try:
             async for fetcher in in_slices(upstream.fetchers.values()):
@@ -225,7 +225,7 @@ class PartitionReplicator:
 
     def _receive(
         self,
-        upstream: _LeaderBrokerFetchers,
+        upstream: _PerLeaderFetcherGroup,
         link: LinkToLeader,
         received: list[tuple[PartitionKey, ToFollower, bytes]],
     ) -> None:

@@ -14,7 +14,7 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.replication.held_messages import JOIN, TAKE, LeaderHandoverBuffer
 from liftbridge.broker.replication.range_comparison import COMPARE_RANGE, ReplicaRangeComparator, Spend
-from liftbridge.broker.replication.range_transfer import READ_RANGE, RepairRangeServer
+from liftbridge.broker.replication.range_transfer import READ_RANGE, LogRepairRequestHandler
 from liftbridge.broker.replication.repairer import FINDERS, DamagedLogRepairer
 from liftbridge.broker.replication.replica import RepairableReplica
 from liftbridge.broker.replication.replicator import PartitionReplicator
@@ -81,7 +81,7 @@ class ReplicationService(BaseServerService):
         damaged = partial(self.repairer.report, finder="replica")
         comparison = ReplicaRangeComparator(broker, find, cluster.ask_broker, spend, damaged)
         cluster.answers |= {
-            READ_RANGE: RepairRangeServer(broker, find, damaged).answer,
+            READ_RANGE: LogRepairRequestHandler(broker, find, damaged).answer,
             COMPARE_RANGE: comparison.answer,
         }
         return comparison

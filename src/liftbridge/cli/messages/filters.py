@@ -50,7 +50,7 @@ def check_filter(
         raise CommandError(str(error), ExitStatus.USAGE) from error
 
 
-class SubscribeFilter:
+class SubscribeCommandFilter:
     """The filters of `liftbridge subscribe`. The constructor raises CommandError if one is invalid.
 
     `subjects`, `keys` and `headers` are passed to the client and applied by the server.

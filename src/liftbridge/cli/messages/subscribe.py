@@ -31,7 +31,7 @@ from liftbridge.admin.values import check_text
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import add_connection, completes, run
-from liftbridge.cli.messages.filters import SubscribeFilter, add_header_filter
+from liftbridge.cli.messages.filters import SubscribeCommandFilter, add_header_filter
 from liftbridge.cli.messages.formats import add_format_flags, formatter_of
 from liftbridge.cli.messages.positions import add_positions, check_offsets, check_positions
 from liftbridge.util.progress import ProgressBar
@@ -112,7 +112,7 @@ async def _subscribe_as_member(options: argparse.Namespace, client: lc.Client, o
     filters skip also count as read.
     """
     start = _start_of_group(options)
-    filters, form = SubscribeFilter(options), formatter_of(options, several=True)
+    filters, form = SubscribeCommandFilter(options), formatter_of(options, several=True)
     left = options.count
     await client.stream(options.stream)  # fail if the stream is missing, since the group would wait for it
     async with client.consumer(
@@ -152,7 +152,7 @@ async def _subscribe(options: argparse.Namespace, client: lc.Client, output: Com
     if options.reverse and isinstance(start, LastNStartPosition):
         count = min(start.count, count or start.count)
         start = "latest"
-    filters = SubscribeFilter(options)
+    filters = SubscribeCommandFilter(options)
     info = await _stream(client, options.stream)
     partitions = _partitions(options, info, output)
     reading = _PartitionReader(client, options, info, stop, filters)
@@ -216,7 +216,7 @@ class _PartitionReader:
         options: argparse.Namespace,
         info: StreamInfo,
         stop: StopPosition,
-        filters: SubscribeFilter,
+        filters: SubscribeCommandFilter,
     ) -> None:
         self._client = client
         self._options = options

@@ -44,7 +44,7 @@ _STABLE_UPTIME = 1.0  # seconds of uptime after which a call is reopened without
 _OUTAGE_WARNING_DELAY = 10.0  # seconds without an open call before a warning; longer than an election
 
 
-class QueueWorkerRpc:
+class ReconnectingWorkerCall:
     """A worker's `Work` call for one partition, including its reconnections.
 
     Args:

@@ -23,7 +23,7 @@ import anyio
 import anyio.abc
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._queues.calls import QueueWorkerRpc
+from liftbridge.client._queues.calls import ReconnectingWorkerCall
 from liftbridge.client._queues.credit import CreditAllocator
 from liftbridge.client._queues.holdings import JobDelivery, JobResult, PartitionJobTracker
 from liftbridge.client._queues.leases import LeaseRenewalThread, poll_interval
@@ -85,7 +85,7 @@ class WorkerJobFetcher:
         self.timeout = math.inf
         spans = spans_of(options)
         self.spans = None if spans is None else spans.jobs(opening.group, opening.worker)
-        self._calls: dict[int, QueueWorkerRpc] = {}
+        self._calls: dict[int, ReconnectingWorkerCall] = {}
         self._tasks: anyio.abc.TaskGroup | None = None
         self._created = 0
         self._ready: deque[PartitionJobTracker] = deque()  # partitions that may have prefetched jobs
@@ -321,7 +321,7 @@ class WorkerJobFetcher:
             opening = queue_pb2.Open()
             opening.CopyFrom(self.opening)
             opening.partition = number
-            call = QueueWorkerRpc(
+            call = ReconnectingWorkerCall(
                 self._router, self._options, info, opening, self._rebalance_credit, self._on_response
             )
             self._calls[number] = call
@@ -329,7 +329,7 @@ class WorkerJobFetcher:
             self._running += 1
             self._tasks.start_soon(protected(self._serve), call)
 
-    async def _serve(self, call: QueueWorkerRpc) -> None:
+    async def _serve(self, call: ReconnectingWorkerCall) -> None:
         try:
             await call.run()
         except LiftbridgeError as error:

@@ -24,7 +24,7 @@ T = TypeVar("T")
 _SIGNAL: int = getattr(signal, "SIGVTALRM", 0)
 
 
-class HandlerInterrupted(BaseException):
+class HandlerInterruptException(BaseException):
     """The job's timeout or the worker's grace period has expired. `except Exception` does not catch this."""
 
 
@@ -42,7 +42,7 @@ class JobHandlerInterrupter:
         monkey = sys.modules.get("gevent.monkey")
         if monkey is not None and monkey.is_module_patched("threading"):
             gevent = sys.modules["gevent"]
-            self._deliver = partial(gevent.kill, gevent.getcurrent(), HandlerInterrupted)
+            self._deliver = partial(gevent.kill, gevent.getcurrent(), HandlerInterruptException)
         elif threading.current_thread() is threading.main_thread() and (
             _SIGNAL and signal.getsignal(_SIGNAL) is signal.SIG_DFL
         ):
@@ -64,11 +64,11 @@ class JobHandlerInterrupter:
             finally:
                 self._end_call()
         except BaseException as error:
-            self._calling = False  # HandlerInterrupted may have been raised inside `_end_call`
+            self._calling = False  # HandlerInterruptException may have been raised inside `_end_call`
             return None, error
 
     def interrupt(self) -> None:
-        """Raise HandlerInterrupted in the current call, if there is one."""
+        """Raise HandlerInterruptException in the current call, if there is one."""
         with self._lock:
             if self._calling:
                 self._deliver()
@@ -79,11 +79,11 @@ class JobHandlerInterrupter:
 
     def _on_signal(self, number: int, frame: FrameType | None) -> None:
         if self._calling and threading.get_ident() == self._thread:
-            raise HandlerInterrupted
+            raise HandlerInterruptException
 
     def _set_asynchronous_exception(self) -> None:
         import ctypes
 
         ctypes.pythonapi.PyThreadState_SetAsyncExc(
-            ctypes.c_ulong(self._thread), ctypes.py_object(HandlerInterrupted)
+            ctypes.c_ulong(self._thread), ctypes.py_object(HandlerInterruptException)
         )

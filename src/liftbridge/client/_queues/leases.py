@@ -21,7 +21,7 @@ from time import monotonic
 import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._queues.calls import SERVICE, QueueWorkerRpc
+from liftbridge.client._queues.calls import SERVICE, ReconnectingWorkerCall
 from liftbridge.client._queues.outcomes import CLEANUP_SECONDS
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.proto import queue_pb2
@@ -45,7 +45,7 @@ class LeaseRenewalThread:
     def __init__(
         self,
         router: RpcRouter,
-        calls: Mapping[int, QueueWorkerRpc],
+        calls: Mapping[int, ReconnectingWorkerCall],
         opening: queue_pb2.Open,
         job_timeout: Callable[[], float],
     ) -> None:
@@ -54,7 +54,7 @@ class LeaseRenewalThread:
         self._router = router
         self._calls = calls
         self._stopping = threading.Event()
-        self._extending: set[QueueWorkerRpc] = set()
+        self._extending: set[ReconnectingWorkerCall] = set()
         self._thread = threading.Thread(target=self._run, name=f"leases of {opening.worker}", daemon=True)
         self._thread.start()
 
@@ -72,12 +72,12 @@ class LeaseRenewalThread:
                 except (OSError, ValueError) as error:  # the token file is being replaced
                     logger.info("no lease could be extended: %s", error)
 
-    def _neglected(self) -> list[QueueWorkerRpc]:
+    def _neglected(self) -> list[ReconnectingWorkerCall]:
         calls = list(self._calls.values())
         neglected = [call for call in calls if _is_neglected(call)]
         return [] if neglected and self._has_overdue_job(calls) else neglected
 
-    def _has_overdue_job(self, calls: list[QueueWorkerRpc]) -> bool:
+    def _has_overdue_job(self, calls: list[ReconnectingWorkerCall]) -> bool:
         latest = monotonic() - self._job_timeout() - CLEANUP_SECONDS
         jobs = (job for call in calls for job in call.holdings.started.copy().values())
         return any(job.result is None and job.began < latest for job in jobs)
@@ -93,7 +93,7 @@ class LeaseRenewalThread:
                 await anyio.sleep(self._interval)
             tasks.cancel_scope.cancel()
 
-    async def _extend_while_neglected(self, router: RpcRouter, call: QueueWorkerRpc) -> None:
+    async def _extend_while_neglected(self, router: RpcRouter, call: ReconnectingWorkerCall) -> None:
         holdings, opening, timeout = call.holdings, call.opening, _FIRST_EXTEND_TIMEOUT
         while _is_neglected(call):
             request = queue_pb2.ExtendRequest(
@@ -122,7 +122,7 @@ class LeaseRenewalThread:
         self._extending.discard(call)
 
 
-def _is_neglected(call: QueueWorkerRpc) -> bool:
+def _is_neglected(call: ReconnectingWorkerCall) -> bool:
     holdings = call.holdings
     return (
         bool(holdings.started)

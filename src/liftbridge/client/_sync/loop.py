@@ -121,7 +121,7 @@ class BlockingContextAdapter(Generic[T]):
         self, loop: BackgroundEventLoop, manager: AbstractAsyncContextManager[T, bool | None]
     ) -> None:
         self._loop = loop
-        self._holder = _ContextHolderTask(manager)
+        self._holder = _AsyncContextManagerRunner(manager)
 
     def open(self) -> T:
         """Enter the context manager and return its value."""
@@ -147,7 +147,7 @@ class BlockingContextAdapter(Generic[T]):
         return entered.result()
 
 
-class _ContextHolderTask(Generic[T]):
+class _AsyncContextManagerRunner(Generic[T]):
     """The task of a `BlockingContextAdapter`.
 
     It must not refer to the `BackgroundEventLoop`, which could then never be garbage collected.

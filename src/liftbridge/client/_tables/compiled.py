@@ -4,7 +4,7 @@ try:
     from liftbridge.native._table import (
         ArrowBatchBuilder,
         FilterRules,
-        PartitionRange,
+        PartitionScanCursor,
         close_streams,
         stream_capsule,
     )
@@ -15,4 +15,4 @@ except ModuleNotFoundError as error:
         name=error.name,
     ) from None
 
-__all__ = ["FilterRules", "ArrowBatchBuilder", "PartitionRange", "close_streams", "stream_capsule"]
+__all__ = ["FilterRules", "ArrowBatchBuilder", "PartitionScanCursor", "close_streams", "stream_capsule"]

@@ -37,7 +37,7 @@ from liftbridge.client._subscribe.subscription import (
     logger,
 )
 from liftbridge.client._sync.loop import BackgroundEventLoop, BlockingContextAdapter
-from liftbridge.client._tables.compiled import PartitionRange
+from liftbridge.client._tables.compiled import PartitionScanCursor
 from liftbridge.client._tables.query import EARLIEST, TableQuery
 from liftbridge.client._tables.table import BATCH_SECONDS, MessageChunk, Table, TableError
 from liftbridge.client.errors import (
@@ -100,7 +100,7 @@ async def _for_each(partitions: Iterable[int], work: Callable[[int], Awaitable[N
 
 @dataclass
 class _ServerTableSource:
-    """The `TableSource` that reads a stream from the servers.
+    """The `TableMessageSource` that reads a stream from the servers.
 
     Attributes:
         router: The client's router. Scans use only its addresses and credentials.
@@ -126,7 +126,7 @@ class _ServerTableSource:
                 pass
         first, last = query.first, min(query.last, await self._committed(number))
         if first is None:
-            span = PartitionRange(0, last, query.since, query.until, self.options.max_message_bytes)
+            span = PartitionScanCursor(0, last, query.since, query.until, self.options.max_message_bytes)
             await _PartitionReader(self, self.router, number, span, None).run()
             first = span.first_taken
         if 0 <= first <= last:
@@ -200,7 +200,7 @@ class _ServerTableSource:
 
         async def read(number: int) -> None:
             counted, last = self.ranges[number][0], self.ranges[number][-1]
-            span = PartitionRange(counted, last, EARLIEST, query.until, self.options.max_message_bytes)
+            span = PartitionScanCursor(counted, last, EARLIEST, query.until, self.options.max_message_bytes)
 
             async def deliver(found: bytearray | range) -> None:
                 nonlocal counted, done
@@ -253,7 +253,7 @@ class _PartitionReader:
     source: _ServerTableSource
     router: RpcRouter
     number: int
-    span: PartitionRange
+    span: PartitionScanCursor
     deliver: _Deliver | None
     enough: Container[int] = ()
 

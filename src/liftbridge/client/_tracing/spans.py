@@ -79,9 +79,9 @@ class SpanFactory:
         """Return the span tracker for one subscription or consumer."""
         return SubscriberSpanTracker(self._tracer, _member_attributes(group, consumer) if group else {})
 
-    def jobs(self, group: str, worker: str) -> JobSpanTracker:
+    def jobs(self, group: str, worker: str) -> JobTraceSpanTracker:
         """Return the span tracker for one worker."""
-        return JobSpanTracker(self._tracer, _member_attributes(group, worker))
+        return JobTraceSpanTracker(self._tracer, _member_attributes(group, worker))
 
 
 class PublishTraceSpan:
@@ -184,7 +184,7 @@ class SubscriberSpanTracker:
         return messages
 
 
-class JobSpanTracker:
+class JobTraceSpanTracker:
     """The spans of one worker. Its jobs run concurrently, so each span lasts until its job has a result."""
 
     def __init__(self, tracer: trace.Tracer, member: Attributes) -> None:

@@ -198,7 +198,7 @@ class BrokerMaintenanceFlag(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class MarkBrokerOperation:
+class SetMaintenanceFlagOperation:
     """The idempotent operation that sets a maintenance flag on a broker, or clears it if `end` is true.
 
     Fails with NOT_FOUND for an unknown broker, and with FAILED_PRECONDITION if the broker was removed or
@@ -222,7 +222,7 @@ BrokerOperation: TypeAlias = (
     | DrainBrokerOperation
     | UnregisterBrokerOperation
     | WithdrawReplicasOperation
-    | MarkBrokerOperation
+    | SetMaintenanceFlagOperation
 )
 
 
@@ -310,7 +310,7 @@ def _decode_withdraw(body: bytes) -> WithdrawReplicasOperation:
     )
 
 
-def _decode_mark(body: bytes) -> MarkBrokerOperation:
+def _decode_mark(body: bytes) -> SetMaintenanceFlagOperation:
     message = internal_pb2.MarkBroker.FromString(body)
     try:
         mark = BrokerMaintenanceFlag(message.mark)
@@ -318,7 +318,7 @@ def _decode_mark(body: bytes) -> MarkBrokerOperation:
         raise OperationError(
             f"broker maintenance flag {message.mark} is not known to this version of liftbridge"
         ) from None
-    return MarkBrokerOperation(message.broker, mark, message.end)
+    return SetMaintenanceFlagOperation(message.broker, mark, message.end)
 
 
 DECODERS: dict[int, Callable[[bytes], BrokerOperation]] = {

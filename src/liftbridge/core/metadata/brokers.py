@@ -24,8 +24,8 @@ from liftbridge.core.metadata.broker_operations import (
     BrokerMaintenanceFlag,
     BrokerOperation,
     DrainBrokerOperation,
-    MarkBrokerOperation,
     RegisterBrokerOperation,
+    SetMaintenanceFlagOperation,
     ShutdownKind,
     UnfenceBrokerOperation,
     UnregisterBrokerOperation,
@@ -136,11 +136,11 @@ class BrokerRegistry:
             return
         record = self.record(operation.broker)
         if record.state is BrokerState.REMOVED:
-            if isinstance(operation, MarkBrokerOperation):
+            if isinstance(operation, SetMaintenanceFlagOperation):
                 text = f"No such broker: {operation.broker!r} was removed from the cluster"
                 raise MetadataError(MetadataErrorCode.NOT_FOUND, text)
             raise _failed(f"broker {operation.broker!r} was removed from the cluster")
-        if isinstance(operation, MarkBrokerOperation):
+        if isinstance(operation, SetMaintenanceFlagOperation):
             self._check_mark(operation)
             return
         if record.epoch != operation.broker_epoch:
@@ -155,7 +155,7 @@ class BrokerRegistry:
         if isinstance(operation, UnregisterBrokerOperation) and holds_replicas:
             raise _failed(f"broker {operation.broker!r} holds replicas; move them to other brokers first")
 
-    def _check_mark(self, operation: MarkBrokerOperation) -> None:
+    def _check_mark(self, operation: SetMaintenanceFlagOperation) -> None:
         others = [
             record.id
             for record in self._by_id.values()
@@ -198,7 +198,7 @@ class BrokerRegistry:
                 record = replace(record, state=BrokerState.DRAINING)
             elif isinstance(operation, UnregisterBrokerOperation):
                 record = replace(record, state=BrokerState.REMOVED)
-            elif isinstance(operation, MarkBrokerOperation):
+            elif isinstance(operation, SetMaintenanceFlagOperation):
                 wanted = not operation.end
                 if operation.mark is BrokerMaintenanceFlag.DRAINED:
                     record = replace(record, drained=wanted)

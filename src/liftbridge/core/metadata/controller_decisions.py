@@ -131,7 +131,7 @@ class _PendingProposal:
 
 
 @dataclass(frozen=True, slots=True)
-class _ReportedPosition:
+class _ReportedLogEndPosition:
     """A replica's reported log end. It is valid only until the broker epoch or partition epoch changes."""
 
     broker_epoch: int
@@ -169,7 +169,7 @@ class ControllerDecisionMaker:
         self._broker_proposals: dict[str, _PendingProposal] = {}
         self._leader_proposals: dict[PartitionKey, _PendingProposal] = {}
         self._group_proposals: dict[str, _PendingProposal] = {}
-        self._reported: dict[PartitionKey, dict[str, _ReportedPosition]] = {}
+        self._reported: dict[PartitionKey, dict[str, _ReportedLogEndPosition]] = {}
         self._pending_work = LeaderChangeBacklog(state)
         self._leaderless_since: dict[PartitionKey, float] = {}
         self._forced: dict[PartitionKey, float] = {}
@@ -222,7 +222,7 @@ class ControllerDecisionMaker:
         for where, position in positions.items():
             found = self._pending_work.leaderless.get(where)
             if found is not None and broker in self._questioned(*found):
-                stated = _ReportedPosition(broker_epoch, found[1].epoch, position)
+                stated = _ReportedLogEndPosition(broker_epoch, found[1].epoch, position)
                 self._reported.setdefault(where, {})[broker] = stated
                 self._due_now = True
 

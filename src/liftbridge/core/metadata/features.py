@@ -21,8 +21,8 @@ from collections.abc import Container, Iterable
 from liftbridge.core.metadata.broker_operations import (
     AdmitBrokerOperation,
     BrokerMaintenanceFlag,
-    MarkBrokerOperation,
     RegisterBrokerOperation,
+    SetMaintenanceFlagOperation,
     WithdrawReplicasOperation,
 )
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
@@ -91,7 +91,7 @@ _FEATURES = {
 
 # The feature level that each operation type needs. Every version supports the types that are not listed.
 _LEVELS: dict[type[object], int] = {
-    MarkBrokerOperation: 1,
+    SetMaintenanceFlagOperation: 1,
     AddPartitionsOperation: 1,
     RebalanceOperation: 1,
     AdmitBrokerOperation: COMPARISON_LEVEL,
@@ -198,7 +198,7 @@ def replicates_paused(brokers: Iterable[RegisteredBroker]) -> bool:
 def _is_removed(operation: Operation, broker: RegisteredBroker) -> bool:
     """Whether `broker` is dead and the operation removes it, so that its feature level can be ignored."""
     return (
-        isinstance(operation, MarkBrokerOperation)
+        isinstance(operation, SetMaintenanceFlagOperation)
         and operation.mark is BrokerMaintenanceFlag.REMOVED
         and operation.broker == broker.id
         and not broker.alive

@@ -27,7 +27,7 @@ from liftbridge.proto import internal_pb2
 
 
 @dataclass(frozen=True, slots=True)
-class CheckMirrorOperation:
+class RecordMirrorCheckOperation:
     """The operation that records the result of comparing a mirror partition with its source."""
 
     name: str
@@ -110,16 +110,16 @@ class PromoteMirrorOperation:
 
 
 MirrorOperation: TypeAlias = (
-    CheckMirrorOperation | SyncMirrorSettingsOperation | StopMirrorOperation | PromoteMirrorOperation
+    RecordMirrorCheckOperation | SyncMirrorSettingsOperation | StopMirrorOperation | PromoteMirrorOperation
 )
 
 
-def _decode_check(body: bytes) -> CheckMirrorOperation:
+def _decode_check(body: bytes) -> RecordMirrorCheckOperation:
     message = internal_pb2.CheckMirror.FromString(body)
     check = MirrorDivergenceResult(
         message.check.partition, message.check.unclean_epoch, message.check.divergence
     )
-    return CheckMirrorOperation(message.name, decode_stream_id(message.stream_id), check)
+    return RecordMirrorCheckOperation(message.name, decode_stream_id(message.stream_id), check)
 
 
 def _decode_follow(body: bytes) -> SyncMirrorSettingsOperation:

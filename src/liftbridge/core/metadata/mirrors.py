@@ -17,9 +17,9 @@ from dataclasses import replace
 
 from liftbridge.core.metadata import stream_changes
 from liftbridge.core.metadata.mirror_operations import (
-    CheckMirrorOperation,
     MirrorOperation,
     PromoteMirrorOperation,
+    RecordMirrorCheckOperation,
     StopMirrorOperation,
     SyncMirrorSettingsOperation,
 )
@@ -64,7 +64,9 @@ def refuse_mirror(stream: StreamRecord, consequence: str) -> None:
 def check_change(stream: StreamRecord, operation: MirrorOperation) -> None:
     """Raise MetadataError if the operation cannot be applied to this stream."""
     mirror = mirror_of(stream)
-    if isinstance(operation, CheckMirrorOperation) and operation.check.partition >= len(stream.partitions):
+    if isinstance(operation, RecordMirrorCheckOperation) and operation.check.partition >= len(
+        stream.partitions
+    ):
         raise no_such_partition(stream, operation.check.partition)
     if isinstance(operation, SyncMirrorSettingsOperation):
         stream_changes.check_change(stream, edit_for(stream, operation))
@@ -80,7 +82,7 @@ def changed(index: int, stream: StreamRecord, operation: MirrorOperation) -> Str
     mirror = mirror_of(stream)
     if isinstance(operation, StopMirrorOperation):
         return replace(stream, mirror=replace(mirror, stopped=True))
-    if isinstance(operation, CheckMirrorOperation):
+    if isinstance(operation, RecordMirrorCheckOperation):
         return replace(stream, mirror=_checked(mirror, operation.check))
     if isinstance(operation, SyncMirrorSettingsOperation):
         followed = replace(operation.followed, own=(mirror.followed or operation.followed).own)

@@ -22,19 +22,19 @@ PartitionKey: TypeAlias = tuple[uuid.UUID, int]
 
 
 @dataclass(frozen=True, slots=True)
-class ChangeTimestamps:
+class FirstAndLatestChangeTimes:
     """When a partition's pause or read-only flag first and last changed, in Unix nanoseconds; 0 for never."""
 
     first_ns: int = 0
     latest_ns: int = 0
 
-    def noted(self, now_ns: int) -> ChangeTimestamps:
+    def noted(self, now_ns: int) -> FirstAndLatestChangeTimes:
         """Return a copy with `latest_ns` set to `now_ns`, and `first_ns` too if it was still 0."""
-        return ChangeTimestamps(self.first_ns or now_ns, now_ns)
+        return FirstAndLatestChangeTimes(self.first_ns or now_ns, now_ns)
 
 
 # One shared instance for the many partitions that were never paused or made read-only.
-NEVER = ChangeTimestamps()
+NEVER = FirstAndLatestChangeTimes()
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,8 +123,8 @@ class PartitionRecord(NamedTuple):
     epoch: int
     paused: bool = False
     readonly: bool = False
-    pause_times: ChangeTimestamps = NEVER
-    readonly_times: ChangeTimestamps = NEVER
+    pause_times: FirstAndLatestChangeTimes = NEVER
+    readonly_times: FirstAndLatestChangeTimes = NEVER
     elr: tuple[str, ...] = ()
     last_known: tuple[str, ...] = ()
     unclean_epoch: int = 0
@@ -282,7 +282,7 @@ class StreamRecord:
 
 def is_unfinished(stream: StreamRecord) -> bool:
     """Whether the stream was created by a backup restore that has not finished yet."""
-    since_creation = ChangeTimestamps(stream.creation_ns, stream.creation_ns)
+    since_creation = FirstAndLatestChangeTimes(stream.creation_ns, stream.creation_ns)
     return all(each.readonly and each.readonly_times == since_creation for each in stream.partitions)
 
 

@@ -16,7 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
 
-from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, MarkBrokerOperation
+from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
 from liftbridge.core.metadata.elections import recoverable
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
@@ -33,7 +33,7 @@ _Replica = tuple[StreamRecord, PartitionRecord]
 
 
 def check_removal(
-    operation: MarkBrokerOperation, streams: Iterable[StreamRecord], brokers: BrokerRegistry
+    operation: SetMaintenanceFlagOperation, streams: Iterable[StreamRecord], brokers: BrokerRegistry
 ) -> None:
     """Raise FAILED_PRECONDITION if the operation removes a broker whose replicas cannot move elsewhere."""
     if operation.mark is not BrokerMaintenanceFlag.REMOVED or operation.end:

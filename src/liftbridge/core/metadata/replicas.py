@@ -27,8 +27,8 @@ from liftbridge.core.metadata.broker_operations import (
     BrokerOperation,
     DrainBrokerOperation,
     FenceBrokerOperation,
-    MarkBrokerOperation,
     RegisterBrokerOperation,
+    SetMaintenanceFlagOperation,
     ShutdownKind,
     UnfenceBrokerOperation,
     UnregisterBrokerOperation,
@@ -152,7 +152,7 @@ class PartitionChangeSet:
         """Update a broker's partitions for an operation that changed its record from `before` to `broker`."""
         # Marking a broker as drained or removed does not move its leaderships. The controller moves them in
         # later operations, because only it knows which brokers are responsive.
-        if isinstance(operation, UnregisterBrokerOperation | MarkBrokerOperation) or (
+        if isinstance(operation, UnregisterBrokerOperation | SetMaintenanceFlagOperation) or (
             isinstance(operation, RegisterBrokerOperation)
             and before is not None
             and before.epoch == broker.epoch

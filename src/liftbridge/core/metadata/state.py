@@ -31,7 +31,7 @@ from typing import TypeAlias
 from google.protobuf.message import DecodeError
 
 from liftbridge.core.metadata import mirrors
-from liftbridge.core.metadata.broker_operations import BrokerOperation, MarkBrokerOperation
+from liftbridge.core.metadata.broker_operations import BrokerOperation, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.brokers import BrokerRegistry, RegisteredBroker
 from liftbridge.core.metadata.features import (
     COMPARISON_LEVEL,
@@ -46,8 +46,8 @@ from liftbridge.core.metadata.mirror_operations import MirrorOperation
 from liftbridge.core.metadata.model import (
     NEVER,
     NO_ERASURES,
-    ChangeTimestamps,
     ErasedOffsetList,
+    FirstAndLatestChangeTimes,
     PartitionRecord,
     StreamRecord,
     decode_guarantees,
@@ -252,7 +252,7 @@ class ClusterState:
             mirrors.check_change(self._same_stream(operation), operation)
         elif isinstance(operation, BrokerOperation):
             self._brokers.check(operation, self._hosts(operation.broker))
-            if isinstance(operation, MarkBrokerOperation):
+            if isinstance(operation, SetMaintenanceFlagOperation):
                 check_removal(operation, self._streams.values(), self._brokers)
         elif not isinstance(operation, ReplicaOperation | RebalanceOperation | FinishUpgradeOperation):
             self._check_partitions(operation)
@@ -641,5 +641,5 @@ def _erasures(partition: internal_pb2.PartitionState) -> ErasedOffsetList:
     return ErasedOffsetList(tuple(partition.erased), partition.erased_forgotten, partition.erased_end)
 
 
-def _times(first_ns: int, latest_ns: int) -> ChangeTimestamps:
-    return ChangeTimestamps(first_ns, latest_ns) if first_ns or latest_ns else NEVER
+def _times(first_ns: int, latest_ns: int) -> FirstAndLatestChangeTimes:
+    return FirstAndLatestChangeTimes(first_ns, latest_ns) if first_ns or latest_ns else NEVER

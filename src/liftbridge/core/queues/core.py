@@ -24,8 +24,8 @@ from typing import NamedTuple
 
 from liftbridge.core.queues.jobs import NO_LETTER, between
 from liftbridge.core.queues.leases import JobLeaseTracker
-from liftbridge.core.queues.spans import LEAD_TIME, DelayedJobSpan
-from liftbridge.core.queues.state import ClockReading, QueueState, WorkerCall
+from liftbridge.core.queues.spans import LEAD_TIME, DelayedJobOffsetRange
+from liftbridge.core.queues.state import ClockReading, QueueState, WorkerCallState
 
 # Deliveries stop while this many job results are not yet stored, since workers keep each result until then.
 MAX_UNCONFIRMED = 20_000
@@ -41,7 +41,7 @@ _held = attrgetter("held")
 class JobAssignment(NamedTuple):
     """The jobs that one read assigns to one worker. `deliveries` is the field of `WorkResponse`."""
 
-    call: WorkerCall
+    call: WorkerCallState
     offsets: Sequence[int]
     deliveries: Sequence[int]
 
@@ -152,13 +152,13 @@ class QueueStateMachine(JobLeaseTracker):
 
     def unpack(
         self,
-        span: DelayedJobSpan,
+        span: DelayedJobOffsetRange,
         following: int,
         dues: Mapping[int, int | str],
         until: int,
         now: ClockReading,
     ) -> None:
-        """Move jobs from a freshly read span into memory. See `DelayedJobSpanIndex.take`."""
+        """Move jobs from a freshly read span into memory. See `DelayedJobRangeIndex.take`."""
         taken, missing = self.state.spans.take(span, following, dues, until)
         self._count_removed(missing, lost=missing if self._purged <= span.first < self._begin else 0)
         due_now = {offset for offset, due in taken.items() if due <= now.wall}

@@ -35,7 +35,7 @@ RESERVATION_TIME = 3 * SECOND
 
 
 @dataclass(eq=False, slots=True)
-class PoisonJobTrial:
+class WorkerIsolationPeriod:
     """A period in which one worker gets only jobs that are suspected of crashing workers.
 
     Attributes:
@@ -69,7 +69,7 @@ class PoisonJobIsolator:
 
     def __init__(self, state: QueueState, changed: Callable[[WorkerState], None], now: int) -> None:
         self.partition, self.partitions = 0, 1
-        self.trials: dict[WorkerState, PoisonJobTrial] = {}
+        self.trials: dict[WorkerState, WorkerIsolationPeriod] = {}
         self._state, self._jobs, self._changed = state, state.jobs, changed
         # For each other partition, the workers that it has reserved for its trials, and until when.
         self._reserved: dict[int, tuple[set[str], int]] = {}
@@ -77,7 +77,7 @@ class PoisonJobIsolator:
             tracked = {offset: self._jobs.tracked.get(offset) for offset in worker.started}
             if suspects := {offset: job for offset, job in tracked.items() if job and job.crashes}:
                 deadline = now + max(map(_time_limit, suspects.values()))
-                self.trials[worker] = PoisonJobTrial(worker, deadline, begun=True, batch=set(suspects))
+                self.trials[worker] = WorkerIsolationPeriod(worker, deadline, begun=True, batch=set(suspects))
 
     def excludes(self, worker: WorkerState) -> bool:
         """Return whether a worker must not get ordinary jobs."""
@@ -107,11 +107,11 @@ class PoisonJobIsolator:
         needed = -(-len(suspects) // first.batch) - sum(not each.is_running for each in self.trials.values())
         for _ in range(min(free, needed, len(available))):
             worker = min(available, key=lambda each: each.held)
-            trial = self.trials[worker] = PoisonJobTrial(worker, now + _time_limit(first))
+            trial = self.trials[worker] = WorkerIsolationPeriod(worker, now + _time_limit(first))
             self._changed(worker)
             self._advance(trial, first, now)
 
-    def _advance(self, trial: PoisonJobTrial, first: TrackedJob | None, now: int) -> None:
+    def _advance(self, trial: WorkerIsolationPeriod, first: TrackedJob | None, now: int) -> None:
         worker = trial.worker
         is_present = worker.call is not None and worker.active
         if trial.is_running:
@@ -130,7 +130,7 @@ class PoisonJobIsolator:
                 trial.begun, trial.isolated = True, isolated
                 trial.batch, trial.size, trial.deadline = set(), first.batch, now + _time_limit(first)
 
-    def next_batch(self, written: int) -> tuple[PoisonJobTrial, list[int]] | None:
+    def next_batch(self, written: int) -> tuple[WorkerIsolationPeriod, list[int]] | None:
         """Return a trial with room for suspect jobs, and those jobs. `written` is the last stored write."""
         for worker, trial in self.trials.items():
             count = min(trial.size - len(trial.batch), worker.room if worker.is_known(written) else 0)

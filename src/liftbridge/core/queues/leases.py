@@ -23,7 +23,7 @@ from collections.abc import Iterable
 from liftbridge.core.metadata.validation import shown
 from liftbridge.core.queues.isolation import BATCHES, PoisonJobIsolator
 from liftbridge.core.queues.jobs import DEFERRING_RELEASES
-from liftbridge.core.queues.state import MILLISECOND, ClockReading, QueueState, WorkerCall, WorkerState
+from liftbridge.core.queues.state import MILLISECOND, ClockReading, QueueState, WorkerCallState, WorkerState
 from liftbridge.core.queues.stored import encode
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
@@ -59,7 +59,7 @@ class JobLeaseTracker:
         self.max_open = max_open
         self.end = end
         self.isolation = PoisonJobIsolator(state, self._note_room, now.steady)
-        self.news: dict[WorkerCall, None] = {}
+        self.news: dict[WorkerCallState, None] = {}
         self.changed = self.urgent = False
         self.begun = self.written = 0
         self._jobs, self._counts, self._workers = state.jobs, state.counts, state.workers
@@ -67,9 +67,11 @@ class JobLeaseTracker:
         self._inherited = sum(worker.inherited for worker in self._workers.values())
         self._available: dict[WorkerState, None] = {}  # workers with room, least recently served first
         self._unconfirmed: dict[
-            WorkerCall, int
+            WorkerCallState, int
         ] = {}  # the request sequences that the next write will confirm
-        self._confirming: dict[WorkerCall, int] = {}  # the sequences that the write in progress will confirm
+        self._confirming: dict[
+            WorkerCallState, int
+        ] = {}  # the sequences that the write in progress will confirm
         self._results = self._results_writing = 0
         self._ticked = now
         # Ready jobs that were given back or never delivered, so sending them does not count as a redelivery.
@@ -79,11 +81,11 @@ class JobLeaseTracker:
 
     # -- workers -----------------------------------------------------------------------------------------
 
-    def open(self, request: pb.Open, now: ClockReading) -> WorkerCall:
+    def open(self, request: pb.Open, now: ClockReading) -> WorkerCallState:
         """Register a new call of a worker. The caller must then pass its first request to `handle`."""
         worker = self._worker(request.worker, request.lease_ms, now)
         self._end_call(worker, "a newer call has the same worker id; each run of a worker needs its own")
-        call = worker.call = WorkerCall(worker)
+        call = worker.call = WorkerCallState(worker)
         worker.active = False  # forces a state write, which fails if this leader has been deposed
         self._end_reserve(worker, keep={each.offset for each in request.working})
         call.lost = self._claim(worker, request.working)
@@ -104,7 +106,7 @@ class JobLeaseTracker:
         self._start(worker, working & worker.reserve)
         return {offset for offset in working - worker.started if not self._is_done(offset)}
 
-    def handle(self, call: WorkerCall, request: pb.WorkRequest, now: ClockReading) -> None:
+    def handle(self, call: WorkerCallState, request: pb.WorkRequest, now: ClockReading) -> None:
         """Apply one request of an open call."""
         worker = call.worker
         assert worker.call is call, "the call has ended"
@@ -135,18 +137,18 @@ class JobLeaseTracker:
             self.news[call] = None
         self._note_room(worker)
 
-    def block(self, call: WorkerCall, *, blocked: bool) -> None:
+    def block(self, call: WorkerCallState, *, blocked: bool) -> None:
         """Record whether a worker has stopped reading its responses."""
         call.blocked = blocked
         self._note_room(call.worker)
 
-    def disconnect(self, call: WorkerCall) -> None:
+    def disconnect(self, call: WorkerCallState) -> None:
         """Record that a call broke. The worker may not have noticed yet, so it keeps its jobs for now."""
         if call.worker.call is call:
             call.worker.call = None
             self._note_room(call.worker)
 
-    def leave(self, call: WorkerCall, now: ClockReading) -> None:
+    def leave(self, call: WorkerCallState, now: ClockReading) -> None:
         """Remove a worker that is leaving cleanly. The next write confirms all its requests."""
         worker = call.worker
         if worker.call is call:
@@ -250,7 +252,7 @@ class JobLeaseTracker:
 
     # -- results -----------------------------------------------------------------------------------------
 
-    def _own(self, call: WorkerCall, offsets: Iterable[int]) -> set[int]:
+    def _own(self, call: WorkerCallState, offsets: Iterable[int]) -> set[int]:
         """Return the `offsets` that the worker holds. Other unfinished jobs are reported as lost."""
         own = set(offsets)
         if foreign := own - call.worker.started - call.worker.reserve:
@@ -308,7 +310,7 @@ class JobLeaseTracker:
             self.changed = True
         self._released |= self._give_back(worker, offsets) & jobs.plain
 
-    def _handle_failures(self, call: WorkerCall, request: pb.WorkRequest, now: ClockReading) -> None:
+    def _handle_failures(self, call: WorkerCallState, request: pb.WorkRequest, now: ClockReading) -> None:
         for failure in request.retry:
             if self._take(call.worker, self._own(call, (failure.offset,))):
                 after_ms = failure.after_ms if failure.HasField("after_ms") else None

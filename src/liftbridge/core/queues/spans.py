@@ -29,7 +29,7 @@ READ_AHEAD = 32
 
 
 @dataclass(slots=True)
-class DelayedJobSpan:
+class DelayedJobOffsetRange:
     """The delayed jobs among the offsets from `first` up to `end`. Times are in ns since the epoch.
 
     Attributes:
@@ -45,7 +45,7 @@ class DelayedJobSpan:
     latest: int
 
 
-class DelayedJobSpanIndex:
+class DelayedJobRangeIndex:
     """All spans of delayed jobs of a queue in one partition.
 
     Attributes:
@@ -56,31 +56,31 @@ class DelayedJobSpanIndex:
 
     def __init__(self) -> None:
         self.count = 0
-        self.parts: dict[int, dict[int, DelayedJobSpan]] = {}
+        self.parts: dict[int, dict[int, DelayedJobOffsetRange]] = {}
         self.changed_parts: set[int] = set()
         self._timers: list[tuple[int, int]] = []  # a heap of (due time, first offset), with stale entries
-        self._growing: DelayedJobSpan | None = None  # the span that newly read jobs may join
+        self._growing: DelayedJobOffsetRange | None = None  # the span that newly read jobs may join
 
-    def __iter__(self) -> Iterator[DelayedJobSpan]:
+    def __iter__(self) -> Iterator[DelayedJobOffsetRange]:
         return (span for part in self.parts.values() for span in part.values())
 
-    def starting_at(self, offset: int) -> DelayedJobSpan | None:
+    def starting_at(self, offset: int) -> DelayedJobOffsetRange | None:
         """Return the span that starts at an offset, if any."""
         return self.parts.get(_part_of(offset), {}).get(offset)
 
-    def containing(self, offset: int) -> DelayedJobSpan | None:
+    def containing(self, offset: int) -> DelayedJobOffsetRange | None:
         """Return the span whose range contains an offset, if any."""
         spans = self.parts.get(_part_of(offset), {}).values()
         return next((span for span in spans if span.first <= offset < span.end), None)
 
-    def add(self, span: DelayedJobSpan) -> None:
+    def add(self, span: DelayedJobOffsetRange) -> None:
         part = _part_of(span.first)
         self.parts.setdefault(part, {})[span.first] = span
         self.changed_parts.add(part)
         self.count += span.count
         heapq.heappush(self._timers, (span.earliest, span.first))
 
-    def remove(self, span: DelayedJobSpan) -> None:
+    def remove(self, span: DelayedJobOffsetRange) -> None:
         part = _part_of(span.first)
         del self.parts[part][span.first]
         if not self.parts[part]:
@@ -102,7 +102,7 @@ class DelayedJobSpanIndex:
                 self._growing = None
             return False
         if span is None or due <= span.after or offset // BLOCK_OFFSETS != span.first // BLOCK_OFFSETS:
-            self._growing = DelayedJobSpan(offset, offset + 1, 1, wall + LEAD_TIME, due, due)
+            self._growing = DelayedJobOffsetRange(offset, offset + 1, 1, wall + LEAD_TIME, due, due)
             self.add(self._growing)
             return True
         if due < span.earliest:
@@ -114,7 +114,7 @@ class DelayedJobSpanIndex:
         self.changed_parts.add(_part_of(offset))
         return True
 
-    def next_due(self, wall: int) -> DelayedJobSpan | None:
+    def next_due(self, wall: int) -> DelayedJobOffsetRange | None:
         """Return a span with jobs that are about to be due, if any."""
         while self._timers:
             earliest, first = self._timers[0]
@@ -125,7 +125,7 @@ class DelayedJobSpanIndex:
         return None
 
     def take(
-        self, span: DelayedJobSpan, following: int, dues: Mapping[int, int | str], until: int
+        self, span: DelayedJobOffsetRange, following: int, dues: Mapping[int, int | str], until: int
     ) -> tuple[dict[int, int], int]:
         """Remove the jobs that are due by `until`, and a few later ones, from a span.
 
@@ -151,7 +151,7 @@ class DelayedJobSpanIndex:
             return found, missing
         after = later[READ_AHEAD] - 1
         kept = [offset for offset, due in found.items() if due > after]
-        self.add(DelayedJobSpan(min(kept), max(kept) + 1, len(kept), after, after + 1, later[-1]))
+        self.add(DelayedJobOffsetRange(min(kept), max(kept) + 1, len(kept), after, after + 1, later[-1]))
         return {offset: due for offset, due in found.items() if due <= after}, missing
 
 

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from liftbridge.core.queues.delays import LongestJobDelayTracker
 from liftbridge.core.queues.jobs import OpenJobTable
-from liftbridge.core.queues.spans import DelayedJobSpanIndex
+from liftbridge.core.queues.spans import DelayedJobRangeIndex
 
 MILLISECOND = 1_000_000
 MAX_RESERVE_MS = 3000
@@ -95,7 +95,7 @@ class WorkerState:
     lost_reserve: bool = False
     reserve: set[int] = field(default_factory=set)
     started: set[int] = field(default_factory=set)
-    call: WorkerCall | None = None
+    call: WorkerCallState | None = None
 
     @property
     def reserve_ms(self) -> int:
@@ -118,7 +118,7 @@ class WorkerState:
 
 
 @dataclass(eq=False, slots=True)
-class WorkerCall:
+class WorkerCallState:
     """One `Work` call of a worker. The fields not listed here are described in proto/queue.proto.
 
     Attributes:
@@ -158,7 +158,7 @@ class QueueState:
     lost_at: int = 0
     ahead: set[int] = field(default_factory=set)
     jobs: OpenJobTable = field(default_factory=OpenJobTable)
-    spans: DelayedJobSpanIndex = field(default_factory=DelayedJobSpanIndex)
+    spans: DelayedJobRangeIndex = field(default_factory=DelayedJobRangeIndex)
     longest_delays: LongestJobDelayTracker = field(default_factory=LongestJobDelayTracker)
     workers: dict[str, WorkerState] = field(default_factory=dict)
     settings: RetrySettings = field(default_factory=RetrySettings)

@@ -15,7 +15,7 @@ from itertools import chain
 
 from liftbridge.core.queues.delays import LongestJobDelayTracker
 from liftbridge.core.queues.jobs import DEFERRING_RELEASES, OpenJobTable
-from liftbridge.core.queues.spans import DelayedJobSpan
+from liftbridge.core.queues.spans import DelayedJobOffsetRange
 from liftbridge.core.queues.state import (
     ClockReading,
     DeadLetterRange,
@@ -167,7 +167,9 @@ def decode(parts: Mapping[str, bytes], now: ClockReading, overlap: int = 0) -> Q
         elif name.startswith(SPAN):
             for span in pb.Spans.FromString(part).spans:
                 state.spans.add(
-                    DelayedJobSpan(*(getattr(span, each.name) for each in fields(DelayedJobSpan)))
+                    DelayedJobOffsetRange(
+                        *(getattr(span, each.name) for each in fields(DelayedJobOffsetRange))
+                    )
                 )
     due = (jobs.plain | jobs.tracked.keys()) - started - jobs.delayed - jobs.dying.keys()
     back = [offset for offset in due - jobs.plain if jobs.tracked[offset].releases >= DEFERRING_RELEASES]

@@ -21,7 +21,7 @@ from dataclasses import dataclass
 
 
 @dataclass(slots=True, unsafe_hash=True)
-class AckOffsetLimits:
+class HighestAckableOffsets:
     """The offsets up to which acks may be sent, by ack policy; -1 for none."""
 
     leader: int = -1
@@ -39,7 +39,7 @@ class AckLimitTracker:
     def __init__(self, durable: bool, unclean: bool) -> None:
         self._durable = durable
         self._unclean = unclean
-        self._limits = AckOffsetLimits()
+        self._limits = HighestAckableOffsets()
         self._closed = False
 
     def require(self, *, durable: bool) -> None:
@@ -48,7 +48,7 @@ class AckLimitTracker:
 
     def limits(
         self, written: int, synced: int, high_watermark: int, *, leased: bool, confirmed: bool
-    ) -> AckOffsetLimits:
+    ) -> HighestAckableOffsets:
         """Return the current limits.
 
         Arguments:
@@ -66,10 +66,10 @@ class AckLimitTracker:
         own = (synced if self._durable else written) - 1
         if leased and own > leader:
             leader = own
-        self._limits = limits = AckOffsetLimits(max(committed, leader), committed)
+        self._limits = limits = HighestAckableOffsets(max(committed, leader), committed)
         return limits
 
     def close(self) -> None:
         """Allow no further acks, because the leader is stepping down."""
         self._closed = True
-        self._limits = AckOffsetLimits()
+        self._limits = HighestAckableOffsets()

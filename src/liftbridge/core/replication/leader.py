@@ -34,7 +34,7 @@ from liftbridge.core.epochs import end_of_epoch
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
 from liftbridge.core.metadata.replica_operations import IsrChange
 from liftbridge.core.metadata.replicas import PartitionChangeResult
-from liftbridge.core.replication.acks import AckLimitTracker, AckOffsetLimits
+from liftbridge.core.replication.acks import AckLimitTracker, HighestAckableOffsets
 from liftbridge.core.replication.isr import IsrTracker, LeaderLogState, UnknownProposalOutcome
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.core.replication.messages import (
@@ -277,7 +277,7 @@ class LeaderStateMachine:
         self.high_watermark = least - 1
         return self.high_watermark
 
-    def acks(self, lease: PartitionLeaderLease, now: float) -> AckOffsetLimits:
+    def acks(self, lease: PartitionLeaderLease, now: float) -> HighestAckableOffsets:
         """Return the offsets up to which acks may be sent."""
         log = self._log
         return self._acks.limits(

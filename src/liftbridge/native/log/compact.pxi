@@ -68,7 +68,7 @@ cdef class CompactionKeyMap:
 
     cdef key_map keys
     cdef compaction_rules rules
-    cdef ClockErrorTable clock
+    cdef ClockSkewPeriodTable clock
     cdef int64_t* erased
 
     def __cinit__(self, uint64_t memory_bytes, uint64_t records, const uint8_t[::1] secret not None):

@@ -1,7 +1,7 @@
 # Selects the messages of a partition that lie in the range of a table.
 
 
-cdef class PartitionRange:
+cdef class PartitionScanCursor:
     """The offset and time range of one partition that a table reads, and the read position in it.
 
     Arguments:

@@ -7,7 +7,7 @@ cdef enum:
 cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept nogil
 
 
-cdef class NatsCopyBuffer:
+cdef class NatsRepublishBuffer:
     cdef ReadCycle read_cycle
     cdef SendBuffer upstream
     cdef object flush  # `send_due`, bound once, so that a read cycle schedules it only once
@@ -31,7 +31,7 @@ cdef class NatsCopyBuffer:
 
 
 cdef class DirectPublishState:
-    cdef NatsCopyBuffer copies
+    cdef NatsRepublishBuffer copies
     cdef uint64_t producer
     cdef uint64_t number  # of the next copy
     cdef uint64_t returning  # the number of the next copy that NATS should deliver back

@@ -40,7 +40,7 @@ cdef void number_copy(const uint8_t* mark, ProducerNumber* numbered) noexcept no
     numbered.unacked = min(numbered.unacked, MAX_UNACKED) + min(unconfirmed, MAX_UNACKED)
 
 
-cdef class NatsCopyBuffer:
+cdef class NatsRepublishBuffer:
     """The NATS copies of directly stored messages, kept as PUB commands until NATS confirms them.
 
     They are sent together when the poller is idle.
@@ -155,7 +155,7 @@ cdef class DirectPublishState:
         producer: a random number other than 0, for the marks.
     """
 
-    def __init__(self, NatsCopyBuffer copies not None, uint64_t producer):
+    def __init__(self, NatsRepublishBuffer copies not None, uint64_t producer):
         self.copies = copies
         self.producer = producer
 

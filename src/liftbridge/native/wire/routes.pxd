@@ -25,5 +25,5 @@ cdef class StreamRoute:
 cdef class RouteTable:
     cdef public object retentions
     cdef dict routes
-    cdef NatsCopyBuffer copies
+    cdef NatsRepublishBuffer copies
     cdef readonly uint64_t version

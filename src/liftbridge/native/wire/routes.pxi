@@ -61,7 +61,7 @@ cdef class RouteTable:
     maps a stream name to its retention in ns; if it is None, retention is unlimited.
     """
 
-    def __init__(self, NatsCopyBuffer copies=None):
+    def __init__(self, NatsRepublishBuffer copies=None):
         self.routes = {}
         self.copies = copies
         self.version = 1

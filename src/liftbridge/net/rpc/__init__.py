@@ -6,7 +6,7 @@ peer, and `context` what a handler knows about its call. `inline_calls` serves c
 `peer_calls` serves calls between servers.
 """
 
-from .call import AdmissionPendingSignal, inline, raw_requests
+from .call import AdmissionPendingException, inline, raw_requests
 from .context import CallContext, EncodedGrpcMessages, Metadata, NonblockingResponseSender, RpcRequest
 from .errors import RpcFailedError, Status, StatusCode, rpc_error
 from .health import HealthServicer
@@ -28,7 +28,7 @@ __all__ = [
     "StatusCode",
     "RpcFailedError",
     "rpc_error",
-    "AdmissionPendingSignal",
+    "AdmissionPendingException",
     "raw_requests",
     "inline",
     "InlineUnaryCall",

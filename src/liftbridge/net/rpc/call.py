@@ -20,7 +20,7 @@ from liftbridge.protocol.grpc_messages import message_frame
 
 from .context import CallContext, EncodedGrpcMessages, RpcRequest
 from .errors import Status, StatusCode, rpc_error
-from .inline_calls import InlineCallDeadlines, InlineHandler, InlineUnaryCall
+from .inline_calls import InlineCallDeadlineScheduler, InlineHandler, InlineUnaryCall
 from .peer_calls import RawGrpcCall, RawGrpcService, RawHandler
 from .stream import Http2ServerStream
 
@@ -29,7 +29,7 @@ _RAW_REQUESTS = "_liftbridge_raw_requests"
 _BEGIN = "_liftbridge_begin"
 # A guard checks every call before its handler runs. It receives the context, the request (None for a stream
 # of requests), and a function that aborts the call with a status. It may return a function to be called when
-# the handler ends, or raise RpcFailedError or `AdmissionPendingSignal`. See also `inline`.
+# the handler ends, or raise RpcFailedError or `AdmissionPendingException`. See also `inline`.
 Guard = Callable[[CallContext, "Message | None", Callable[[Status], None]], "Callable[[], None] | None"]
 _STREAMED_REQUESTS = frozenset({Cardinality.STREAM_UNARY, Cardinality.STREAM_STREAM})
 _STREAMED_RESPONSES = frozenset({Cardinality.UNARY_STREAM, Cardinality.STREAM_STREAM})
@@ -58,7 +58,7 @@ def inline(begin: Callable[[Any, bytes, InlineUnaryCall], bool]) -> Callable[[Ha
     return mark
 
 
-class AdmissionPendingSignal(Exception):  # noqa: N818 # not an error
+class AdmissionPendingException(Exception):  # noqa: N818 # not an error
     """Raised by a guard that cannot decide yet. The server awaits `wait()` and then calls the guard again.
 
     `wait` may raise RpcFailedError to reject the call.
@@ -92,7 +92,7 @@ class RpcMethod:
         if begin is not None and self.streaming:
             raise TypeError(f"{name} is a streaming method, but `inline` only supports unary methods")
 
-    def try_inline(self, stream: Http2ServerStream, deadlines: InlineCallDeadlines) -> bool:
+    def try_inline(self, stream: Http2ServerStream, deadlines: InlineCallDeadlineScheduler) -> bool:
         """Try to serve a call whose request is complete without starting a task.
 
         If this returns False, nothing has happened and the caller must use `run`.
@@ -121,7 +121,7 @@ class RpcMethod:
         while self._guard is not None:
             try:
                 stream.on_handler_end = self._guard(context, message, stream.abort)
-            except AdmissionPendingSignal as undecided:
+            except AdmissionPendingException as undecided:
                 wait = undecided.wait
             else:
                 return

@@ -29,7 +29,7 @@ from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Ht
 from . import headers
 from .call import RpcMethod, RpcMethodTable
 from .errors import Status, StatusCode
-from .inline_calls import InlineCallDeadlines
+from .inline_calls import InlineCallDeadlineScheduler
 from .limits import Http2FloodDetector, RpcLimits, SharedBufferBudget
 from .stream import Http2ServerStream
 from .timeouts import ConnectionTimeouts, TimeoutKind
@@ -56,7 +56,7 @@ class GrpcServerConnection:
         limits: RpcLimits,
         peer: str,
         account: SharedBufferBudget,
-        deadlines: InlineCallDeadlines,
+        deadlines: InlineCallDeadlineScheduler,
         *,
         over_limit: "Callable[[], str] | None" = None,
         on_uncount: "Callable[[], None] | None" = None,

@@ -100,7 +100,7 @@ class InlineUnaryCall:
             self.on_end = None
 
 
-class InlineCallDeadlines:
+class InlineCallDeadlineScheduler:
     """The deadlines of all inline calls, in one task for the whole server.
 
     Ended calls are removed in bulk when they make up about half of the heap, so ending a call costs nothing.

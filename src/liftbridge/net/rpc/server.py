@@ -23,7 +23,7 @@ from liftbridge.net.sockets import ReadCycle, SocketConnection
 
 from .call import Guard, RpcMethodTable
 from .connection import GrpcServerConnection, log_broken
-from .inline_calls import InlineCallDeadlines
+from .inline_calls import InlineCallDeadlineScheduler
 from .limits import RpcLimits, SharedBufferBudget
 from .tls_handshake import TlsRefusedError, accept_tls
 
@@ -81,7 +81,7 @@ class RpcServer:
         self._reserve: Counter[str] = Counter()  # connections beyond the limits of clients, by address
         self._account = SharedBufferBudget(self._limits)
         self._read_cycle = read_cycle or ReadCycle()
-        self._deadlines = InlineCallDeadlines()
+        self._deadlines = InlineCallDeadlineScheduler()
         self.refused = 0
         self._refusals = _LogFilter(_REFUSAL_LOG_INTERVAL)
         self.tls_refused = 0

@@ -38,7 +38,7 @@ from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.sim.cluster.checks import ClusterInvariantChecker, durable_end
 from liftbridge.sim.cluster.context import BrokerSettings
 from liftbridge.sim.cluster.controller import CommitIndexBarrier, HeartbeatBarrier, SimulatedController
-from liftbridge.sim.cluster.machine import OperationCache, SimulatedMetadataStore
+from liftbridge.sim.cluster.machine import DecodedOperationCache, SimulatedMetadataStore
 from liftbridge.sim.cluster.messages import (
     BrokerHeartbeat,
     CommitIndexRequest,
@@ -59,7 +59,13 @@ from liftbridge.sim.cluster.messages import (
 )
 from liftbridge.sim.cluster.replica import SimulatedReplica
 from liftbridge.sim.cluster.replica_log import LOG, ReplicaLog
-from liftbridge.sim.disk import DAMAGED, DiskFullError, InjectedCrashError, SimulatedDisk, SyncLatency
+from liftbridge.sim.disk import (
+    DAMAGED,
+    DiskFullError,
+    FsyncLatencySettings,
+    InjectedCrashError,
+    SimulatedDisk,
+)
 from liftbridge.sim.raft.host import RaftHost, RaftHostCallbacks
 from liftbridge.sim.world import SimulatedWorld
 
@@ -75,7 +81,7 @@ class SimulatedClusterView(Protocol):
     settings: BrokerSettings
     checks: ClusterInvariantChecker
     hooks: RaftHostCallbacks
-    decoded: OperationCache
+    decoded: DecodedOperationCache
     brokers: dict[str, SimulatedBroker]
     first_incarnations: dict[str, uuid.UUID]
     unlinked: set[tuple[int, int]]
@@ -114,7 +120,7 @@ class SimulatedBroker:
         self.sessions: Iterator[int] = iter(())
         self._world = world
         self._cluster = cluster
-        self._home = SimulatedDisk(world.scheduler, world.random, SyncLatency())
+        self._home = SimulatedDisk(world.scheduler, world.random, FsyncLatencySettings())
         self._data: dict[PartitionKey, SimulatedDisk] = {}
         self._boot = 1
         self._links = 0

@@ -56,7 +56,7 @@ from liftbridge.core.replication.messages import (
     FetchResponse,
 )
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.sim.cluster.copies import UniqueMessageCheck
+from liftbridge.sim.cluster.copies import MessageUniquenessChecker
 from liftbridge.sim.cluster.machine import SimulatedMetadataStore
 from liftbridge.sim.cluster.replica_log import ReplicaLog, SimulatedBatch
 from liftbridge.sim.disk import DAMAGED
@@ -64,7 +64,7 @@ from liftbridge.sim.raft.host import RaftHost
 from liftbridge.sim.world import InvariantViolation, SimulatedWorld
 
 
-class BrokerCheckerView(Protocol):
+class CheckableBrokerProtocol(Protocol):
     """The state of a simulated broker that the checks read."""
 
     name: str
@@ -82,7 +82,7 @@ class BrokerCheckerView(Protocol):
     def durable_end(self, where: PartitionKey) -> int: ...
 
 
-class ReplicaCheckerView(Protocol):
+class CheckableReplicaProtocol(Protocol):
     """The state of a simulated replica that the checks use."""
 
     where: PartitionKey
@@ -94,7 +94,7 @@ class ReplicaCheckerView(Protocol):
     exposed: int
 
     @property
-    def broker(self) -> BrokerCheckerView: ...
+    def broker(self) -> CheckableBrokerProtocol: ...
 
 
 class PartitionHistory:
@@ -127,7 +127,7 @@ class PartitionHistory:
         self.guarantees = guarantees
         self.copies = guarantees.min_isr
         self.exposed: list[tuple[int, int]] = []
-        self.once = UniqueMessageCheck()
+        self.once = MessageUniquenessChecker()
         self.acked: dict[int, int] = {}
         self.by_leader: dict[tuple[int, int], int] = {}
         self.appenders: dict[int, str] = {}
@@ -182,12 +182,12 @@ class ClusterInvariantChecker:
         self.direct = 0
         self._world = world
         self._lease = lease
-        self._brokers: Mapping[str, BrokerCheckerView] = {}
+        self._brokers: Mapping[str, CheckableBrokerProtocol] = {}
         self._index = 0
         self._outcomes: dict[int, Outcome | MetadataError] = {}
         self.partitions: dict[PartitionKey, PartitionRecord] = {}
 
-    def begin(self, state: bytes, index: int, brokers: Mapping[str, BrokerCheckerView]) -> None:
+    def begin(self, state: bytes, index: int, brokers: Mapping[str, CheckableBrokerProtocol]) -> None:
         """Start with this metadata, applied up to the given index."""
         self.truth.restore(state)
         self._index = index
@@ -329,7 +329,7 @@ class ClusterInvariantChecker:
             if history.guarantees.synced and broker.durable_end(where) <= last:
                 self.fail(f"J-11: {name} is in sync or eligible but has not synced {last}: {partition}")
 
-    def agreed(self, brokers: Sequence[BrokerCheckerView]) -> None:
+    def agreed(self, brokers: Sequence[CheckableBrokerProtocol]) -> None:
         """At the end, check that all brokers have equal states, and that a snapshot restores them."""
         copy = ClusterState()
         expected = self.truth.snapshot()
@@ -355,7 +355,7 @@ class ClusterInvariantChecker:
 
     # ---- disks ----
 
-    def gone(self, broker: BrokerCheckerView, *, power: bool) -> None:
+    def gone(self, broker: CheckableBrokerProtocol, *, power: bool) -> None:
         """Record that a process has died, and with `power`, that its logs may have lost their tails."""
         if not power:
             return
@@ -364,14 +364,14 @@ class ClusterInvariantChecker:
             history.doubtful.add(broker.name)
             history.power_lost = history.power_lost or log.unsynced
 
-    def lost_synced(self, broker: BrokerCheckerView, where: PartitionKey) -> None:
+    def lost_synced(self, broker: CheckableBrokerProtocol, where: PartitionKey) -> None:
         """Record that a replica has lost synced data, which its broker will detect."""
         history = self.histories[where]
         for names in (history.doubtful, history.lost_synced, history.losers):
             names.add(broker.name)
         history.power_lost = True
 
-    def shortened(self, broker: BrokerCheckerView, where: PartitionKey) -> None:
+    def shortened(self, broker: CheckableBrokerProtocol, where: PartitionKey) -> None:
         """Record that a log was truncated without its broker noticing."""
         history = self.histories[where]
         history.unaware.add(broker.name)
@@ -380,7 +380,7 @@ class ClusterInvariantChecker:
 
     # ---- logs ----
 
-    def leads(self, replica: ReplicaCheckerView, leader: LeaderStateMachine) -> None:
+    def leads(self, replica: CheckableReplicaProtocol, leader: LeaderStateMachine) -> None:
         """Check that a new leader is the only one in its epoch, and has every committed record."""
         name = replica.broker.name
         history = replica.history
@@ -427,7 +427,7 @@ class ClusterInvariantChecker:
         if where in self.histories:
             self.histories[where].stated.add(name)
 
-    def _could_lead(self, replica: ReplicaCheckerView, last: int) -> list[str]:
+    def _could_lead(self, replica: CheckableReplicaProtocol, last: int) -> list[str]:
         """Return the candidates of the last election that have every committed record up to `last`."""
         history, where = replica.history, replica.where
         logs = {name: self._brokers[name].logs.get(where) for name in history.choice}
@@ -439,7 +439,7 @@ class ClusterInvariantChecker:
             and log.record(last) in (history.exposed[last], None)
         ]
 
-    def appended(self, replica: ReplicaCheckerView, batch: SimulatedBatch, *, led: bool) -> None:
+    def appended(self, replica: CheckableReplicaProtocol, batch: SimulatedBatch, *, led: bool) -> None:
         """Check a batch that was appended to a log. `led` is true if the replica is the leader."""
         name, history, log = replica.broker.name, replica.history, replica.log
         if led and history.appenders.get(batch.epoch) != name:
@@ -455,7 +455,7 @@ class ClusterInvariantChecker:
                 )
             previous = batch.epoch
 
-    def cuts(self, replica: ReplicaCheckerView, offset: int) -> None:
+    def cuts(self, replica: CheckableReplicaProtocol, offset: int) -> None:
         """Check a truncation by a follower, or the removal of its log."""
         history, log = replica.history, replica.log
         if replica.epoch < history.unclean or history.losses_unknown or history.unclean > log.last_epoch:
@@ -469,7 +469,7 @@ class ClusterInvariantChecker:
             if log.record(at) == history.exposed[at]:
                 self.fail(f"J-14: {replica.broker.name} truncates {at}, which was committed")
 
-    def check_watermark(self, replica: ReplicaCheckerView) -> None:
+    def check_watermark(self, replica: CheckableReplicaProtocol) -> None:
         """Check a replica's high watermark after any step that may have moved it."""
         role = replica.role
         assert role is not None
@@ -500,7 +500,11 @@ class ClusterInvariantChecker:
             )
 
     def _exposes(
-        self, replica: ReplicaCheckerView, leader: LeaderStateMachine, history: PartitionHistory, mark: int
+        self,
+        replica: CheckableReplicaProtocol,
+        leader: LeaderStateMachine,
+        history: PartitionHistory,
+        mark: int,
     ) -> None:
         required = leader.isr.required(history.guarantees)
         history.copies = min(history.copies, required)
@@ -523,7 +527,7 @@ class ClusterInvariantChecker:
 
     def answered(
         self,
-        replica: ReplicaCheckerView,
+        replica: CheckableReplicaProtocol,
         leader: LeaderStateMachine,
         fetch: FetchPosition,
         answer: FetchResponse,
@@ -567,7 +571,7 @@ class ClusterInvariantChecker:
         if broker.epoch == epoch and not broker.leaving and broker.lease.until > broker.now:
             self.fail(f"J-03: {name} is fenced at {broker.now}, its lease lasts until {broker.lease.until}")
 
-    def leased(self, broker: BrokerCheckerView) -> None:
+    def leased(self, broker: CheckableBrokerProtocol) -> None:
         """Check a confirmed heartbeat: the broker must not be declared dead before its lease ends."""
         record = self.truth.brokers.get(broker.name)
         if record is None or record.epoch != broker.epoch or record.alive or broker.leaving:
@@ -577,7 +581,9 @@ class ClusterInvariantChecker:
 
     # ---- clients ----
 
-    def acks(self, replica: ReplicaCheckerView, offset: int, record: int, policy: str, expected: int) -> None:
+    def acks(
+        self, replica: CheckableReplicaProtocol, offset: int, record: int, policy: str, expected: int
+    ) -> None:
         """Check an ack of a leader."""
         leader, history = replica.role, replica.history
         name = replica.broker.name
@@ -623,7 +629,7 @@ class ClusterInvariantChecker:
         logs = [broker.logs.get(where) for broker in self._brokers.values()]
         return any(log is not None and log.start_offset > offset for log in logs)
 
-    def newest(self, replica: ReplicaCheckerView, committed: int) -> None:
+    def newest(self, replica: CheckableReplicaProtocol, committed: int) -> None:
         """Check that a cursor read sees the `committed` records that existed when it was requested."""
         role, history = replica.role, replica.history
         assert role is not None
@@ -634,7 +640,7 @@ class ClusterInvariantChecker:
                 f"J-18: {replica.broker.name} serves up to {role.high_watermark} of {committed} records"
             )
 
-    def read(self, replica: ReplicaCheckerView, start: int, records: list[tuple[int, int]]) -> None:
+    def read(self, replica: CheckableReplicaProtocol, start: int, records: list[tuple[int, int]]) -> None:
         """Check that the records that a client reads from offset `start` on are the committed ones."""
         role, history = replica.role, replica.history
         assert role is not None
@@ -646,7 +652,7 @@ class ClusterInvariantChecker:
 
     # ---- end of a run ----
 
-    def kept(self, where: PartitionKey, brokers: Sequence[BrokerCheckerView]) -> None:
+    def kept(self, where: PartitionKey, brokers: Sequence[CheckableBrokerProtocol]) -> None:
         """Check that all replicas have everything committed and acked, and nothing else."""
         history = self.histories[where]
         end = len(history.exposed)

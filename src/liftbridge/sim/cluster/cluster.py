@@ -36,7 +36,7 @@ from liftbridge.core.replication.leader import LeaderStateMachine
 from liftbridge.sim.cluster.broker import SimulatedBroker
 from liftbridge.sim.cluster.checks import ClusterInvariantChecker
 from liftbridge.sim.cluster.context import BrokerSettings
-from liftbridge.sim.cluster.machine import OperationCache, SimulatedMetadataStore
+from liftbridge.sim.cluster.machine import DecodedOperationCache, SimulatedMetadataStore
 from liftbridge.sim.raft.host import RaftHost, RaftHostCallbacks
 from liftbridge.sim.scheduler import MILLISECOND
 from liftbridge.sim.world import SimulatedWorld
@@ -87,7 +87,7 @@ class SimulatedCluster:
         self.by_number: dict[int, SimulatedBroker] = {}
         self.brokers: dict[str, SimulatedBroker] = {}
         self.hooks: RaftHostCallbacks = _BrokerHooks(self, power=power)
-        self.decoded = OperationCache()
+        self.decoded = DecodedOperationCache()
         self.first_incarnations: dict[str, uuid.UUID] = {}
         self.rng = Random(f"publishers {world.seed}")
         self.publishing = True

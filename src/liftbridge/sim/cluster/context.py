@@ -8,7 +8,7 @@ from typing import Any, Protocol
 
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.operations import Operation
-from liftbridge.sim.cluster.checks import BrokerCheckerView, ClusterInvariantChecker
+from liftbridge.sim.cluster.checks import CheckableBrokerProtocol, ClusterInvariantChecker
 from liftbridge.sim.disk import SimulatedDisk
 from liftbridge.sim.scheduler import EventScheduler
 
@@ -45,7 +45,7 @@ class BrokerSettings:
     knows_boot: bool = True
 
 
-class BrokerContext(BrokerCheckerView, Protocol):
+class BrokerContext(CheckableBrokerProtocol, Protocol):
     """The interface of `SimulatedBroker` for its replicas and its controller role."""
 
     settings: BrokerSettings

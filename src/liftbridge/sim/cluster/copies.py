@@ -14,7 +14,7 @@ from liftbridge.sim.cluster.replica_log import SimulatedBatch
 from liftbridge.sim.world import InvariantViolation
 
 
-class UniqueMessageCheck:
+class MessageUniquenessChecker:
     """The committed messages of a partition that must not be stored a second time.
 
     Attributes:

@@ -17,7 +17,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 _SNAPSHOT_HEADER = struct.Struct("<QQ")
 
 
-class OperationCache:
+class DecodedOperationCache:
     """A cache of decoded metadata operations, shared by all brokers of a run."""
 
     def __init__(self) -> None:
@@ -44,7 +44,9 @@ class SimulatedMetadataStore:
     """
 
     def __init__(
-        self, decoded: OperationCache, applied: Callable[[int, Operation, Outcome | MetadataError], None]
+        self,
+        decoded: DecodedOperationCache,
+        applied: Callable[[int, Operation, Outcome | MetadataError], None],
     ) -> None:
         self.index = 0
         self.term = 0

@@ -1,7 +1,8 @@
 """Simulated producers that send duplicates, and expect each message to be stored only once.
 
-`MessageIdProducer` gives each message an id, and `SequenceNumberProducer` numbers its messages. Both send
-some messages twice, whether or not an ack arrives. The duplicate is delayed, so it may reach a later leader.
+`SimulatedProducerWithIds` gives each message an id, and `SimulatedSequencedProducer` numbers its messages.
+Both send some messages twice, whether or not an ack arrives. The duplicate is delayed, so it may reach a
+later leader.
 
 When a leader refuses a message because an earlier one is missing, all unacked messages are resent in order.
 They keep their numbers, because the refusal may come from a deposed leader whose successor has the message.
@@ -60,7 +61,7 @@ class _DuplicatingProducer(SimulatedProducer):
         self.cluster.world.scheduler.after(delay, super().deliver, message)
 
 
-class MessageIdProducer(_DuplicatingProducer):
+class SimulatedProducerWithIds(_DuplicatingProducer):
     """A producer that gives each message an id, the number of its first record."""
 
     def attempt(self, publish: PublishRequest, tries: int, after: int, unclean: int) -> PublishRequest:
@@ -68,7 +69,7 @@ class MessageIdProducer(_DuplicatingProducer):
         return super().attempt(publish, tries, after, unclean)
 
 
-class SequenceNumberProducer(_DuplicatingProducer):
+class SimulatedSequencedProducer(_DuplicatingProducer):
     """A producer that numbers its messages consecutively, and requests an ack for each."""
 
     def __init__(self, *arguments: Any, **options: Any) -> None:

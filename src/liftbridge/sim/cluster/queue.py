@@ -19,7 +19,7 @@ from typing import Any
 
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.queues.core import QueueStateMachine
-from liftbridge.core.queues.state import ClockReading, QueueState, RetrySettings, WorkerCall
+from liftbridge.core.queues.state import ClockReading, QueueState, RetrySettings, WorkerCallState
 from liftbridge.core.queues.stored import HEAD, decode
 from liftbridge.core.queues.table import Answer, QueueStateTable, Request
 from liftbridge.core.replication.leader import LeaderStateMachine
@@ -67,7 +67,7 @@ class WorkerConnection:
     def __init__(self, worker: SimulatedWorker, leader: SimulatedQueueLeader) -> None:
         self.worker = worker
         self.leader = leader
-        self.call: WorkerCall | None = None
+        self.call: WorkerCallState | None = None
         self.up = OrderedPipe(leader.queue, leader.hears)
         self.down = OrderedPipe(leader.queue, lambda: leader.is_heard() and not worker.frozen)
 
@@ -83,7 +83,7 @@ class SimulatedQueueLeader:
         assert isinstance(self._replica.role, LeaderStateMachine)
         self._role = self._replica.role
         self._fenced = self._burying = False
-        self._connections: dict[WorkerCall, WorkerConnection] = {}
+        self._connections: dict[WorkerCallState, WorkerConnection] = {}
         self._to_store, self._from_store = OrderedPipe(queue, self.is_heard), OrderedPipe(queue, self.hears)
         self._fence = queue_state_pb2.Fence(
             name=queue_state_pb2.Name(stream="s", group="g"),
@@ -183,7 +183,7 @@ class SimulatedQueueLeader:
             self._burying = True
             self._to_store.send(self._store_letters, dying, core.since(dying))
 
-    def _respond(self, call: WorkerCall, leased: bool, jobs: Sequence[tuple[int, int]]) -> None:
+    def _respond(self, call: WorkerCallState, leased: bool, jobs: Sequence[tuple[int, int]]) -> None:
         connection = self._connections[call]
         if call.ended:
             connection.down.send(connection.worker.broken, connection)

@@ -21,7 +21,7 @@ from liftbridge.sim.cluster.cluster import SimulatedCluster
 from liftbridge.sim.cluster.context import BrokerSettings
 from liftbridge.sim.cluster.direct import DirectPublishProducer
 from liftbridge.sim.cluster.faults import PROFILES, ROTATION, ClusterFaultInjector
-from liftbridge.sim.cluster.publishers import MessageIdProducer, SequenceNumberProducer
+from liftbridge.sim.cluster.publishers import SimulatedProducerWithIds, SimulatedSequencedProducer
 from liftbridge.sim.cluster.queue import SimulatedQueue
 from liftbridge.sim.harness import RunStatistics, SimulationBase
 from liftbridge.sim.scheduler import MILLISECOND, SECOND
@@ -90,7 +90,9 @@ class ClusterSimulation(SimulationBase):
             for number in range(random.choice((1, 2))):
                 name += 1
                 sequential = quiet or (plays and not number) or random.random() < 0.6
-                kind = self.cluster.rng.choice((SimulatedProducer, MessageIdProducer, SequenceNumberProducer))
+                kind = self.cluster.rng.choice(
+                    (SimulatedProducer, SimulatedProducerWithIds, SimulatedSequencedProducer)
+                )
                 producer = kind(
                     self.cluster,
                     name,

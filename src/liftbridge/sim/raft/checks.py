@@ -42,7 +42,7 @@ from liftbridge.sim.raft.storage import RaftStorage
 from liftbridge.sim.world import InvariantViolation, SimulatedWorld
 
 
-class RaftStateBeforeMessage(NamedTuple):
+class PreviousRaftNodeState(NamedTuple):
     """The state of a Raft node just before it handles a message."""
 
     term: int
@@ -152,7 +152,7 @@ class RaftInvariantChecker(RaftHostCallbacks):
 
     def before(
         self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase
-    ) -> RaftStateBeforeMessage:
+    ) -> PreviousRaftNodeState:
         """Return the state that `stepped` compares with."""
         progress = None
         leadership = core.leadership
@@ -167,12 +167,12 @@ class RaftInvariantChecker(RaftHostCallbacks):
             progress = (found.match, found.next, found.active)
         last = (core.log.last_term, core.log.last_index)
         has_leader = core.leader is not None and host.last_tick - host.led < core.options.election_ticks
-        return RaftStateBeforeMessage(
+        return PreviousRaftNodeState(
             core.term, core.vote, core.commit, last, progress, core.is_leader, has_leader
         )
 
     def stepped(
-        self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase, before: RaftStateBeforeMessage
+        self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase, before: PreviousRaftNodeState
     ) -> None:
         """Check that the changes of a core follow from the message."""
         if core.term < before.term:
@@ -202,7 +202,7 @@ class RaftInvariantChecker(RaftHostCallbacks):
             self.fail(f"{host} and node {message.source} lead in term {core.term}")
 
     def _voted(
-        self, host: RaftHost, core: RaftStateMachine, request: VoteRequest, before: RaftStateBeforeMessage
+        self, host: RaftHost, core: RaftStateMachine, request: VoteRequest, before: PreviousRaftNodeState
     ) -> None:
         voted = core.vote is not None and (core.term, core.vote) != (before.term, before.vote)
         if not voted or core.vote == host.node:
@@ -221,7 +221,7 @@ class RaftInvariantChecker(RaftHostCallbacks):
         host: RaftHost,
         core: RaftStateMachine,
         reply: AppendEntriesReply | SnapshotReply,
-        before: RaftStateBeforeMessage,
+        before: PreviousRaftNodeState,
     ) -> None:
         leadership = core.leadership
         progress = None if leadership is None else leadership.progress.get(reply.source)

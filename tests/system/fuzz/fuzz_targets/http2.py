@@ -24,7 +24,7 @@ from fuzz_targets.script import Script, pieces, written
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcLimits, StatusCode, raw_requests, rpc_error
 from liftbridge.net.rpc.call import RpcMethodTable
 from liftbridge.net.rpc.connection import GrpcServerConnection
-from liftbridge.net.rpc.inline_calls import InlineCallDeadlines
+from liftbridge.net.rpc.inline_calls import InlineCallDeadlineScheduler
 from liftbridge.net.rpc.limits import SharedBufferBudget
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.proto import api_grpc, api_pb2
@@ -220,7 +220,7 @@ async def converse(data: bytes, clock: trio.testing.MockClock) -> bytes:
     client, server = trio.SocketStream(near), SocketConnection(far, ReadCycle())
     account = SharedBufferBudget(LIMITS)
     account.connections = 1
-    connection = GrpcServerConnection(server, METHODS, LIMITS, "test", account, InlineCallDeadlines())
+    connection = GrpcServerConnection(server, METHODS, LIMITS, "test", account, InlineCallDeadlineScheduler())
     received = bytearray()
     begun = trio.current_time()
     waited = 0
