@@ -173,7 +173,7 @@ async def test_consumer_starts_at_first_or_new_messages(tmp_path, kind, monkeypa
         async with consumer(target.server.nats, kind) as reader:
             with pytest.raises(BaseException) as failed:
                 await reader.run(stream, 1999)
-        assert "of 1999 messages" in str(leaves(failed.value)[0])
+        assert "expected 1999 messages" in str(leaves(failed.value)[0])
         async with consumer(target.server.nats, kind) as reader:
             with pytest.raises(BaseException) as failed:
                 await reader.run("nothing", 1)

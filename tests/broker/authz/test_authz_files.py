@@ -234,7 +234,7 @@ def test_invalid_model_is_rejected(load, model, line, complaint):
         ("p, ann, orders\n", 1, r"has 3 fields \(sub, obj, act\), this one 2"),
         (RULES + "\np, ann, orders, Publish, allow\n", 3, "this one 4"),
         (RULES + "P, ann, orders, Publish\n", 2, "'P' is not defined by the model"),
-        ("g, ann, admins\n", 1, "'g' is nothing"),
+        ("g, ann, admins\n", 1, "'g' is not defined"),
         ("p, ann,, orders, Publish\n", 1, "this one 4"),
         ('p, "ann, orders, Publish\n', 1, "unexpected end of data"),
         (b"p, \xff, orders, Publish\n", None, "line 1 is not UTF-8. It looks like windows-1252"),

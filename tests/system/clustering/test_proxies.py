@@ -32,7 +32,7 @@ from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 
 LINE = b"x" * 10_000
-COUNT = 400  # nearly four times nginx's default limit for a call
+COUNT = 600  # nearly six times the default limit of nginx for a call; the client warns after three breaks
 BACKLOG = 1000  # more than the windows of a subscription
 
 
