@@ -188,13 +188,14 @@ CRC32C_IMPLEMENTATION = crc32c_chosen_name.decode()
 MAX_BATCH_BYTES = BATCH_MAX
 ATTRIBUTE_EXPIRY = BATCH_EXPIRY  # in `attributes`: some records expire
 ATTRIBUTE_MESSAGE_IDS = BATCH_IDS  # some messages have ids
-ATTRIBUTE_NUMBERS = BATCH_NUMBERS  # some messages have numbers of producers
+ATTRIBUTE_NUMBERS = BATCH_NUMBERS  # some messages have producer sequence numbers
 
 cdef enum:
     BUILDER_FIRST_CAPACITY = 1024  # bytes; small, because most partitions are idle
     BUILDER_KEPT_CAPACITY = 1024 * 1024  # bytes
     INDEX_INTERVAL = 4096  # minimum number of bytes per entry of the sparse index
-    HARD_LIMIT_FACTOR = 4  # a read stops inside a batch only at this multiple of the requested size
+    # A read returns whole batches, unless that would exceed the requested size by more than this factor.
+    HARD_LIMIT_FACTOR = 4
 
 CLOCK_TOLERANCE_NS = CLOCK_TOLERANCE
 MAX_CLOCK_ERRORS = CLOCK_ERRORS_MAX
@@ -265,7 +266,8 @@ cdef class ClockSkewPeriodTable:
     """The periods in which this machine's clock was wrong (`liftbridge.log.clock`).
 
     Arguments:
-        errors: at most MAX_CLOCK_ERRORS tuples of (first time shown, last time shown, ns by which the clock was slow).
+        errors: at most MAX_CLOCK_ERRORS tuples of (start, end, error) in ns. `start` and `end` are readings of the
+            wrong clock, and `error` is how far it was behind.
     """
 
     cdef clock_errors known
@@ -287,7 +289,7 @@ cdef ClockSkewPeriodTable current_clock_errors = ClockSkewPeriodTable()
 
 
 def set_clock_errors(ClockSkewPeriodTable errors not None):
-    """Set the clock errors by which all logs correct the expiry times of their records."""
+    """Set the process-wide table of clock errors, which is used to correct the expiry times of records."""
     global current_clock_errors
     current_clock_errors = errors
 
@@ -471,7 +473,7 @@ include "native/log/received.pxi"
 
 cdef struct index_entry:
     uint32_t relative  # the batch's base offset minus the segment's base offset
-    uint32_t position  # of the batch in the file
+    uint32_t position  # the batch's byte position in the file
     int64_t before     # the largest timestamp before the batch
 
 
@@ -553,11 +555,11 @@ cdef enum:
 cdef class LogSegment:
     """An open segment with its sparse index.
 
-    A new Segment is empty until `scan` or `load` is called. Its file is closed when the last reference goes away, so a
-    reader can keep using a Segment after the file was deleted.
+    A new segment is empty until `scan` or `load` is called. Its file is closed when the last reference goes away, so a
+    reader can keep using a segment after the file was deleted.
 
     Arguments:
-        source: a file descriptor, which the Segment closes; a `ByteSource` (see `_log.pyi`) for a segment that is not a
+        source: a file descriptor, which the segment closes; a `ByteSource` (see `_log.pyi`) for a segment that is not a
             local file; or -1 for neither.
         path: the path to show in error messages.
         base_offset: the first offset of the segment.
@@ -576,13 +578,13 @@ cdef class LogSegment:
     cdef readonly int64_t next_offset
     cdef readonly int64_t end_offset
     cdef readonly uint64_t end            # end of the last batch
-    cdef readonly uint64_t last_position  # of the last batch, 0 without batches
+    cdef readonly uint64_t last_position  # byte position of the last batch, or 0 if there is none
     cdef readonly uint64_t count          # records
-    cdef readonly int64_t first_timestamp  # of the records in this file, 0 without records
+    cdef readonly int64_t first_timestamp  # timestamp of the first record in this file, or 0 if there is none
     cdef readonly int64_t last_timestamp  # the largest timestamp in the log up to this segment's end
     cdef readonly uint64_t last_epoch
     cdef readonly int64_t last_crc
-    cdef readonly uint16_t attributes     # of all batches combined
+    cdef readonly uint16_t attributes     # the attribute flags of all batches, ORed together
     cdef readonly bint failed             # the remains of a failed write could not be truncated
     cdef readonly list holes              # see `skip`
     cdef readonly int64_t proven_offset   # the scanned batches prove that all offsets below it were on disk once
@@ -636,7 +638,7 @@ cdef class LogSegment:
         return f"<Segment {self.path} offsets {self.base_offset} to {self.next_offset}, {self.end} bytes>"
 
     def fileno(self):
-        """Return the file descriptor, or -1. It stays open while the Segment is referenced."""
+        """Return the file descriptor, or -1. It stays open while the segment is referenced."""
         return self.fd
 
     def read(self, uint64_t position, size_t length):
@@ -656,7 +658,7 @@ cdef class LogSegment:
         """Append the records of a builder as one batch, with one write to the page cache.
 
         Raises OSError if the write fails, and truncates the file to its previous end. If that fails, too, `failed` is
-        set, and the Segment accepts no more batches. Raises ValueError if the batch's offset or leader epoch does not
+        set, and the segment accepts no more batches. Raises ValueError if the batch's offset or leader epoch does not
         continue the segment.
         """
         self._append(builder, base_offset, epoch)
@@ -778,7 +780,7 @@ cdef class LogSegment:
         info.length = <uint32_t>length
         info.unsynced = unsynced_encode(info.base_offset - self.synced_offset)
         info.prev_crc = <uint32_t>self.last_crc if self.last_crc >= 0 else 0
-        self._reserve(1)  # before the write, because it may fail
+        self._reserve(1)  # allocate index space first, so that indexing cannot fail after the write
         with nogil:
             batch_finish(batch, info)
         self._put(batch, length)
@@ -830,7 +832,8 @@ cdef class LogSegment:
         if allocate_to(self.fd, start, needed + ahead) == 0:
             self.allocated = needed + ahead
         else:
-            self.preallocate = self.small_syncs = 0  # the write reports the error, if there is one
+            # Give up on preallocation. If the disk is full or failing, the write itself reports the error.
+            self.preallocate = self.small_syncs = 0
 
     def set_preallocation(self, uint64_t most):
         """Set how many bytes may be preallocated at the end of the file. 0 disables preallocation."""
@@ -892,7 +895,8 @@ cdef class LogSegment:
         self.last_position = position
         self.last_timestamp = info.max_timestamp
         self.last_epoch = info.epoch
-        # A sparse segment may have lost its last batch, so the next batch's `prev_crc` cannot be checked.
+        # Compaction or repair may have removed the last batch of a sparse segment. The next segment's `prev_crc` may
+        # refer to that batch, so it cannot be checked.
         self.last_crc = info.crc if self.end_offset < 0 else -1
         self.next_offset = batch_next(info)
         self.end = position + info.length
@@ -996,9 +1000,9 @@ cdef class LogSegment:
     def find_batch(self, uint64_t start, uint64_t size):
         """Return the first position from `start` on with a whole, valid batch, or -1.
 
-        The file has `size` bytes. Batches with offsets below `next_offset` do not count, and neither does data that
-        only looks like a batch inside a damaged batch at `start`. Recovery uses this to tell a torn last write, which
-        no valid batch follows, from damage in the middle of the file. Raises OSError.
+        Recovery uses this to distinguish a torn last write from damage in the middle of the file: only the latter is
+        followed by a valid batch. `size` is the file's size. The search ignores batches with offsets below
+        `next_offset`, and bytes inside the damaged batch at `start` that only look like a batch. Raises OSError.
         """
         cdef window w
         cdef uint64_t position
@@ -1059,7 +1063,9 @@ cdef class LogSegment:
         if self.count == 0:
             return False
         if self.index_count and self.last_timestamp > future and self.last_timestamp > self.index[0].before:
-            return True  # the clock was set back; the next segment's creation time will bound this one's age
+            # The newest record is in the future, so the clock was set back. Roll now: the next segment's creation time
+            # then gives an upper bound for when these records were stored.
+            return True
         return 0 < max_age <= now - begun
 
     @property
@@ -1128,7 +1134,7 @@ cdef class LogSegment:
         self.attributes = attributes
 
     def follow(self, uint64_t epoch):
-        """Raise `last_epoch` to `epoch`, the last leader epoch of the previous segment after its repair."""
+        """Increase `last_epoch` to at least `epoch`, since a repair can change the previous segment's last epoch."""
         self.last_epoch = max(self.last_epoch, epoch)
 
     # ---- reading ----
@@ -1136,7 +1142,7 @@ cdef class LogSegment:
     cdef void _open_window(
         self, window* w, uint64_t end, size_t ahead, bint nowait, _SegmentReadContext bodies,
     ) noexcept:
-        """Initialize a read window. To read records, the caller must pass `bodies` and keep it alive."""
+        """Initialize a buffered reader (`window`) for the file. To read records, pass `bodies` and keep it alive."""
         memset(w, 0, sizeof(window))
         w.fd = self.fd
         w.read_range = read_range
@@ -1154,7 +1160,7 @@ cdef class LogSegment:
         w.sparse = self.end_offset >= 0
 
     cdef uint64_t _begin_at(self, window* w, size_t entry) noexcept nogil:
-        """Return the file position of an index entry, and make the window expect that entry's offset."""
+        """Return the file position of an index entry, and record in `w` the base offset that must be found there."""
         w.expected = self.base_offset + <int64_t>self.index[entry].relative
         return self.index[entry].position
 
@@ -1178,7 +1184,10 @@ cdef class LogSegment:
         return stop
 
     cdef int64_t _readable_until(self, int64_t offset, int64_t limit) except -1:
-        """Lower `limit` to the first hole after `offset`. Raises CorruptBatchError if `offset` is in a hole."""
+        """Return `limit`, or the start of the first damaged range (hole) between `offset` and `limit`.
+
+        Raises CorruptBatchError if `offset` is in a hole.
+        """
         for first, following, position, _, reason in self.holes:
             if first <= offset < following:
                 raise CorruptBatchError(self.path, position, reason, first, following)
@@ -1187,8 +1196,10 @@ cdef class LogSegment:
         return limit
 
     cdef int64_t _readable_from(self, int64_t offset, int64_t floor) except -1:
-        """Raise `floor` to the end of the last hole before `offset`. Raises CorruptBatchError if
-        `offset` is in a hole."""
+        """Return `floor`, or the end of the last damaged range (hole) between `floor` and `offset`.
+
+        Raises CorruptBatchError if `offset` is in a hole.
+        """
         for first, following, position, _, reason in self.holes:
             if first <= offset < following:
                 raise CorruptBatchError(self.path, position, reason, first, following)
@@ -1307,7 +1318,7 @@ cdef class LogSegment:
             free(w.data)
 
     cdef uint64_t _place_of(self, window* w, int64_t offset, uint64_t epoch) except? 0:
-        """Return the file position from which to scan for the next batch of a replica at `offset` and `epoch`."""
+        """Return the file position at which to start scanning for a follower whose log ends at `offset` in `epoch`."""
         cdef batch_info info
         cdef size_t entry = self._entry_at(offset)
         if self.base_offset + <int64_t>self.index[entry].relative == offset:
@@ -1384,14 +1395,15 @@ cdef class LogSegment:
                         &found, &total, &next_offset)
                 if rc == 0 or w.reason == NULL or first == last:
                     break
-                # Damage in older records must not hide newer ones: read only from the last index entry on.
+                # The range contains a damaged batch. Retry with only the newest index interval, so that damage in older
+                # records does not hide the newer ones.
                 first = last
                 w.reason = NULL
                 w.bad_first = w.bad_next = -1
                 found.count = total = 0
             if rc < 0:
                 _raise_for(&w, self.path)
-            if next_offset >= offset:  # the first batch of the segment is after the offset
+            if next_offset >= offset:  # nothing was read, because the segment's first batch begins after `offset`
                 next_offset = floor - 1
             if only is not None:
                 only._note(&found, next_offset, True)
@@ -1401,8 +1413,11 @@ cdef class LogSegment:
             free(found.refs)
 
     cdef size_t _first_entry_within_budget(self, window* w, size_t first, size_t last, size_t most) noexcept:
-        """Return the index entry (`first` to `last`) at which a filtered reverse read starts. The read then scans about
-        `most` bytes, with extra weight for compressed and encrypted batches."""
+        """Choose the index entry, between `first` and `last`, at which a filtered reverse read starts.
+
+        The choice limits the read to about `most` bytes. Compressed and encrypted batches count as larger than they
+        are, because they have to be decoded.
+        """
         cdef uint64_t position = self.index[first].position, stop = w.end
         cdef size_t cost = 0
         if not self.attributes & BATCH_CODED:
@@ -1445,7 +1460,8 @@ cdef class LogSegment:
         cdef _SegmentReadContext bodies
         if self.count == 0 or self.last_timestamp < timestamp:
             return -1
-        # Find the last index entry that only older records precede. The wanted record comes before the next entry.
+        # Binary search for the last index entry whose preceding records are all older than `timestamp`. The wanted
+        # record is between that entry and the next.
         while high - low > 1:
             middle = (low + high) // 2
             if self.index[middle].before < timestamp:
@@ -1475,12 +1491,13 @@ cdef class LogSegment:
                         position += info.length
                 if w.reason != NULL or w.error:
                     _raise_for(&w, self.path)
-                # The record was compacted away or lost, so continue with the next index entry.
+                # If nothing was found, the expected record was compacted away or lost. Continue at the next index
+                # entry.
                 low += 1
                 if found != -1 or low == self.index_count:
                     return found
                 bodies.opened.clear()
-                w.ahead = WINDOW_AHEAD  # the search may be long
+                w.ahead = WINDOW_AHEAD  # read further ahead, since the search may now cover many entries
         finally:
             free(w.data)
 
@@ -1518,8 +1535,9 @@ cdef class LogSegment:
             free(w.data)
 
     def learn_known(self, DeduplicationState known not None, int64_t ids_since, int64_t numbers_since):
-        """Load into `known` the message ids stored since `ids_since` and the producer numbers
-        since `numbers_since` (ns).
+        """Load this segment's recent message ids and producer sequence numbers into the deduplication state `known`.
+
+        `ids_since` and `numbers_since` are the earliest timestamps (ns) to load for each.
 
         Raises CorruptBatchError, OSError.
         """
@@ -1563,7 +1581,7 @@ cdef class LogSegment:
             free(w.data)
 
     def boundary(self, int64_t offset):
-        """Return the file position and base offset of the batch that contains `offset`, where a truncation has to cut.
+        """Return where to cut the file for a truncation at `offset`: the position and base offset of its batch.
 
         Control batches with that base offset are cut too, because a follower fetches them again. If no batch has the
         offset, the result is the next batch, or the end. Raises CorruptBatchError, OSError.

@@ -49,7 +49,10 @@ async def find_groups(client: lc.Client, ids: Sequence[str]) -> ConsumerGroupLis
 
 
 async def list_groups(client: lc.Client) -> ConsumerGroupListing:
-    """Find all groups with members in the activity stream. Raises CommandError if that stream is disabled."""
+    """Replay the activity stream to find the groups that have members.
+
+    Raises CommandError if the activity stream is disabled.
+    """
     try:
         members = await _members_of_groups(client)
     except CommandError as error:

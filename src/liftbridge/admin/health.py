@@ -20,8 +20,8 @@ MESSAGE_PROBLEMS = {
     "ids_forgotten": "forgotten message ids",
 }
 
-# Problems that waiting does not resolve, so `--wait` ignores them: past events, and the effects of a high
-# load or a wrong clock.
+# `--wait` ignores these problems, because waiting does not resolve them. They report past events, or are
+# caused by high load or a wrong clock.
 _UNAWAITABLE_CAUSES = ("nats_gap", "ids_forgotten", "clock_skew")
 
 

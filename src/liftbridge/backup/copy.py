@@ -38,7 +38,8 @@ async def copy_stream(
         if fault := export.fault(deletions=True):
             raise fault
         if block.HasField("end"):
-            del block.end.gaps[:]  # the export has already reported the harmless gaps
+            # Any remaining gaps are not errors, and the export has reported them. Do not report them twice.
+            del block.end.gaps[:]
         await sending.send(block)
 
     export = StreamExporter(source, [name], pass_on, reporter, choices.what)
@@ -52,7 +53,8 @@ async def copy_stream(
 async def _check_names(source: lc.Client, name: str, target: lc.Client, copy: str) -> None:
     if name in RESERVED_NAMES:
         raise BackupError(
-            f"stream {name!r} belongs to the servers, and cannot be copied", BackupFailureKind.USAGE
+            f"the internal stream {name!r} belongs to the servers, and cannot be copied",
+            BackupFailureKind.USAGE,
         )
     original = await source.stream(name)
     existing = (await target.metadata([copy])).streams.get(copy)

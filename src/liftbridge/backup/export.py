@@ -6,8 +6,8 @@ the messages up to there. So no consumer's state refers to a message or a dead l
 Streams may be deleted, and servers may fail, during an export. The export then omits only what can no longer
 be read. It reports each gap, and records it in the last block.
 
-Invariant: an export changes nothing in the cluster. Only servers of older versions resume a paused partition
-that is read.
+Invariant: an export changes nothing in the cluster. The exception is that older servers resume a paused
+partition when the export reads it.
 
 Tests: tests/cli/transfer/test_cli_backup.py, tests/cli/transfer/test_cli_backup_state.py.
 """
@@ -131,7 +131,7 @@ class StreamExporter:
             self._reporter.note(gap_text(self.gaps[name], self._what))
 
     def _note_unreadable(self, name: str, number: int, error: object) -> None:
-        # A login that was set up for one stream may lack permission to read its dead letters.
+        # A dead-letter stream is included automatically, so the user may lack permission to read it.
         reason, denied = str(error), name in self._added and isinstance(error, lc.PermissionDeniedError)
         gap = self.gaps.setdefault(name, backup_pb2.Gap(stream=name, reason=reason, denied=denied))
         gap.partitions.append(number)
@@ -175,8 +175,8 @@ class StreamExporter:
         dead, has_queues = name + DEAD_LETTER_SUFFIX, exported.has("queue")
         if dead in self._names:
             return
-        # With queues, fetch fresh metadata: the first dead job creates the dead-letter stream, and that may
-        # have happened since the export began.
+        # If the stream has work queues, fetch fresh metadata. The dead-letter stream is created on demand,
+        # which may have happened since the export began.
         found = (await self._client.metadata([dead]) if has_queues else known).streams.get(dead)
         if found is not None and (has_queues or has_server_subject(dead, found.subject)):
             self._names.append(dead)
@@ -281,7 +281,8 @@ class StreamExporter:
         except lc.NotFoundError:
             raise
         except lc.LiftbridgeError as error:
-            # This raises if no server is reachable, or if the error came from deleting the stream.
+            # `_same_stream` raises if no server is reachable or the stream was deleted. Otherwise only this
+            # partition is unreadable.
             await self._same_stream(name)
             self._note_unreadable(name, number, error)
         if pending:

@@ -85,7 +85,7 @@ class PlannedStream:
 
     @property
     def letters_end(self) -> int:
-        """The offset below which the restored queues refer to dead letters in this stream."""
+        """For a dead-letter stream, the offset after the last dead letter that its work queues refer to."""
         items = () if self.parent is None else self.parent.source.items
         return max((each.queue.letters_end for each in items), default=0)
 
@@ -116,7 +116,7 @@ class RestorePlanner:
         return subjects_of(self.streams[name].source.description)
 
     async def read(self, next_block: NextBlock) -> backup_pb2.Block:
-        """Read the blocks before the messages, and choose the streams. Returns the block that follows."""
+        """Read the metadata blocks of the backup, choose the streams, and return the next block."""
         named, sources = list[str](), dict[str, ExportedStream]()
         while True:
             block = await next_block()
@@ -248,7 +248,8 @@ class RestorePlanner:
             except lc.UnsupportedError:
                 self.stores_state, refusal = False, "its servers run an older version"
                 if has_server_subject(planned.name, planned.subjects[0]):
-                    # Older servers refuse the internal subject.
+                    # Older servers refuse the internal subject of a dead-letter stream, so use the stream's
+                    # name as its subject.
                     put_subjects(planned.definition, [planned.name])
             except lc.InvalidArgumentError as error:
                 raise self._refusal(planned, error.message) from error

@@ -170,7 +170,8 @@ class StreamRestorer(RestoreDryRun):
                 await self._verify(stream)
             for stream in self.streams.values():
                 await self._import_state(stream, self._final_state(stream))
-            # Workers may begin as soon as their stream is writable, and need the dead-letter stream then.
+            # Finish in reverse order, so that each dead-letter stream is writable before its parent. Workers
+            # may need it as soon as the parent is writable.
             for stream in reversed(self.streams.values()):
                 await self._finish(stream)
                 await self._warn_of_retention(stream.name)
@@ -262,7 +263,7 @@ class StreamRestorer(RestoreDryRun):
         if not self.plan.stores_state:
             await self._set_cursors(stream, [each for each in new if each.HasField("cursor")])
             return
-        # The server stores each cursor with a separate write, so keep requests far below the size limit.
+        # Keep requests small so that they finish quickly: the server needs a separate write for each cursor.
         for batch in in_batches(new, min(PAGE_BYTES, self.plan.max_request_bytes or PAGE_BYTES) // 8):
             await self._client.cluster.restore_state(
                 stream.name,
@@ -273,7 +274,7 @@ class StreamRestorer(RestoreDryRun):
             )
 
     async def _set_cursors(self, stream: RestoredStream, cursors: Sequence[State]) -> None:
-        """Store cursors in servers that have no `RestoreState`."""
+        """Store cursors with `SetCursor`, for older servers that lack the `RestoreState` RPC."""
         limiter = trio.CapacityLimiter(CURSORS_AT_ONCE)
 
         async def store(item: State) -> None:
@@ -355,7 +356,7 @@ class StreamRestorer(RestoreDryRun):
         try:
             found = (await self._client.cluster.streams([name])).get(name)
         except lc.PermissionDeniedError:
-            return  # a restore does not need DescribeStreams
+            return  # skip the warning, since a restore must work without the DescribeStreams permission
         age = None if found is None or found.settings is None else found.settings.retention_max_age
         if found is None or not age:
             return

@@ -1,7 +1,7 @@
 """Selects the messages of a backup to restore, omitting expired ones and those after a given time.
 
-With a time, a partition ends before its first newer message, like a subscription with that stop time. New
-messages get the following offsets, so the restore limits the state of consumers to that end (`cuts`).
+In a point-in-time restore, each partition is cut before its first message that is newer than the given time.
+New messages will reuse the offsets after the cut, so the restore clamps consumer positions to it (`cuts`).
 
 Invariant: a job that the restored queue counts as dead keeps its dead letter, even if the letter is newer
 than that time. Otherwise the job could not be retried.
@@ -23,8 +23,9 @@ class RestoreMessageFilter:
     """The filter that decides which messages of one stream are restored.
 
     Arguments:
-        until: the time in ns since the epoch, or None.
-        letters_end: in a dead-letter stream, the restored queues refer to dead letters below this offset.
+        until: the point in time to restore to, in ns since the epoch, or None for everything.
+        letters_end: for a dead-letter stream, the offset after the last dead letter that the restored work
+            queues refer to.
 
     Attributes:
         cuts: the next offsets of the partitions that end earlier than in the backup.

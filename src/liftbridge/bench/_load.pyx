@@ -11,11 +11,9 @@ The included files define these classes:
 * `AckTracker` tracks outstanding messages, checks that each gets exactly one ack, and records the latency.
 * `DeliveryTracker` tracks which messages of a run were delivered, and records the latency.
 * `BenchmarkReceiver` is the receive loop. `SubscribeMessageCounter` (through `GrpcReceiver`) counts the messages of a
-gRPC
-  subscription, and `JetStreamMessageCounter` those of a JetStream ordered consumer.
+  gRPC subscription, and `JetStreamMessageCounter` those of a JetStream ordered consumer.
 * `BenchmarkPublisher` is the publish loop, limited by a rate or by a window of outstanding acks. `NatsPublisher`
-publishes
-  through NATS, and `GrpcPublisher` through PublishAsync or unary Publish.
+  publishes through NATS, and `GrpcPublisher` through PublishAsync or unary Publish.
 
 Invariants:
 

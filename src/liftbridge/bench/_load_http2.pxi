@@ -115,7 +115,7 @@ cdef class GrpcReceiver(BenchmarkReceiver):
 
     @property
     def header_blocks(self):
-        """The encoded header blocks received whole, in order: response headers, trailers."""
+        """The complete HPACK header blocks received so far: the response headers, then the trailers."""
         cdef size_t start = 0
         found = []
         for i in range(self.block_count):

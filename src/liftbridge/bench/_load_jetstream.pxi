@@ -1,7 +1,7 @@
 # A JetStream ordered consumer that counts messages.
 
 cdef enum:
-    # The maximum stored size of the response to the request that creates the consumer.
+    # The size of the buffer for JetStream's response to the consumer creation request.
     MAX_ANSWER = 65536
     # The maximum number of words in a MSG or HMSG line, and the number of dots in an ack subject.
     MAX_WORDS = 6

@@ -285,5 +285,5 @@ cdef class BenchmarkPublisher:
         """Ask the server to confirm that it has received everything. Called after the last ack, or the last send."""
 
     cdef int receive(self) noexcept nogil:
-        """Parse the input buffer, leaving only an incomplete item in it. Returns OK or an error code."""
+        """Parse the input buffer, and keep an incomplete tail for the next call. Returns OK or an error code."""
         return OK

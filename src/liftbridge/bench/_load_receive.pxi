@@ -12,7 +12,7 @@ cdef class BenchmarkReceiver:
     cdef readonly int64_t messages  # the number of complete messages received
     cdef readonly int64_t data_bytes  # the size of those messages, including protocol overhead
     cdef readonly bint ended  # whether the server has ended the stream
-    # When the bytes being parsed were received.
+    # The receive time of the data that is being parsed.
     cdef int64_t now
     # The receive buffer. Its first `kept` bytes are an incomplete item from an earlier read.
     cdef uint8_t* received

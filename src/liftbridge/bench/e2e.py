@@ -2,7 +2,7 @@
 
 Each message carries its scheduled send time, so the latency includes every delay: a publisher that is late
 because its window is full, NATS, the server, the disk with `--sync always`, and the subscriber. `--rate 0`
-sends each message after the previous one.
+sends each message as soon as the window has room.
 """
 
 from __future__ import annotations

@@ -117,7 +117,10 @@ def _discard(connection: socket.socket, expected: int) -> int:
         try:
             count = connection.recv_into(buffer)
         except OSError as error:
-            raise BenchError(f"NATS alone delivered {received} of {expected} bytes: {error}") from error
+            raise BenchError(
+                f"the baseline measurement failed: NATS alone delivered {received} of {expected} bytes: "
+                f"{error}"
+            ) from error
         if not count:
             raise BenchError(f"NATS closed the connection after {received} of {expected} bytes")
         received += count

@@ -13,7 +13,10 @@ CURVE = tuple(100.0 * (1.0 - 10.0 ** (-step / 10.0)) for step in range(61))
 
 
 def figures(prefix: str, what: str) -> tuple[BenchmarkMetricSpec, ...]:
-    """Return the figures of one kind of latency, such as ("ack", "ack latency")."""
+    """Return the metric specs for the percentiles and the maximum of one kind of latency.
+
+    `prefix` begins their keys, as in "ack", and `what` begins their labels, as in "ack latency".
+    """
     named = tuple(
         BenchmarkMetricSpec(f"{prefix}_{key}_us", f"{what} {key.replace('_', '.')}, us", 1)
         for key, _ in PERCENTILES

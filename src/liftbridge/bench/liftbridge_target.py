@@ -105,7 +105,7 @@ class LiftbridgeTarget(BenchmarkTarget):
 
 @asynccontextmanager
 async def liftbridge(options: argparse.Namespace, sync: str) -> AsyncIterator[LiftbridgeTarget]:
-    """Yield a target for the server that the options name or describe. Raises BenchError."""
+    """Yield a target for the server given with `--server`, or for a newly started one. Raises BenchError."""
     async with common.server_under_test(options, sync) as server:
         async with streams.connect(server) as api:
             yield LiftbridgeTarget(server, api)

@@ -22,7 +22,8 @@ CALL_SECONDS = 30
 
 _SERIAL = "feedfacecafebeef"
 _STAMP = b"\xf5stamp goes here"  # invalid UTF-8, so no subject or stream name can contain it
-_ENVELOPE_HEADER = b"\xb9\x0e\x43\xb4\x00\x08\x00\x00"  # magic, version 0, 8 bytes, no flags, a publish
+# The magic number, version 0, header length 8, no flags, and the message type for a publish.
+_ENVELOPE_HEADER = b"\xb9\x0e\x43\xb4\x00\x08\x00\x00"
 _ANY_OFFSET = -1
 
 
@@ -39,7 +40,7 @@ def value(size: int, *, stamped: bool) -> bytes:
     """Return `size` letters. If `stamped`, they begin with the timestamp marker. Raises BenchError."""
     if stamped and size < STAMP_BYTES:
         raise BenchError(
-            f"latency needs messages of {STAMP_BYTES} bytes at least: --size {size} is too small"
+            f"measuring latency needs messages of {STAMP_BYTES} bytes at least: --size {size} is too small"
         )
     source = random.Random(size)  # noqa: S311  # filler, not a secret
     letters = "".join(source.choices(string.ascii_letters, k=size)).encode()
@@ -100,7 +101,7 @@ def headers(authority: str, method: str, seconds: int | None = None) -> bytes:
 
 
 def opening(window: int) -> bytes:
-    """Return the preface and settings of a connection. A window above 65535 adds a WINDOW_UPDATE."""
+    """Return the HTTP/2 preface and SETTINGS, plus a WINDOW_UPDATE if `window` exceeds the default 65535."""
     settings = {
         http2.SETTINGS_ENABLE_PUSH: 0,
         http2.SETTINGS_INITIAL_WINDOW_SIZE: window,

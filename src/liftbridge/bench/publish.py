@@ -1,8 +1,8 @@
 """`liftbridge-bench publish`: messages with acks, one at a time or many in flight, over NATS or gRPC.
 
-The time counts from the first message to the last ack, or without acks until the server reports the last
-message as committed. Every ack is checked: each message has exactly one, none is negative, and all offsets
-differ. Afterwards the server must have stored exactly the published messages.
+The run is timed from the first message to the last ack. Without acks, it ends when the server reports the
+last message as committed. The benchmark checks that each message gets exactly one ack, that no ack reports an
+error, and that all offsets differ. Afterwards the server must have stored exactly the published messages.
 
 Latency is measured from a message's send time to its ack. With `--rate`, it is measured from the scheduled
 send time instead. That avoids coordinated omission: it includes the time for which a slow server delays
@@ -196,7 +196,7 @@ async def watched(source: PublisherGroup, load: PublishWorkload, label: str) -> 
 
 
 async def wait_stored(target: BenchmarkTarget, stream: str, messages: int, label: str) -> tuple[int, int]:
-    """Wait until all published messages are committed, or no more are stored.
+    """Wait until all published messages are committed, or until the committed count stops growing.
 
     Returns the number of committed messages, and when that count was first seen, in monotonic ns.
     """

@@ -85,6 +85,7 @@ class LiftbridgeSubscriber(BenchmarkSubscriber):
         status, text = grpc_status(counter.header_blocks)
         if counter.messages != expected or status != RESOURCE_EXHAUSTED:
             raise BenchError(
+                "the subscription ended unexpectedly: out "
                 f"of {expected - 1} messages {self.messages} were delivered, then the call ended with gRPC "
                 f"status {status} ({text or 'no text'}), reset {counter.reset_code}, "
                 f"goaway {counter.goaway_code}"

@@ -32,7 +32,7 @@ LAST_LINES = 15
 # The cluster secret of benchmark servers, which listen only on the loopback interface.
 SECRET = "liftbridge-bench cluster"  # noqa: S105  # not confidential
 
-# The limits of an embedded NATS server, and a port that the system chooses.
+# Use the same limits as Liftbridge's embedded NATS server. Port -1 selects any free port.
 NATS_SETTINGS = {
     "host": "127.0.0.1",
     "port": -1,
@@ -66,7 +66,7 @@ class ServerUnderTest:
         return {"server": self.pid, "nats": self.nats_pid, **others}
 
     def led_by(self, grpc: tuple[str, int]) -> ServerUnderTest:
-        """Return this cluster as seen from the server at address `grpc`, to which publishers connect."""
+        """Return the same cluster, with the server at address `grpc` as the one that publishers use."""
         servers = [replace(self, others=()), *self.others]
         (leader,) = (each for each in servers if each.grpc == grpc)
         others = tuple(each for each in servers if each is not leader)
@@ -157,13 +157,15 @@ async def run(
         stdout=subprocess.DEVNULL,
         stderr=subprocess.PIPE,
         env=inherited | readiness.environment,
-        **OWN_GROUP,  # keep Ctrl-C from the server, so that the load can be stopped first
+        # Use a separate process group, so that Ctrl-C does not stop the server before the load generator.
+        **OWN_GROUP,
     )
     try:
         async with trio.open_nursery() as nursery:
             log = ServerOutputReader(process)
             nursery.start_soon(log.read)
-            ready = await readiness.wait_async(lambda: None, start_seconds)  # `log.read` reports an exit
+            # No liveness check is needed here, because `log.read` raises if the server exits.
+            ready = await readiness.wait_async(lambda: None, start_seconds)
             took = time.monotonic() - started
             if ready is None:
                 raise BenchError(f"the server did not start within {start_seconds:.0f} s{log.tail()}")
@@ -195,7 +197,8 @@ def command(
         "data.dir": str(directory / "data"),
         "clustering.secret": SECRET,
         "streams.sync.policy": sync,
-        "clustering.raft.bootstrap.seed": True,  # it joins an existing cluster, if there is one
+        # A seed creates a new cluster only if it finds no existing one to join.
+        "clustering.raft.bootstrap.seed": True,
         **(more or {}),
     }
     if joins:

@@ -1,4 +1,4 @@
-"""The interface of a target: a server that stores the messages of a subject and returns them.
+"""The interface of a benchmark target: a server that stores published messages and delivers them.
 
 A workload uses only this interface. So the same workload, payload, window and sync policy can run against
 another system in the same invocation. `liftbridge_target` and `jetstream_target` implement it.
@@ -156,8 +156,11 @@ class BenchmarkSubscriber(abc.ABC):
 
 
 class BenchmarkTarget(abc.ABC):
-    """A running server under test. If it supports only one way to publish, `via` overrides
-    `PublishWorkload.via`."""
+    """A running server under test.
+
+    A target that supports only one publishing method names it in `via`, which overrides
+    `PublishWorkload.via`.
+    """
 
     name: str
     via: str | None = None

@@ -118,9 +118,9 @@ class LiftbridgeServer:
         self._access.reload()
 
     async def serve(self, task_status: trio.TaskStatus[ServerAddresses] = trio.TASK_STATUS_IGNORED) -> None:
-        """Run until `stop`.
+        """Run until `stop` is called.
 
-        `started` is reported with the addresses when the server accepts requests of clients.
+        Calls `task_status.started` with the server's addresses once it accepts client requests.
 
         Raises ServerStartError and the errors of the services: ConfigError, DataDirectoryError,
         ControllerStartError, BootstrapError, EmbeddedNatsError, InternalStreamError.

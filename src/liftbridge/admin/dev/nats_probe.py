@@ -32,7 +32,9 @@ def running_nats(port: int, namespace: str) -> str | None:
     except ConnectionRefusedError:
         return None
     except OSError as error:
-        raise CommandError(f"port {port} of this machine: {error}; {_PORT_ADVICE}") from error
+        raise CommandError(
+            f"cannot connect to port {port} of this machine: {error}; {_PORT_ADVICE}"
+        ) from error
     with connection, connection.makefile("rb") as answers:
         try:
             _check_greeting(answers.readline(1 << 16), port)

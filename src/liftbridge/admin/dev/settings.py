@@ -1,4 +1,4 @@
-"""The directories and configuration of the servers of `liftbridge dev`, and the start of their console."""
+"""Configures the servers of `liftbridge dev`, and starts their web console."""
 
 from __future__ import annotations
 

@@ -48,8 +48,8 @@ def write_table(table: Table, options: TableExportOptions, warn: Callable[[str],
     The column types inferred from the first rows usually fit all rows, so they are tried first. If they do
     not, the types are widened and the file is written again.
     """
-    # Widen the column types up front if the output cannot be rewritten (a pipe), or if a type that is too
-    # narrow would not raise an error.
+    # Infer the types from all rows first if a second attempt is impossible: a pipe cannot be rewritten, and
+    # in the other two cases a type that is too narrow would not raise the error that triggers the retry.
     if _is_pipe(options.path) or options.allow_nulls or table.has_unknown_types:
         _widen(table)
     else:
@@ -64,8 +64,10 @@ def write_table(table: Table, options: TableExportOptions, warn: Callable[[str],
 def _widen(table: Table) -> bool:
     try:
         return table.widen()
-    except ValueError as error:  # later rows need other columns than the first rows suggested
-        raise CommandError(f"after reading all rows: {error}; or give the columns with --schema") from error
+    except ValueError as error:  # the columns inferred from all rows differ from those of the first rows
+        raise CommandError(
+            f"the inferred columns changed after reading all rows: {error}; or give the columns with --schema"
+        ) from error
 
 
 def _write_file(table: Table, options: TableExportOptions, warn: Callable[[str], None]) -> int:

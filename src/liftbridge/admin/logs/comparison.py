@@ -48,8 +48,8 @@ class OffsetRanges:
 class LogComparisonResult:
     """The result of comparing a partition's files with the cluster.
 
-    `different`, `damaged` and `missing` hold the offsets whose messages are in that state in the files.
-    `lost` holds the offsets that are damaged on every replica in the cluster.
+    `different`, `damaged` and `missing` hold the offsets at which the files have a different message, a
+    damaged one, or none. `lost` holds the offsets that are damaged on every replica in the cluster.
     """
 
     equal: int = 0

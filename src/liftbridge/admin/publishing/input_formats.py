@@ -226,7 +226,8 @@ def _message_of(document: Any, defaults: MessageDefaults) -> Outgoing:
     unknown = document.keys() - _FIELDS - _IGNORED_FIELDS
     if unknown:
         raise ValueError(
-            f"there is no field {min(unknown)!r}; without --input json, each line is published unchanged"
+            f"in the JSON message format, there is no field {min(unknown)!r}; without --input json, each "
+            "line is published unchanged"
         )
     partition = defaults.partition if defaults.partition is not None else document.get("partition")
     if partition is not None and (type(partition) is not int or not 0 <= partition < 1 << 31):

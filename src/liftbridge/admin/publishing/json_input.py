@@ -14,7 +14,7 @@ from typing import Any
 _BETWEEN = re.compile(r"\s*")
 _BETWEEN_ITEMS = re.compile(r"[\s,]*")
 _MAX_TOKEN_LENGTH = 16
-"""A parse error this close to the end of the input may only be a truncated keyword or string escape."""
+"""A parse error within this many characters of the end may just mean that the last token is incomplete."""
 _LARGE_VALUE_SIZE = 4 << 20
 """An incomplete value above this size is reparsed only each time it doubles, to keep parsing linear."""
 

@@ -33,7 +33,7 @@ _DROPPED_HEADER_PREFIXES = ("Nats-Expected-", _DEAD_LETTER_PREFIX)
 
 
 class DeadJobRef(NamedTuple):
-    """The identity of the job that a dead letter stands for."""
+    """Identifies the failed work-queue job for which a dead letter was written."""
 
     stream: str
     group: str
@@ -158,7 +158,10 @@ async def _read(client: lc.Client, stream: str, partition: int, offset: int) -> 
 
 
 def _keeps_subject(message: Message, target: StreamInfo, partition: int) -> bool:
-    """Return whether the message must be published on its subject in order to keep that subject.
+    """Return whether to republish the message on its original NATS subject instead of to the partition.
+
+    A direct publish would replace its subject with the stream's first subject, so the original one is used if
+    the target stream records it.
 
     A paused or read-only partition is always published to directly, so that it resumes or reports why it
     refuses the message.

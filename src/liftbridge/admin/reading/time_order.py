@@ -51,7 +51,9 @@ async def in_time_order(sources: Mapping[int, Batches], *, reverse: bool = False
 async def start_of_newest(
     sources: Mapping[int, Batches], count: int, wanted: Callable[[Message], bool]
 ) -> dict[int, int]:
-    """Return the offset at which the newest `count` wanted messages start, in each partition that has any.
+    """Find the newest `count` messages across all partitions that satisfy `wanted`.
+
+    Returns the lowest offset of those messages in each partition that has any.
 
     `sources` yields each partition's messages from newest to oldest.
     """

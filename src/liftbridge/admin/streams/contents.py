@@ -105,7 +105,10 @@ def count_cell(count: int | None) -> int | str:
 
 
 def state_of(partitions: Sequence[PartitionSummary]) -> str:
-    """Return `open`, or a list of `offline`, `paused` and `readonly`, with `partly` where only some are."""
+    """Describe the state of a stream, such as "open", "paused" or "partly offline, readonly".
+
+    "partly" marks a state that only some of the partitions are in.
+    """
     words = []
     for word, count in (
         ("offline", sum(partition.fails for partition in partitions)),
@@ -139,7 +142,7 @@ def problem_document(problem: Problem) -> dict[str, object]:
 
 
 async def find_dead_letters(client: lc.Client, name: str, done: lc.Erasure) -> list[int] | None:
-    """Return the offsets of dead letters that copy the erased messages, or None if the search fails."""
+    """Return the offsets of dead letters that hold copies of erased messages, or None if the search fails."""
     dead, jobs = name + DEAD_LETTER_SUFFIX, {b"%d" % each for each in done.offsets}
     headers = {f"{DEAD_LETTER_HEADER}Partition": b"%d" % done.partition, f"{DEAD_LETTER_HEADER}Offset": None}
     if len(jobs) == 1:

@@ -51,7 +51,7 @@ MAX_CONCURRENT_UPLOADS = 4
 
 
 class ObjectUploader:
-    """A bounded pool of concurrent object uploads, which skips objects that are already `listed`.
+    """A bounded pool of concurrent uploads, which skips objects that are already in the bucket (`listed`).
 
     `messages` counts the messages that were actually uploaded.
     """
@@ -126,8 +126,9 @@ class _PartitionBackupChunker:
                 await self.cut()
                 self._old.popleft()
             messages = messages[count:]
-            # Allow twice the size while following the previous backup's objects. Block boundaries differ
-            # between backups, so an unchanged object could otherwise be cut before its old end.
+            # While the previous backup's objects are being compared, cut where they end and allow twice the
+            # target size. Block boundaries differ between backups, so the normal limit could split an
+            # unchanged object and prevent its reuse.
             if self._size >= OBJECT_BYTES * (2 if self._old else 1):
                 await self.cut()
 
@@ -271,7 +272,7 @@ class IncrementalBackup(StreamExporter):
     async def _continues(
         self, name: str, number: int, found: lc.PartitionContents, last: backup_pb2.StoredObject
     ) -> bool:
-        """Return whether the offsets up to the end of an old object still hold the same messages."""
+        """Return whether the partition still matches the previous backup, whose last object is `last`."""
         if last.last_offset > found.high_watermark:
             return False
         message = await self._message_at(name, number, last.last_offset)
@@ -280,13 +281,15 @@ class IncrementalBackup(StreamExporter):
         parsed = api_pb2.Message.FromString(message)
         if parsed.offset == last.last_offset:
             return zlib.crc32(stored_form(message)) == last.last_checksum
-        # The last backed-up message has expired, or was erased or compacted, so we got an earlier one. If the
-        # log had been truncated and rewritten, that message would be newer than the backup.
+        # The last backed-up message has expired, or was erased or compacted, so we got one with a lower
+        # offset. If its timestamp is later than all those in `last`, the log was truncated and rewritten.
         return parsed.timestamp <= last.newest_time
 
     async def _message_at(self, name: str, number: int, offset: int) -> bytes | None:
         """Return the message at an offset, or else the nearest one before it."""
-        for stop in (offset, None):  # without a stop offset, the server sends needless messages
+        # Try the exact offset first: without a stop offset, the server sends a whole batch of older messages,
+        # of which only the first is needed.
+        for stop in (offset, None):
             try:
                 async with self._client.subscribe(
                     name, number, start=offset, stop=stop, reverse=True, resume=True, keep_paused=True

@@ -1,13 +1,14 @@
 """Leases: empty objects with which a running backup or restore announces itself to other processes.
 
-    leases/backup-<start in ns>-<random>     later backups do not begin
-    leases/restore-<number>-<random>         `--keep` spares that backup
+    leases/backup-<start in ns>-<random>     keeps later backups from starting
+    leases/restore-<number>-<random>         keeps `backup --keep` from deleting backup <number>
 
 The owner renews a lease by rewriting it periodically. A lease that is not renewed expires, so a killed
 process blocks others only briefly. Expiry is measured by the storage's clock alone.
 
-Invariant: leases only avoid wasted work; correctness does not depend on them. If they fail, the second backup
-fails when it creates its manifest, or the restore fails with the name of the missing object.
+Invariant: leases only avoid wasted work; correctness does not depend on them. If a lease is lost, the slower
+of two concurrent backups fails when it creates its manifest, and a restore whose backup was deleted fails
+with the name of the missing object.
 
 Tests: tests/cli/transfer/test_object_backups.py.
 """
@@ -26,7 +27,7 @@ from liftbridge.backup.objects.store import ObjectStore, ObjectStoreError
 FOLDER = "leases"
 RENEW_SECONDS = 5.0
 LEASE_SECONDS = {"backup": 20.0, "restore": 600.0}
-"""The lifetime of each kind of lease. A backup waits this long for the lease of a killed backup."""
+"""The lifetime of each kind of lease. If a backup is killed, the next one waits until its lease expires."""
 _NAME = re.compile(rf"{FOLDER}/(backup|restore)-([0-9]+)-[0-9a-f]{{16}}")
 
 
@@ -61,7 +62,8 @@ class StorageLease:
     def release(self) -> None:
         self._released.set()
         if self._renewing.is_alive():
-            self._renewing.join(1.0)  # a late renewal would bring the lease back
+            # Wait for a renewal in progress, which would recreate the lease after its deletion.
+            self._renewing.join(1.0)
         if self._renewing.ident is not None:
             with suppress(ObjectStoreError):  # an undeleted lease expires by itself
                 self._store.delete([self.name], hasty=True)

@@ -3,9 +3,10 @@
     backups/0000000007          the manifest of backup 7
     data/0000000007/<digest>    messages of one partition, which an attempt at backup 7 has sent
 
-Both have the blocks of a backup file (`backup/file_format.py`) after their own magic number. A manifest has
-`StoredPartition` in place of messages, and names all objects that its backup needs. So no backup depends on
-the manifest of another one. The digest lets an attempt reuse the objects of an interrupted attempt.
+Both kinds of object use the block format of a backup file (`backup/file_format.py`), each with its own magic
+number. A manifest has `StoredPartition` blocks instead of messages. They list all objects that the backup
+needs, so no backup depends on another backup's manifest. The digest in a name lets a retry reuse the objects
+of an interrupted attempt.
 
 Invariants:
 - A backup exists when its manifest does. The manifest is written last, and only if none
@@ -69,7 +70,7 @@ class BackupManifest:
 
     Attributes:
         erased: the erased offsets, keyed by stream and partition. The objects may still contain them, and
-            readers skip them. Only a manifest merged from two backups has any, so they are not stored.
+            readers skip them. This field is set only when two backups are merged, and is never stored.
     """
 
     summary: backup_pb2.Summary = field(default_factory=backup_pb2.Summary)

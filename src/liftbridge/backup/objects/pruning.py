@@ -9,7 +9,7 @@ reuses are listed in the newest manifest, which is never deleted.
 A restore takes its lease and then reads the manifest. Pruning deletes the manifest and then checks the leases
 again. Either the restore finds no manifest, or its objects are kept.
 
-Invariant: only objects with the names of `manifest.py` and `leases.py` are deleted.
+Invariant: an object is deleted only if its name matches a pattern defined in `manifest.py` or `leases.py`.
 
 Tests: tests/cli/transfer/test_object_backups.py.
 """
@@ -62,10 +62,11 @@ def prune(store: ObjectStore, lease: StorageLease, keep: int, note: Callable[[st
 
 
 def _newest(store: ObjectStore, existing: Sequence[int], keep: int) -> set[int]:
-    """Return the `keep` newest backups and the `keep` newest complete ones, which may be older."""
+    """Return the numbers of the backups to keep: the newest `keep`, plus the newest `keep` complete ones."""
     complete: list[int] = []
     for number in reversed(existing):
-        with suppress(BackupFileError):  # if it is kept, loading it reports the damage
+        # Skip a damaged manifest. If that backup is kept, `prune` reports the damage when it loads it.
+        with suppress(BackupFileError):
             complete += [number] if summary(store, number).complete else []
         if len(complete) == keep:
             break

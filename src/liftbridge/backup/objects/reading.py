@@ -1,8 +1,9 @@
-"""Chooses a backup in object storage and reads it, for `liftbridge restore` and for tables.
+"""Chooses a backup in object storage and reads it, for `liftbridge restore` and table exports.
 
-By default, the newest complete backup is chosen. For a point in time, two backups are joined. The last backup
-before that time has what was deleted, purged or compacted later. The first backup after it has the messages
-in between, and records which messages were erased in between.
+By default, the newest complete backup is chosen. A point-in-time restore merges two backups. The last backup
+before that time supplies the messages that were later deleted, purged or compacted. The first backup after
+that time supplies the messages that were published between the two, and records which were erased between
+them.
 
 Invariants:
 - Each object is checked against its manifest before one of its messages is used.
@@ -62,7 +63,7 @@ class ObjectBackupReader:
             try:
                 yield summary(self.store, number)
             except ObjectMissingError:  # noqa: PERF203
-                continue  # `--keep` has just deleted it
+                continue  # a concurrent `backup --keep` has just deleted this backup
             except BackupFileError as error:
                 self._tell(f"backup {number} is left out: {error}")
 
@@ -121,7 +122,8 @@ class ObjectBackupReader:
     def blocks(self, streams: Collection[str], until: int | None) -> Iterator[backup_pb2.Block]:
         """Yield the blocks of an equivalent backup file, with the messages of `streams` (all if empty).
 
-        With `until`, each partition ends somewhere after that time.
+        With `until`, objects that come after that time are skipped. The last object of a partition may still
+        contain newer messages, which the caller has to filter out.
         """
         manifest = self.manifest(until, leased=True)
         wanted = [
@@ -164,7 +166,8 @@ class ObjectBackupReader:
         coming: deque[Future[list[backup_pb2.Block]]] = deque()
         for each in objects:
             coming.append(Future())
-            # The threads of an executor would keep an interrupted program alive until the storage answers.
+            # Use daemon threads: a ThreadPoolExecutor would delay the exit after Ctrl-C until its downloads
+            # finish.
             threading.Thread(target=self._fetch, args=(each, coming[-1]), daemon=True).start()
             if len(coming) > PREFETCHED_OBJECTS:
                 yield coming.popleft().result()
@@ -229,10 +232,12 @@ def _joined(before: BackupManifest, after: BackupManifest, until: int) -> Backup
         old, new = before.streams.get(name), after.streams.get(name)
         if old is None:
             assert new is not None
-            # Check the message times too: a restored stream has messages older than its creation time.
+            # Skip a stream that did not exist yet at `until`. Its creation time alone does not prove that,
+            # because a restored stream has messages from before its creation.
             firsts = (each.objects[0] for each in after.partitions.get(name, {}).values() if each.objects)
             is_later = new.created > until and all(each.first_time > until for each in firsts)
-            if is_later and name.removesuffix(DEAD_LETTER_SUFFIX) not in latest:  # queues need dead letters
+            # Keep a dead-letter stream if its queues come from the later backup, since they refer to it.
+            if is_later and name.removesuffix(DEAD_LETTER_SUFFIX) not in latest:
                 continue
             source = after
         elif new is None or name in deleted:
@@ -254,7 +259,7 @@ def _joined(before: BackupManifest, after: BackupManifest, until: int) -> Backup
 
 
 def _extend(joined: BackupManifest, name: str, after: BackupManifest) -> None:
-    """Add to a stream the messages and the erasures that only a later backup has."""
+    """Merge the newer messages and erasures of stream `name` from the later backup `after` into `joined`."""
     partitions = joined.partitions[name]
     erasures = {}
     for block in after.state.get(name, ()):

@@ -195,7 +195,7 @@ class ObjectStore:
         try:
             self._request("delete objects in", lambda at: at.delete(names), hasty)
         except ObjectMissingError:
-            # Google and Azure stop at the first missing object.
+            # A bulk delete on Google or Azure stops at the first missing object, so delete one by one.
             for name in names if len(names) > 1 else ():
                 self._delete_page([name], hasty)
 
@@ -354,7 +354,7 @@ def _tag(name: str, text: str) -> str:
 
 
 def _check_variables(variables: Mapping[str, str], provider: _StorageProviderEnvVarNames) -> None:
-    """Reject variables that would make the library panic or print them. Raises ObjectStoreError."""
+    """Raise ObjectStoreError for an environment variable that obstore would panic on or leak in an error."""
     for name, text in variables.items():
         # Skip the key of a service account: it is a JSON document, with spaces and quotes.
         in_requests = re.search(r"KEY|TOKEN|REGION|ENDPOINT|URL", name) and "SERVICE_ACCOUNT" not in name

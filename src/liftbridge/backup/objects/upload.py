@@ -5,7 +5,7 @@ the manifest. Of two backups with the same number, the storage lets only one cre
 
 Invariants:
 - Earlier backups stay unchanged until a newer one exists, even if this one fails.
-- A run that fails deletes no messages. Another attempt with the same number may reuse them.
+- A failed run leaves its uploaded objects in place, so that the next attempt can reuse them.
 
 Tests: tests/cli/transfer/test_object_backups.py.
 """
@@ -51,7 +51,9 @@ async def back_up(
     keep: int | None,
     deletions: bool,
 ) -> BackupAttempt:
-    """Make a complete backup. Raises BackupError, also if an incomplete one was made, and LiftbridgeError.
+    """Make a backup in object storage.
+
+    Raises LiftbridgeError, or BackupError if the backup fails or is stored with some of its data missing.
 
     Arguments:
         full: whether to send everything, and not only what is new.
@@ -145,8 +147,8 @@ class BackupAttempt:
         self.messages, self.saved = uploads.messages, backup.saved
         self._summarize(backup.manifest, complete=fault is None)
         await _blocking(self._commit, backup.manifest)
-        # Earlier attempts with this backup's number or the previous one can no longer succeed, so their
-        # objects are garbage unless a manifest lists them.
+        # Interrupted attempts may have left objects under this backup's number or the previous one. Both
+        # numbers now have a manifest, so any such object that neither manifest lists is garbage.
         named = {each.name for manifest in (base, backup.manifest) for each in manifest.objects()}
         decided = base.summary.number, summary.number
         self._left = [name for name in listed if backup_of(name) in decided and name not in named]
@@ -162,7 +164,9 @@ class BackupAttempt:
             raise self._overtaken() from None
         except BackupFileError as error:
             if not self._full:
-                raise BackupError(f"{error}. --full makes a backup that does not need it") from None
+                raise BackupError(
+                    f"the previous backup is unreadable: {error}. --full makes a backup that does not need it"
+                ) from None
             base = BackupManifest()
         self.summary.parent_run = base.summary.run
         return base
@@ -205,12 +209,12 @@ class BackupAttempt:
         try:
             store.put(manifest_name(number), manifest.encoded(), new=True)
         except ObjectExistsError:
-            # The library repeats a request whose response was lost, so the manifest may be our own.
+            # obstore retries a request whose response was lost, so the existing manifest may be our own.
             if manifests.summary(store, number).run != self.summary.run:
                 raise self._overtaken() from None
         if max(manifests.numbers(store), default=0) > number and not self._has_successor():
-            # A newer backup exists that is not based on ours. Our number was free only because its `--keep`
-            # had deleted the manifest with that number, and it has deleted our objects too.
+            # Other backups overtook ours: one took our number, and a later one pruned it with `--keep`, which
+            # made the number free again. That pruning also deleted our objects, so withdraw our manifest.
             store.delete([manifest_name(number)])
             raise self._overtaken()
 

@@ -341,14 +341,14 @@ class ClusterAdmin:
         return given_up
 
     async def _give_up_stranded(self, broker: str) -> Sequence[ElectedLeader]:
-        """Force an election for the partitions that would be lost with a broker.
+        """Force unclean elections for the partitions that cannot elect a leader safely without `broker`.
 
         A repeated call continues where an interrupted one stopped.
         """
         chosen: dict[PartitionKey, str] = {}
 
         def operation(state: ClusterState) -> ReassignPartitionsOperation | None:
-            # Do not give up any messages if the removal would be refused for another reason.
+            # Check this before any messages are lost: the removal is refused if too few brokers remain.
             if reason := lack_of_brokers(broker, state.streams.values(), state.registry):
                 raise refusal(broker, reason)
             found = stranded(broker, state.streams.values(), state.registry)

@@ -173,7 +173,7 @@ class ApiServicer(PublishServicer):
         self, input_message: api_pb2.FetchPartitionMetadataRequest, request: RpcRequest
     ) -> api_pb2.FetchPartitionMetadataResponse | EncodedGrpcMessages:
         model = await self._learn_partition(input_message.stream, input_message.partition)
-        # The leader of a paused partition refuses the call too, so waiting for it would not help.
+        # Do not wait for a leader if the partition is paused, because the leader would refuse the call too.
         paused = model is not None and model.paused
         local = partial(self._describe_partition, input_message, request)
         return await self.forwarder.unary(request, input_message, local, waits=not paused)

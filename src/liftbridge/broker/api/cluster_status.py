@@ -60,7 +60,8 @@ async def describe_cluster(
     async def describe_upgrade() -> None:
         upgrade_status.CopyFrom(await upgrade.status())
 
-    async with trio.open_nursery() as nursery:  # both may have to wait for a server that hangs
+    # Run both queries concurrently, because each may have to wait for an unresponsive server.
+    async with trio.open_nursery() as nursery:
         nursery.start_soon(describe_upgrade)
         health, silent = await server_health.of_all()
     brokers = [each for each in state.brokers.values() if each.state is not BrokerState.REMOVED]
@@ -96,8 +97,8 @@ async def describe_cluster(
             hindrance=hindrance(broker.id, state.streams.values(), state.registry) if broker.removing else "",
         )
         if broker.id in health:
-            # Omit other servers' reports that they cannot reach a silent server: it is probably down, and
-            # not misconfigured.
+            # If a server does not respond to us either, it is probably down. Omit the "unreachable" reports
+            # about it, which would suggest a misconfiguration.
             down = tuple(f"{each} cannot be reached: " for each in silent)
             entry.problems.extend(
                 each

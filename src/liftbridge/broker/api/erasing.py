@@ -44,7 +44,8 @@ PLAN_ERASURE = "streams.plan_erasure"
 ERASURE_STATE = "streams.erasure_state"
 # How long a call waits for the replicas to finish erasing. A client repeats the call to wait longer.
 ERASE_TIMEOUT = 2.0
-# Extra time for a replica's response to arrive, on top of the time that it waits for its erasure.
+# A replica waits for its erasure to finish before it responds. This is the extra time allowed for the
+# response to arrive.
 RESPONSE_TIMEOUT = 2.0
 
 _logger = logging.getLogger("liftbridge.cleaner")
@@ -133,7 +134,7 @@ class EraseHandler:
     async def _plan(
         self, request: cluster_pb2.DeleteMessagesRequest, offsets: Sequence[int]
     ) -> internal_pb2.ErasurePlan:
-        """Ask the leader about ascending offsets. Raises MetadataError unless all are committed."""
+        """Ask the leader to check the sorted `offsets`. Raises MetadataError unless all are committed."""
         stream, model = self._resolve(request)
         state, where = self._controller.state, f"partition {model.id} of stream {stream.name!r}"
         # Fail before sending any request if a server of the cluster is too old.
@@ -159,7 +160,8 @@ class EraseHandler:
     async def _ask_leader(
         self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int]
     ) -> internal_pb2.ErasurePlan:
-        if model.paused and len(model.replicas) == 1 and not model.erasures.offsets:  # its log is closed
+        # Such a paused partition has closed its log, so resume it before asking about its offsets.
+        if model.paused and len(model.replicas) == 1 and not model.erasures.offsets:
             await resume(self._pausing, stream.name, model.id)
             model = self._controller.state.partition(stream.name, model.id)
         question = self._encode_request(stream, model, offsets, 0)

@@ -69,8 +69,8 @@ class GroupAdmin:
                 describe_members(entry, group)
             begun = {stream for stream, _ in stored.by_group.get(name, {})}
             for where, position in sorted(places[name].items(), key=lambda place: place[0]):
-                # The lag is unknown in a stream that the group has not read: only its members know where
-                # they start.
+                # If the group has no stored position in a stream, its lag is unknown, because the start
+                # position is chosen by the clients.
                 lag = lags.get((where, resume_after(position))) if where[0] in begun else None
                 entry.positions.append(describe_position(where, position, bounds.get(where), lag))
         return response
@@ -106,8 +106,8 @@ class GroupAdmin:
             entry = response.positions.add(stream=where[0], partition=where[1])
             if where in before:
                 entry.before = max(before[where], -1)
-            # Only a reset to the earliest offset gets here with unknown bounds. It is then stored as
-            # FROM_OLDEST, which needs no offset.
+            # The partition's offsets can be unknown here only in a reset to `earliest`. The empty default
+            # range then yields -1, which is stored as FROM_OLDEST.
             entry.after = await self._target(request, where, bounds.get(where, OffsetRange(0, 0))) - 1
         if not request.dry_run:
             positions = {
@@ -166,7 +166,9 @@ class GroupAdmin:
     ) -> list[StreamPartition]:
         if not request.stream:
             if request.partitions:
-                raise invalid("name the stream of these partitions")
+                raise invalid(
+                    "the request lists partitions but no stream; name the stream of these partitions"
+                )
             if not before:
                 raise MetadataError(
                     MetadataErrorCode.NOT_FOUND,
@@ -174,7 +176,9 @@ class GroupAdmin:
                 )
             return sorted(with_unread(self._state, before))
         if request.stream in RESERVED_NAMES:
-            raise invalid(f"stream {request.stream!r} belongs to the servers; groups do not read it")
+            raise invalid(
+                f"the internal stream {request.stream!r} belongs to the servers; groups do not read it"
+            )
         stream = self._state.stream(request.stream)
         return [(stream.name, partition) for partition in chosen_partitions(stream, request.partitions)]
 

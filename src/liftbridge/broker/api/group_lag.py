@@ -5,9 +5,9 @@ server of a cluster therefore reports a group's lag in a given partition, whethe
 members. A partition in which the group has no position yet is reported by the server that would store its
 cursor, provided that this server holds another cursor of the group in the same stream.
 
-A scrape must not wait for other servers, so a background task refreshes the values. Idle partitions of
-`__cursors` are paused, and the task must not keep resuming them. Since positions cannot change during a
-pause, it reuses the last ones, except after a restart or a leader change.
+A metrics scrape must not wait for other servers, so a background task refreshes the values. Idle partitions
+of `__cursors` are paused, and the task must not keep resuming them. The positions in a paused partition
+cannot change, so the task reuses those that it last read, except after a restart or a leader change.
 
 Tests: tests/system/server/test_server_group_admin.py.
 """

@@ -75,7 +75,8 @@ class GroupStartPositionWriter:
         lock = self._storing.setdefault(group, trio.Lock())
         try:
             async with lock:
-                if new := self._incomplete_streams(group, names):  # another request may have stored them
+                # Check again, because another request may have stored the positions during the wait.
+                if new := self._incomplete_streams(group, names):
                     await self._store(group, new, start)
         except (MetadataError, RpcFailedError) as error:
             # As a fallback, the client stores a partition's start position when it first reads it.
@@ -111,8 +112,8 @@ class GroupStartPositionWriter:
         }
         missing: dict[StreamPartition, api_pb2.GroupStart] = {}
         for stream in streams:
-            # If the group has no position in the stream, its positions were deleted. Ignore the stored
-            # partition count then, so that the group starts afresh.
+            # `count` is the stream's partition count when the group first started on it. Ignore it if the
+            # group's positions have been deleted since, so that the group starts afresh.
             count = counts.get((stream.name, 0), 0) if stream.name in read else 0
             async for partition in in_slices(stream.partitions):
                 where = stream.name, partition.id
@@ -131,7 +132,10 @@ class GroupStartPositionWriter:
                 await self._note_begun(group, stream, counts.get((stream.name, 0), 0))
 
     async def _note_begun(self, group: str, stream: StreamRecord, count: int) -> None:
-        """Record that all partitions of a stream have a position, of which `count` had one before."""
+        """Record that the group now has a start position in every partition of a stream.
+
+        `count` is the partition count that was recorded previously, or 0.
+        """
         if count < len(stream.partitions):
             await self._cursors.put(stream.name, 0, BEGUN_CURSORS + group, len(stream.partitions))
         if group in self._state.groups:

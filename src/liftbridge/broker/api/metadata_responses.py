@@ -36,7 +36,8 @@ from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_prefix
 # How many partitions are checked before yielding to other tasks. This takes about 1 ms if few have changed.
 PARTITIONS_PER_SLICE = 512
 
-# The maximum number of shared full responses. There is one per advertised address and client network.
+# Concurrent requests for all metadata share one response per advertised address and client network. This
+# limits the number of such responses.
 MAX_SHARED_RESPONSES = 16
 
 # Field numbers of FetchMetadataResponse, of StreamMetadata, and of the entries of a map.
@@ -45,11 +46,11 @@ PARTITIONS_FIELD = api_pb2.StreamMetadata.PARTITIONS_FIELD_NUMBER
 MAP_VALUE_FIELD = 2
 _KEY_TAG = b"\x08"
 
-# Names under which a client reaches ports that are forwarded to its own machine.
+# These host names are treated as equal, because a client may use any of them to reach a forwarded port.
 _LOCALHOST = frozenset({"localhost", "127.0.0.1", "::1"})
 ANY_SERVER = "*"
 INSIDE = -1
-"""The network number of clients that use the ordinary addresses (see `ExternalAddressTable`)."""
+"""The network number of internal clients, which dial no address from `ExternalAddressTable`."""
 
 
 class MetadataResponseBuilder:
@@ -97,8 +98,8 @@ class MetadataResponseBuilder:
     def _address_for(self, dialled: Address | None) -> Address:
         """Return the address under which this server is advertised to a client.
 
-        A single server can advertise the address that the client dialled. In a cluster, that address may
-        belong to a proxy in front of all servers.
+        A standalone server can advertise the address that the client dialled. A server in a cluster cannot,
+        because that address may belong to a proxy in front of all servers.
         """
         alone = self._own.dialled and len(self._state.brokers) <= 1
         return dialled if alone and dialled is not None else self._own.client
@@ -225,7 +226,10 @@ class _StreamMetadataCache:
         return same and self._mirror is stream.mirror
 
     def update(self, model: PartitionRecord, partition: PartitionReplica | None) -> bool:
-        """Re-encode a partition if it has changed, and return whether it had. Call in id order."""
+        """Re-encode a partition if it has changed, and return True in that case.
+
+        Partitions must be passed in ascending order of their ids.
+        """
         if partition is None:
             seen: tuple[object, ...] = (model,)
         else:
@@ -344,7 +348,7 @@ class ExternalAddressTable:
             seen[server_id] += 1
 
     def place_of(self, dialled: Address | None) -> int:
-        """Return the number of the network from which a client has dialled an address."""
+        """Return the client's network number, given the address that it dialled. The default is `INSIDE`."""
         return INSIDE if dialled is None else self._networks.get(_normalized(dialled), INSIDE)
 
     def address(self, server_id: str, network: int) -> Address | None:

@@ -1,6 +1,7 @@
 """The registry of open subscriptions on this server, for `DescribeReaders`.
 
-An entry only references objects that its call holds anyway. Client names and lag are computed on request.
+Entries are cheap, because they only reference objects that the `Subscribe` call already holds. Client names
+and lag are computed on request.
 
 Invariant: an entry exists exactly as long as its call delivers messages.
 
@@ -123,7 +124,8 @@ class SubscriptionRegistry:
             client=self._client_of(entry.context),
             agent=str(agent)[:_AGENT_CHARACTERS],
             group=group,
-            consumer=entry.consumer.consumerId if group else "",  # the id is validated only with a group
+            # Outside a group, the consumer id is unvalidated client input, so omit it.
+            consumer=entry.consumer.consumerId if group else "",
             since=entry.since,
             next=entry.following,
             lag=entry.lag,

@@ -1,4 +1,4 @@
-"""Determines the offset ranges of partitions and the lag of readers, on whichever servers lead them.
+"""Queries the partition leaders for offset ranges and for the lag of readers.
 
 A difference of offsets overstates the lag, because compaction and expiry leave gaps. The partition leader
 therefore counts the messages. It knows the number of messages in each segment, and has to read only segments
@@ -105,7 +105,8 @@ class PartitionOffsetLookup:
 
         async def resume(name: str, number: int) -> None:
             async with limiter:
-                with suppress(PartitionLimitError, MetadataError):  # then its offsets stay unknown
+                # If the partition cannot be resumed, its offsets stay unknown.
+                with suppress(PartitionLimitError, MetadataError):
                     await self._pausing.resumed(name, number)
 
         async with trio.open_nursery() as nursery:
@@ -212,7 +213,7 @@ class PartitionOffsetLookup:
         return answer.offset
 
     async def answer_find_time(self, payload: bytes) -> bytes:
-        """Search a local replica by time for any server. Raises OperationError for an invalid request."""
+        """Handle a server's request to find an offset by timestamp. Raises OperationError if malformed."""
         query = decode_message(internal_pb2.OffsetQuery, payload, "a request about a time")
         return (await self._find_own(query)).SerializeToString()
 
@@ -240,7 +241,11 @@ def _range(partition: PartitionReplica, position: int) -> tuple[Log, int, int] |
 
 
 def _encoded(positions: Iterable[tuple[ReaderPosition, int]]) -> bytes:
-    """Encode the partition of each position, with the accompanying number in the field `offset`."""
+    """Encode a count request or response as a `CursorPage`, with one `Cursor` per position.
+
+    The integer paired with each position is stored in `Cursor.offset`. It is the reader's offset in a
+    request, and the message count in a response.
+    """
     return internal_pb2.CursorPage(
         cursors=[
             internal_pb2.Cursor(stream=stream, partition=partition, offset=number)

@@ -64,9 +64,9 @@ SHUTDOWN_ACK_TIMEOUT = 0.8
 NO_ACK = message_frame(api_pb2.PublishResponse().SerializeToString())
 
 _Error = api_pb2.PublishAsyncError
-# The pipeline reports errors with the codes of `PublishAsync`, but unary calls need a gRPC status. An
-# incorrect expected offset becomes UNKNOWN, as in the original Liftbridge. So do temporary errors, because
-# clients retry on UNKNOWN.
+# Maps the error codes of `PublishAsync`, which the publish pipeline uses, to the gRPC status of a unary call.
+# All other codes become UNKNOWN: a wrong expected offset, as in the original Liftbridge, and temporary
+# errors, because clients retry on UNKNOWN.
 _STATUS_OF_ERROR: dict[int, StatusCode] = {
     _Error.BAD_REQUEST: StatusCode.INVALID_ARGUMENT,
     _Error.NOT_FOUND: StatusCode.NOT_FOUND,
@@ -100,7 +100,7 @@ class _PublishCallWakeupEvents:
 
 
 class _InlinePublishCallback:
-    """The pipeline's callback holder for a `Publish` that is served without a task."""
+    """Holds the callback that sends the response to an inline `Publish` call, which has no task."""
 
     __slots__ = ("answered",)
     answered: Callable[[], None]
@@ -109,8 +109,8 @@ class _InlinePublishCallback:
 class _CachedPermissions(NamedTuple):
     """The permissions and quota meter that the inline calls on one connection share.
 
-    They stay valid for calls with the same `metadata`, as long as the route table has this `version` and the
-    time `until` has not passed.
+    They can be reused until the time `until`, by calls with the same gRPC `metadata`, as long as the route
+    table is still at `version`.
     """
 
     template: PublishCall[None]
@@ -172,9 +172,9 @@ class PublishServicer(api_grpc.APIServicer):
     ) -> None:
         """Publish a batch of requests.
 
-        `wait` handles the obstacles whose treatment depends on the RPC, and returns an error message for the
-        request if its partition will not become ready. Raises ValueError if the frames are not
-        PublishRequests, and _ServerStoppingError at shutdown.
+        If a request cannot be published yet, for example because its partition is paused, `wait` is called
+        with the reason. It returns None once the request can proceed, or an error message with which to fail
+        it. Raises ValueError if the frames are not PublishRequests, and _ServerStoppingError at shutdown.
         """
         assert call.owner is not None
         failure = None
@@ -222,7 +222,10 @@ class PublishServicer(api_grpc.APIServicer):
     # -- unary calls -----------------------------------------------------------------------------------
 
     def _begin_publish(self, request: bytes, rpc: InlineUnaryCall) -> bool:
-        """Serve a `Publish` inline if it needs to wait only for its ack. Returns False if it needs a task."""
+        """Try to serve a `Publish` inline, without starting a task.
+
+        Returns False if the request has to wait for anything other than its ack, and so needs a task.
+        """
         owner = _InlinePublishCallback()
         call = self._open_inline(owner, rpc)
         if call is None:
@@ -268,7 +271,8 @@ class PublishServicer(api_grpc.APIServicer):
     def _end_publish(self, request: bytes, rpc: InlineUnaryCall, call: PublishCall[Any]) -> None:
         answer = call.take_answers()
         if call.failed:
-            self._inline_callers.pop(rpc.connection, None)  # each denial has to reach the audit log
+            # Drop the cached permissions, so that the next call is checked again and a denial is audited.
+            self._inline_callers.pop(rpc.connection, None)
             stream = api_pb2.PublishRequest.FromString(request).stream
             rpc.fail(self._failure(answer, stream), not_run=not call.published)
         else:
@@ -377,8 +381,9 @@ class PublishServicer(api_grpc.APIServicer):
         """
         error = api_pb2.PublishResponse.FromString(answer[PREFIX_SIZE:]).asyncError
         status, text = _STATUS_OF_ERROR.get(error.code, StatusCode.UNKNOWN), error.message
-        if text == ACKS_LOST:  # match the text, because other errors share its reason, OUTCOME_UNKNOWN
-            status = StatusCode.DEADLINE_EXCEEDED  # clients already handle acks that time out
+        # Compare the text, because ACKS_LOST shares the reason code OUTCOME_UNKNOWN with other errors.
+        if text == ACKS_LOST:
+            status = StatusCode.DEADLINE_EXCEEDED  # clients then treat it like an ack timeout
         elif error.code == _Error.NOT_FOUND:
             if not stream:
                 return rpc_error(StatusCode.INVALID_ARGUMENT, "a publish needs the name of a stream")
@@ -420,7 +425,9 @@ class PublishServicer(api_grpc.APIServicer):
         if self._stopping:
             request.rest_not_run = complete
             raise rpc_error(
-                StatusCode.UNAVAILABLE, "the server is shutting down; it has stored the messages with acks"
+                StatusCode.UNAVAILABLE,
+                "the server is shutting down; it has stored the messages with acks (all that it has "
+                "acknowledged)",
             )
 
     async def _take_requests(
@@ -448,12 +455,14 @@ class PublishServicer(api_grpc.APIServicer):
                 with trio.move_on_after(ACK_TIMEOUT) as timeout:
                     await _wait_until(call, wakeups, lambda: call.outstanding <= MAX_OUTSTANDING)
                 if timeout.cancelled_caught:
-                    call.forget_outstanding()  # acks are not guaranteed
+                    call.forget_outstanding()  # acks can be lost, so stop waiting for them
                     complete = False
         except _ServerStoppingError:
             pass  # the client sends the rest to another server
         except ValueError as error:
-            raise rpc_error(StatusCode.INTERNAL, f"the call is broken: {error}") from error
+            raise rpc_error(
+                StatusCode.INTERNAL, f"a request is malformed, so the call is broken: {error}"
+            ) from error
         finally:
             request.inlet.intake = None
         return complete

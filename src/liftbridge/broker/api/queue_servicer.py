@@ -38,8 +38,8 @@ from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
 MAX_GROUP_BYTES = 255
 MAX_WORKER_BYTES = 128
 MAX_CREDIT = 10_000
-# The maximum length of each list of jobs in a request. A worker's call fails if it has more than twice as
-# many unread notices of lost jobs.
+# The maximum length of each list of jobs in a request. It also bounds the queued notifications about jobs
+# that a worker has lost: if there are more than `2 * MAX_OFFSETS`, the worker's call fails.
 MAX_OFFSETS = 50_000
 MIN_LEASE_MS, MAX_LEASE_MS = 1000, 3_600_000
 MAX_DELIVER = 1_000_000
@@ -214,13 +214,16 @@ def _decode(data: bytes | bytearray | memoryview) -> list[pb.WorkRequest]:
         try:
             requests.append(pb.WorkRequest.FromString(whole[begin:at]))
         except DecodeError as error:
-            raise _invalid(f"a request of Work is not a WorkRequest: {error}") from None
+            raise _invalid(f"malformed protobuf: a request of Work is not a WorkRequest: {error}") from None
     return requests
 
 
 def _check_request(request: pb.WorkRequest, last: int) -> None:
     if request.sequence <= last:
-        raise _invalid(f"sequence {request.sequence} follows {last}; each request needs a larger one")
+        raise _invalid(
+            f"requests are out of order: sequence {request.sequence} follows {last}; each request needs a "
+            "larger one"
+        )
     if request.HasField("open"):
         raise _invalid("only the first request of Work has `open`")
     if request.credit > MAX_CREDIT:
@@ -250,4 +253,7 @@ def _check_worker(request: pb.Open | pb.ExtendRequest) -> None:
         raise _invalid(f"`working` has {len(request.working)} jobs; at most {MAX_OFFSETS} are allowed")
     for each in request.working:
         if each.offset < 0 or each.delivery > MAX_DELIVER:
-            raise _invalid(f"`working` has offset {each.offset} with delivery {each.delivery}")
+            raise _invalid(
+                f"invalid job: `working` has offset {each.offset} with delivery {each.delivery}; the offset "
+                f"must not be negative, and the delivery count must be at most {MAX_DELIVER}"
+            )

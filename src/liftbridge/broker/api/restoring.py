@@ -8,9 +8,9 @@ until the end.
 A client sends a few messages at a time and waits until they are committed. It can safely retry a request
 whose response was lost, because messages that are already in the log are skipped.
 
-A killed client leaves an unfinished stream, which the next restore replaces. The metadata needs no field to
-mark such a stream: all its partitions have been read-only since the exact nanosecond of its creation. A
-restore ends when a partition becomes writable.
+A killed client leaves an unfinished stream, which the next restore replaces. Such a stream has no flag in the
+metadata. It is recognized by its partitions, which are all read-only with a read-only timestamp equal to the
+stream's creation time. A restore ends when a partition becomes writable.
 
 The client chooses a restore id, from which the stream's UUID is derived. If a second restore replaces the
 stream while the first is still running, the first therefore cannot write to the new stream.
@@ -124,7 +124,10 @@ class RestoreHandler:
     # -- restoring ---------------------------------------------------------------------------------------
 
     async def plan(self, request: cluster_pb2.PlanRestoreRequest) -> cluster_pb2.PlanRestoreResponse:
-        """Run the checks of a restore, and return the definition for this cluster. Raises MetadataError."""
+        """Validate a restore, and return the stream definition adapted to this cluster.
+
+        Raises MetadataError.
+        """
         try:
             description = backup_pb2.Stream.FromString(request.description)
             definition, subjects = definition_of(description), subjects_of(description)
@@ -214,6 +217,7 @@ class RestoreHandler:
             await self._delete(stream)
         raise MetadataError(
             MetadataErrorCode.FAILED_PRECONDITION,
+            "the restore needs an empty stream, but "
             f"messages arrive on subject {' or '.join(map(shown, subjects))} all the time, and would take "
             "offsets that the backup needs; stop their publishers for a moment",
         )
@@ -304,7 +308,7 @@ class RestoreHandler:
     async def _leading(self, name: str, number: int) -> PartitionReplica:
         """Return a partition that this server leads, resuming it if it was paused for being idle."""
         if name in RESERVED_NAMES:
-            raise invalid(f"stream {name!r} belongs to the servers, and cannot be restored")
+            raise invalid(f"the internal stream {name!r} belongs to the servers, and cannot be restored")
         stream = self._controller.state.stream(name)
         refuse_mirror(stream, "nothing can be restored into it")
         if not 0 <= number < len(stream.partitions):
@@ -319,7 +323,7 @@ class RestoreHandler:
 
 
 def stream_ids(restore_id: bytes) -> list[uuid.UUID]:
-    """Return the UUIDs that the stream of a restore may have, one per attempt. Raises MetadataError."""
+    """Return the stream UUID for each creation attempt, derived from `restore_id`. Raises MetadataError."""
     if not restore_id:
         return [uuid.uuid4() for _ in range(CREATE_ATTEMPTS)]
     if len(restore_id) != 16:

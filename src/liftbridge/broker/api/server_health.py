@@ -132,7 +132,8 @@ class ClusterHealthCollector:
                     continue
                 if not entry.partitions:
                     entry.settings.CopyFrom(settings_in_effect(stream, partition.settings))
-                # Reading the oldest message of every partition on a server would take too long.
+                # Read the oldest message only if the request names its streams. Doing so for every partition
+                # on the server would take too long.
                 await add_partition(entry, partition, reads=bool(request.streams))
                 if (problem := partition.problem) is not None and len(response.problems) < MAX_LISTED:
                     self._add_problem(response.problems.add(), name, model.id, problem)
@@ -152,7 +153,7 @@ class ClusterHealthCollector:
     async def describe(
         self, request: cluster_pb2.DescribeStreamsRequest
     ) -> cluster_pb2.DescribeStreamsResponse:
-        """Describe partitions, whichever server leads them."""
+        """Describe the partitions of the requested streams by querying all their leaders."""
         response = await self._describe_own(request)
         answers, silent = await self.ask_others(DESCRIBE, request.SerializeToString())
         for each in answers.values():
@@ -189,7 +190,7 @@ class ClusterHealthCollector:
                 except UnreachableError:
                     if not self._linked(broker):
                         silent[broker] = "there is no connection to it"
-                    # Otherwise its version does not support the request.
+                    # A connected server that raises this error is too old to support the request.
                 except ResponseLostError as error:
                     silent[broker] = str(error)
                 return

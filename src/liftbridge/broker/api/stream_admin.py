@@ -76,7 +76,7 @@ class _PurgeLimits:
 
 
 class StreamAdmin:
-    """The handler of `EditStreamOperation` and `PurgeStreamOperation`.
+    """The handler of the `EditStream` and `PurgeStream` RPCs.
 
     All methods raise MetadataError if they refuse a request, with the code INTERNAL if there
     is no controller.
@@ -128,11 +128,14 @@ class StreamAdmin:
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
 
     async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStreamOperation]) -> None:
-        """Make the leaders subscribe to their private subjects before an edit turns `nats-plain` on.
+        """Prepare the partition leaders for an edit that turns `nats-plain` on.
 
-        Explicitly storing `nats_plain=False` makes the leaders subscribe (`partitions/plain_subjects.py`).
-        Finding that value already stored does not prove that they have done so, because an earlier request
-        may have failed after storing it.
+        With that setting, each leader receives its messages on a private NATS subject, so it must subscribe
+        first. It does so as soon as `nats_plain` has any stored value, even False
+        (`partitions/plain_subjects.py`).
+
+        The leaders must confirm their subscriptions even if False is already stored, because an earlier
+        request may have failed after storing it.
         """
         await self._controller.refresh()
         state = self._controller.state
@@ -157,9 +160,8 @@ class StreamAdmin:
     async def _unconfirmed_leaders(self, stream: StreamRecord) -> list[str]:
         """Wait until the leaders of a stream confirm their NATS subscriptions, and return those that do not.
 
-        `ServerReadinessListener.wait` is not enough, because it skips unreachable leaders. Paused and
-        leaderless
-        partitions need no confirmation: their next leader starts with the current metadata.
+        `LeaderReadinessWaiter.wait` is not enough, because it skips unreachable leaders. Paused and
+        leaderless partitions need no confirmation: their next leader starts with the current metadata.
         """
         state, confirmed = self._controller.state, set[str]()
 
@@ -303,7 +305,10 @@ class StreamAdmin:
 
 
 async def resume(pausing: PartitionPauseManager, stream: str, partition: int) -> None:
-    """Resume a paused partition. Raises MetadataError, RESOURCE_EXHAUSTED if the server has no room."""
+    """Resume a paused partition.
+
+    Raises MetadataError, with the code RESOURCE_EXHAUSTED if the server has reached its partition limit.
+    """
     try:
         await pausing.resumed(stream, partition)
     except PartitionLimitError as error:

@@ -38,7 +38,8 @@ from liftbridge.util.words import BEGUN_CURSORS, GROUP_CURSORS
 MAX_POSITIONS = 20_000
 # How long the leader of a partition of `__cursors` may take to return all its pages.
 CURSORS_TIMEOUT = 2.5
-# The timeout for describing all work queues. It exceeds `QueueAdmin`'s three seconds per partition.
+# The timeout for describing all work queues. It is longer than the three seconds that `QueueAdmin` waits for
+# each partition.
 QUEUES_TIMEOUT = 4.0
 
 _Response = cluster_pb2.DescribeReadersResponse
@@ -46,14 +47,14 @@ _Response = cluster_pb2.DescribeReadersResponse
 
 @dataclass
 class _CursorPositions:
-    """The stored positions of groups, or of other cursors, by name and partition."""
+    """Stored offsets by name and partition: those of consumer groups if `of_groups`, else plain cursors."""
 
     of_groups: bool
     by_name: defaultdict[str, dict[int, int]] = field(default_factory=lambda: defaultdict(dict))
     count: int = 0
 
     def add(self, cursor: internal_pb2.Cursor) -> bool:
-        """Add a cursor if it is of the collected kind. Returns False once `MAX_POSITIONS` is reached."""
+        """Add a cursor, unless `of_groups` excludes it. Returns False once `MAX_POSITIONS` is reached."""
         if cursor.offset == NO_POSITION or cursor.cursor_id.startswith(GROUP_CURSORS) != self.of_groups:
             return True
         if cursor.cursor_id.startswith(BEGUN_CURSORS):
@@ -168,7 +169,7 @@ class DescribeReadersHandler:
         stream: str,
         partitions: Collection[int],
     ) -> None:
-        """Add the positions in a partition of `__cursors`."""
+        """Collect into `found` the positions for `stream` that partition `number` of `__cursors` stores."""
         prefix = GROUP_CURSORS.encode() if found.of_groups else b""
         query = internal_pb2.CursorQuery(partition=number, prefix=prefix, stream=stream, most=PAGE_SIZE)
         with trio.move_on_after(CURSORS_TIMEOUT):
@@ -196,7 +197,10 @@ class DescribeReadersHandler:
         cursors: _CursorPositions,
         bounds: dict[StreamPartition, OffsetRange],
     ) -> None:
-        """Add groups and cursors with their lag. A group has a row for each partition, read or not."""
+        """Add the groups and cursors to the response, with their lag.
+
+        A group gets a row for every partition, including those in which it has no position.
+        """
         active = {
             name: group
             async for name, group in in_slices(self._state.groups.items())
@@ -225,8 +229,8 @@ class DescribeReadersHandler:
             entry = response.groups.add(group=name)
             if name in active:
                 describe_members(entry, active[name], only=stream)
-            # The lag is unknown in a stream that the group has not read: only its members know where
-            # they start.
+            # If the group has no stored position in a stream, its lag is unknown, because the start position
+            # is chosen by the clients.
             entry.positions.extend(
                 described(*row, begun=name in groups.by_name) for row in rows[name].items()
             )

@@ -1,6 +1,7 @@
-"""Converts stream settings between their form in the metadata and in the service for operators.
+"""Converts stream settings between the cluster metadata and the protobuf messages of the `Cluster` API.
 
-The service uses the argument names of `create_stream` in the Python client. Both forms use milliseconds.
+The protobuf fields are named like the arguments of the Python client's `create_stream`. Durations are in
+milliseconds on both sides.
 """
 
 from __future__ import annotations
