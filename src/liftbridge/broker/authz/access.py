@@ -132,7 +132,7 @@ class AccessControlService(BaseServerService):
             yield ServerProblem(f"{what}_refused", f"the new {what} cannot be used: {reason}", until_then)
 
     def notices(self) -> Iterable[str]:
-        """Yield a sentence for each mistake in the policy that does not prevent its use."""
+        """Yield a warning for each line of the policy that can never apply, up to MAX_NOTICES."""
         idle = [] if self.authorizer is None else self.authorizer.idle_rules
         yield from idle[:MAX_NOTICES]
         if len(idle) > MAX_NOTICES:

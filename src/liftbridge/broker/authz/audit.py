@@ -25,7 +25,8 @@ logger = logging.getLogger("liftbridge.audit")
 
 PERIOD_SECONDS = 1.0
 PER_CLIENT = 10
-# How many clients have their suppressed lines counted separately, and how many the summary line names.
+# Log lines that the rate limit suppresses are counted per client, for at most MAX_COUNTED clients. The
+# summary line names at most MAX_NAMED of them.
 MAX_COUNTED = 1000
 MAX_NAMED = 5
 
@@ -40,7 +41,7 @@ class AuditLog:
     def __init__(self, allowed_level: int, max_rate: int) -> None:
         self._allowed_level = allowed_level
         self._max_rate = max_rate
-        self._lines = 0  # in this period
+        self._lines = 0  # the lines logged in the current rate-limit period
         self._lines_of: Counter[str] = Counter()
         self._left_out: Counter[str] = Counter()
         self._begun = trio.Event()

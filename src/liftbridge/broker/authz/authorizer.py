@@ -301,9 +301,10 @@ class RpcAuthorizer:
         return self._policy.allows(client, resource, check.action)
 
     def _is_unchecked(self, client: str, subject: str) -> bool:
-        """Return whether a client may record a subject only because the policy never mentions that action.
+        """Return whether a client is allowed to have a stream record `subject` only by default.
 
-        Returns False if the client may create a stream named after the subject, since that needs no warning.
+        That is the case if the policy never mentions the action RecordSubject, and it causes a warning. A
+        client that may create a stream named after the subject is exempt, since it could record it anyway.
         """
         return not self._subjects_checked and not self._policy.allows(client, subject, CREATE_STREAM)
 
@@ -330,7 +331,7 @@ class RpcAuthorizer:
     def reusable_until(self) -> float:
         """Return the Unix time until which the results of `permit` may be reused for the same caller.
 
-        A call of `changed` invalidates them earlier.
+        They become invalid earlier if the policy changes, which the `changed` callback signals.
         """
         if self.audit.logs_allowed:
             return 0  # each call needs its own audit log line
@@ -341,7 +342,7 @@ class RpcAuthorizer:
         self.audit.denied_messages(self.client_of(context), count, context.peer)
 
     def note_inbox(self, context: CallContext, inbox: str) -> None:
-        """Log that a publish was refused because its ack inbox is a subject that a stream records."""
+        """Log a publish that was denied because a stream would store the acks sent to its ack inbox."""
         self.audit.denied(self.client_of(context), "ackInbox", inbox, context.peer)
 
 
@@ -356,6 +357,6 @@ class _AuthorizedCall:
 
 
 def _refused(action: str, resource: str) -> Any:
-    # Clients match the message up to the word "call".
+    # Clients recognize this error by the prefix "The client is not authorized to call". Do not change it.
     text = f"The client is not authorized to call {action} on resource {shown(resource)}"
     return Status(StatusCode.PERMISSION_DENIED, text)

@@ -166,7 +166,9 @@ def read_rules(path: Path, model: CasbinModel) -> PolicyRules:
         try:
             kind, *values = _row(raw)
         except csv.Error as error:
-            raise AuthzFileError(f"{where}: {error}; a rule is p, client, resource, action") from None
+            raise AuthzFileError(
+                f"{where}: {error}; the format of a rule is `p, client, resource, action`"
+            ) from None
         if not kind and not any(values):
             continue
         if kind == "p":
@@ -212,7 +214,8 @@ def _row(line: str) -> list[str]:
     separator = separated[1] if separated else ","
     (row,) = csv.reader([line], delimiter=separator, skipinitialspace=True, strict=True)
     fields = [unwrapped(field) for field in row]
-    return [""] if fields[0].startswith("#") else fields  # spreadsheets quote a comment that contains a comma
+    # A spreadsheet puts quotes around a comment that contains a comma, so check for `#` again.
+    return [""] if fields[0].startswith("#") else fields
 
 
 def _without_empty_end(values: list[str], expected: int) -> list[str]:

@@ -85,7 +85,10 @@ def _similar(action: str) -> str:
 
 
 def _unused_roles(model: CasbinModel, rules: PolicyRules) -> Iterator[tuple[int, str]]:
-    """Yield assignments to unused roles. A misspelt role would exempt its members from deny rules."""
+    """Yield the line and a warning for each assignment of a role that no rule uses.
+
+    Such a role is probably misspelt, so deny rules for the intended role would not apply to its members.
+    """
     for links in rules.links.values():
         used = {field for _, rule in rules.rules for field in rule}
         used |= {role for _, _, role in links if role in model.matcher}

@@ -42,7 +42,7 @@ class CompiledPolicyMatcher:
     Attributes:
         matches: evaluates the expression for a request and a rule, given as tuples of fields.
         might_match: evaluates it for a request with unknown fields.
-        literal: pairs of a request field and a rule field that are equal in every match.
+        literal: the (request field, rule field) pairs that must be equal for the expression to match.
         patterns: the rule fields that contain patterns, each with the function that uses it.
     """
 
@@ -311,7 +311,8 @@ def key_match(key: str, pattern: str) -> bool:
 
 
 def key_match2(key: str, pattern: str) -> bool:
-    """Like `key_match` for paths, where `:name` matches one part. The rest is a regular expression."""
+    """Match a path against a regular expression in which `:name` stands for one path segment and `/*` for any
+    suffix."""
     if pattern == "*":
         return True
     return _compiled(re.sub(r":[^/]+", "[^/]+", pattern.replace("/*", "/.*"))).fullmatch(key) is not None

@@ -80,9 +80,9 @@ def both(values: Sequence[Partial]) -> Partial:
 def called(
     function: Callable[[str, str], bool], first: Partial, second: Partial, *, regex: bool = False
 ) -> Partial:
-    """Build the partial evaluation of a function call.
+    """Build the partial evaluation of a call to a matching function, whose second argument is the pattern.
 
-    An empty pattern matches only the empty string, unless it is a `regex`, which then matches anything.
+    An empty pattern matches only the empty string, except with `regex`, where it may match any string.
     """
 
     def evaluate(

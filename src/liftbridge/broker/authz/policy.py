@@ -29,7 +29,8 @@ from liftbridge.broker.authz.files import (
 from liftbridge.broker.authz.idle_rules import idle_lines
 from liftbridge.broker.authz.matcher import CompiledPolicyMatcher, MatcherError, compile_matcher
 
-# This is longer than any stream name or subject. Longer names match nothing, and no pattern is tried on them.
+# The maximum length of a resource name, which exceeds that of any valid stream name or subject. A longer name
+# matches no rule, and is never run through a pattern.
 MAX_RESOURCE = 2048
 _CACHED_DECISIONS = 4096
 _ROLE_DEPTH = 10  # as in Casbin
@@ -43,7 +44,8 @@ class RoleHierarchy:
         self._direct: dict[str, set[str]] = {}
         for member, role in links:
             self._direct.setdefault(member, set()).add(role)
-        # Caches only members from the file, so clients cannot make it grow.
+        # The cache of inherited roles. It holds only members named in the policy file, so its size is
+        # bounded.
         self._all: dict[str, frozenset[str]] = {}
 
     def has(self, member: str, role: str) -> bool:

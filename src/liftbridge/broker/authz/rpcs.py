@@ -55,7 +55,8 @@ class RequiredPermission:
     def resources_of(self, message: Any) -> Sequence[str]:
         """Return the resources on which a request needs the action."""
         if self.subjects:
-            # The handler refuses a request with more than MAX_SUBJECTS, so further ones need no check.
+            # The handler rejects a request with more than MAX_SUBJECTS subjects anyway, so there is no need
+            # to check the excess ones.
             return list(islice(dict.fromkeys(_reader(self.field)(message)), MAX_SUBJECTS + 1))
         if self.only_with and not _reader(self.only_with)(message):
             return ()
@@ -184,8 +185,8 @@ CLUSTER_RPCS["PlanRestore"] = RpcAuthorizationRule(
     )
 )
 CLUSTER_RPCS["RestoreState"] = RpcAuthorizationRule((RequiredPermission("RestoreMessages", resource="*"),))
-# Adding subjects needs the same permissions as creating the stream with them, even under a policy
-# without RecordSubject.
+# Adding subjects to a stream needs the same permissions as creating a stream with those subjects.
+# CreateStream is checked too, because a policy that never mentions RecordSubject does not enforce it.
 CLUSTER_RPCS["EditStream"] = RpcAuthorizationRule(
     (
         RequiredPermission("EditStream", field="stream"),

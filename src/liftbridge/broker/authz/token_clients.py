@@ -51,9 +51,9 @@ class TokenAuthenticator:
         self._limiter = trio.CapacityLimiter(1)
         self._checks: dict[str, trio.Event] = {}
         self._checks_of: Counter[str] = Counter()
-        self._known: dict[
-            str, TokenEntry
-        ] = {}  # keyed by the canonical header, so each entry occurs at most once
+        # The cache of verified credentials. Its keys are normalized `authorization` headers, so clients
+        # cannot grow it by varying the spelling of a header.
+        self._known: dict[str, TokenEntry] = {}
         # Run scrypt for unknown names too, so that timing does not reveal which names have a password.
         self._decoy = TokenEntry("", NEVER, salt=secrets.token_bytes(16), key=secrets.token_bytes(32))
         self._use(read(path))
@@ -91,7 +91,10 @@ class TokenAuthenticator:
         return min((entry.expires for entry in self._entries if entry.expires > now), default=NEVER)
 
     def name_of(self, context: CallContext) -> str | None:
-        """Return an already identified caller's name: "" for an invalid token, None without one."""
+        """Return the name of a caller that `identify` has already verified.
+
+        Returns "" if its token is not valid (any more), and None if the call has no token.
+        """
         text = _authorization(context)
         if text is None:
             return None
@@ -144,8 +147,8 @@ class TokenAuthenticator:
             now = time.time()
             entries = [entry for entry in self._passwords.get(name, ()) if entry.expires > now]
             for entry in entries or [self._decoy]:
-                # The thread is not abandoned on cancellation, so a client that disconnects cannot bypass
-                # the limit.
+                # Cancellation waits for the thread to finish. Otherwise a client could start any number of
+                # scrypt computations by disconnecting repeatedly.
                 same = await trio.to_thread.run_sync(entry.has_password, password, limiter=self._limiter)
                 if same and entry in self._entries:  # it may have been revoked meanwhile
                     self._known[text] = entry

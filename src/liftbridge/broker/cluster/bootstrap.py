@@ -36,7 +36,8 @@ from liftbridge.broker.metadata.initial_journal import (
     JoinClusterDecision,
 )
 
-# How long a new server listens for announcements before it reports a cluster with a different secret.
+# How long a new server looks for a cluster that it can join before it reports that the only cluster it has
+# found uses a different secret.
 SEARCH_TIMEOUT = 3.0
 # A server's announcement is ignored once it is this old. The limit allows for a slow startup.
 ANNOUNCEMENT_EXPIRY = 60.0
@@ -78,7 +79,7 @@ def decide(
     """Decide what a server without a cluster does, from the announcements that it has received.
 
     Arguments:
-        seed, peers: the configured values.
+        seed, peers: the values of `clustering.raft.bootstrap.seed` and `clustering.raft.bootstrap.peers`.
         announced, strangers: the other servers that know this server's secret, and those that do not.
         looked: whether the server has waited long enough for the announcements of existing servers.
         elected: whether this seed is the one that creates the cluster if there is none.
@@ -179,7 +180,10 @@ async def find_cluster(
 
 
 def _without_claims(announced: Mapping[str, ServerAnnouncement]) -> dict[str, ServerAnnouncement]:
-    """Return the announcements, clearing the cluster id of seeds that have not created that cluster yet."""
+    """Return the announcements, with the cluster id removed from those of seeds.
+
+    A seed announces the id of a cluster that it intends to create, which cannot be joined yet.
+    """
     return {
         server_id: replace(each, cluster_id=None) if each.seeds else each
         for server_id, each in announced.items()

@@ -94,7 +94,8 @@ INVENTORY_INTERVAL = 5.0
 REMOVAL_NOTICE_SECONDS = 5.0
 # How long servers of earlier versions need to answer a discovery request.
 OLD_VERSION_RESPONSE_TIMEOUT = 0.2
-# How long a server with data waits for its own cluster to respond before it checks for a foreign cluster.
+# How long a restarted server waits for a response from its own cluster before it checks whether a different
+# cluster is using the namespace.
 OWN_CLUSTER_RESPONSE_TIMEOUT = 1.0
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -126,7 +127,7 @@ class ClusterMembershipManager:
         self._rejoining = RejoinState(data, config.clustering.rejoin or "")
         self.refill = ""
         self.internal_factors = replication_factors(config)
-        self._fresh = False  # whether it created or joined its cluster in this run
+        self._fresh = False  # whether this server created or joined its cluster during this startup
         self._inventory: ReplicaFileInventory | None = None
         self._controller: MetadataController | None = None
         self._sessions: BrokerSessionManager | None = None
@@ -147,7 +148,7 @@ class ClusterMembershipManager:
             secret,
             self._incarnation_at,
         )
-        self._asked = 0.0  # when the last discovery request was sent to servers of earlier versions
+        self._asked = 0.0  # when the initial discovery request was sent
         self.answers: dict[str, RequestHandler] = {}
         self.timeouts = FailureDetectionTimeouts(config.clustering.session_timeout / SECOND)
         self.lease = PartitionLeaderLease(self.timeouts.lease)
@@ -336,7 +337,7 @@ class ClusterMembershipManager:
         """Run as a cluster member until cancelled. Reports `started` once other servers can connect.
 
         Arguments:
-            roles: the partitions of this broker.
+            roles: the callbacks that inspect and move this broker's partitions.
             power_lost: whether the machine may have lost power or rebooted since the last run.
             stored: returns a value that changes whenever messages or metadata are stored.
         """
@@ -411,7 +412,7 @@ class ClusterMembershipManager:
             raise DuplicateIdError(duplicate_text(other.server_id, f"at {other.host}:{other.port}"))
 
     async def _refuse_second_cluster(self) -> None:
-        """Raise BootstrapError if only a different cluster runs in this namespace.
+        """Raise BootstrapError if another cluster runs in this namespace and this server's own does not.
 
         Both clusters would use the same NATS subjects.
         """
@@ -445,7 +446,7 @@ class ClusterMembershipManager:
         )
 
     async def _keep_inventory(self) -> None:
-        """Keep the stored list of local replicas that have files up to date (`ReplicaFileInventory`)."""
+        """Keep `ReplicaFileInventory`, the on-disk list of local replicas, up to date."""
         inventory, state, seen = self._inventory, self.controller.state, 0
         assert inventory is not None, "open() must be called first"
         await self.sessions.wait_active()  # before that, the replicas of this server are not known
@@ -460,7 +461,11 @@ class ClusterMembershipManager:
             await trio.sleep(INVENTORY_INTERVAL)
 
     async def _note_refill(self) -> None:
-        """Once this server is active, forget removed servers' revisions and clear the `refill` marker."""
+        """Finish the startup bookkeeping once this server is active.
+
+        This forgets the data directory revisions of removed servers, and deletes the `refill` file, which
+        marks the local replicas as incomplete.
+        """
         await self.sessions.wait_active()
         brokers = self.controller.state.brokers.values()
         self._revisions.keep([each.id for each in brokers if each.state is not BrokerState.REMOVED])
@@ -492,7 +497,7 @@ class ClusterMembershipManager:
             )
 
     def _lost(self, positions: Positions) -> tuple[PartitionKey, ...]:
-        """Return the replicas that are missing or unreadable here and that other brokers have too."""
+        """Return the replicated partitions whose local replica is missing or unreadable."""
         held = [
             (stream.stream_id, partition.id)
             for stream in self.controller.state.streams.values()
@@ -555,7 +560,8 @@ class ClusterMembershipManager:
     def _is_removed(self, controller: MetadataController) -> bool:
         core = controller.consensus.core
         record = controller.state.brokers.get(controller.broker)
-        # A server that rejoins under its old id first replays the removal of its earlier Raft node.
+        # Compare the node ids too: a server that has rejoined under its old server id replays the log, and
+        # must not mistake the removal of its previous Raft node for its own.
         removed = (
             record is not None and record.state is BrokerState.REMOVED and record.node_id == core.node_id
         )
@@ -582,7 +588,8 @@ class ClusterMembershipManager:
         reason = await self.wait_removed()
         if self._rejoining.removed and self._rejoining.allowed:
             raise BootstrapError(
-                "this server was removed from its cluster while it was down; start it again to join"
+                "this server was removed from its cluster while it was down; start it again to join as a "
+                "new member"
             )
         raise MembershipRefusedError(reason)
 
@@ -612,9 +619,9 @@ class ClusterMembershipManager:
     ) -> None:
         """Transfer this server's partition leaderships and controller role to other servers, if any.
 
-        Returns when that is done or takes too long. `leave` transfers the partitions in batches, so that each
-        is unavailable only briefly. Those that remain after the time limit are transferred together.
-        `ready` waits until partitions accept messages on their new leaders.
+        Returns when the transfer is complete or has timed out. The callback `leave` transfers the partitions
+        in batches, so that each is unavailable only briefly. Any that are left after TRANSFER_TIMEOUT are
+        transferred all at once. The callback `ready` waits until the new leaders accept messages.
         """
         controller = self.controller
         if not self._has_others() or self.removal:
@@ -685,7 +692,7 @@ class ClusterMembershipManager:
         return ServerIdentity(self._data.server_id, core.node_id, cluster_id, self._incarnation, led)
 
     def _guarantees(self, settings: StreamSettings) -> DurabilitySettings:
-        """Return the guarantees of a stream: its own settings, or else the defaults of this server."""
+        """Return a stream's durability settings, using this server's defaults where the stream sets none."""
         streams, clustering = self._config.streams, self._config.clustering
         return DurabilitySettings(
             min_isr=settings.min_isr or clustering.min_insync_replicas,

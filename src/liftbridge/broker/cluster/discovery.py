@@ -124,7 +124,9 @@ def decode(data: bytes, secret: bytes) -> ServerAnnouncement:
     except DataDirectoryError as error:
         raise AnnouncementError(str(error)) from error
     if len(message.cluster_id) not in (0, 16) or not message.host or not 0 < message.port < 65536:
-        raise AnnouncementError(f"server {message.server_id!r} announces no address")
+        raise AnnouncementError(
+            f"server {message.server_id!r} announces no address, an invalid port or an invalid cluster id"
+        )
     cluster_id = uuid.UUID(bytes=message.cluster_id) if message.cluster_id else None
     others = tuple(filter(None, map(_address, message.others)))
     announcement = ServerAnnouncement(
@@ -162,7 +164,7 @@ class ServerDiscovery:
 
     Attributes:
         ignored: the number of ignored announcements.
-        nobody: whether NATS has reported that no member of a cluster listens.
+        nobody: whether NATS has answered a discovery request with "no responders".
         unheard: whether `announce_and_check_alone` has found that no other server of any version is running.
         duplicate: the announcement of a server of an earlier version with the same id, or None. Later
             versions detect each other (`duplicate_ids.py`).
@@ -192,7 +194,7 @@ class ServerDiscovery:
         self._listens = False
         self._strangers: dict[str, ServerAnnouncement] = {}
         self._changed = trio.Event()
-        self._logged: set[str] = set()  # what was logged about other servers
+        self._logged: set[str] = set()  # the warnings about other servers that were already logged
 
     @property
     def announced(self) -> Mapping[str, ServerAnnouncement]:
@@ -230,7 +232,9 @@ class ServerDiscovery:
             await self.wait_for_announcement()
 
     async def announce_and_check_alone(self, presence: SubscriberPresenceProbe) -> bool | None:
-        """Announce this server and return whether NATS found no subscriber; None if NATS does not report it.
+        """Publish this server's announcement, and return whether nobody is subscribed to announcements.
+
+        Returns None if NATS does not provide that information.
 
         Call this before `start`, or this server's own subscription would count.
         """
@@ -261,7 +265,9 @@ class ServerDiscovery:
             self._asked.set()
         for _, _, payload in self._sink.take():
             if not payload:
-                self.nobody = True  # any NATS client can forge this, so seeds do not rely on it
+                # An empty message is NATS's "no responders" status. Any NATS client can forge it, so the seed
+                # election does not rely on it.
+                self.nobody = True
                 self._notify()
                 continue
             try:

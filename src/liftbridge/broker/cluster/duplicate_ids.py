@@ -43,12 +43,13 @@ logger = logging.getLogger("liftbridge.cluster")
 PROBE_TIMEOUT = 1.5
 PROBE_INTERVAL = 10.0  # long, because a stream that subscribes to `>` stores every probe as a message
 MAX_PROBE_BYTES = 1024
-# For how many duplicate processes this server remembers which of the two keeps running.
+# The size of the cache that records, for each duplicate process, whether it or this process has to stop.
 MAX_REMEMBERED_DECISIONS = 64
 WARNING_INTERVAL = 30.0
 _CONTEXT = b"liftbridge server run\0"
 
-# Returns the incarnation of the server with an id at an address, or None if it does not answer.
+# Connects to an address and returns the incarnation (the UUID of the process) of the server with the given
+# id, or None if no such server responds there.
 WhoIs = Callable[[str, tuple[str, int]], Awaitable[uuid.UUID | None]]
 
 
@@ -91,7 +92,8 @@ class DuplicateIdDetector:
         self._claimed = False
         self._nobody = False
         self._other: internal_pb2.ServerRun | None = None  # the duplicate that this process must yield to
-        self._stays: dict[bytes, bool] = {}  # per duplicate's incarnation: whether this process stays
+        # Maps the incarnation of each duplicate process to whether this process wins and keeps running.
+        self._stays: dict[bytes, bool] = {}
         self._wakeup = trio.Event()
         self._logged: dict[str, float] = {}  # when each text was last logged
 
@@ -157,7 +159,7 @@ class DuplicateIdDetector:
 
     def _answer(self, other: internal_pb2.ServerRun) -> None:
         """Respond to the probe of another process with this server id."""
-        # If the other process lacks the cluster secret, reply that this server stays, whatever the uptimes.
+        # A process without the cluster secret is always told to stop, even if it has the longer uptime.
         older = not self._is_proven(other) or self._decided(other)
         self._warn(
             "another server was started under the id of this one, %s, %s: one of them has to stop",
@@ -193,7 +195,10 @@ class DuplicateIdDetector:
         return self._incarnation < other.incarnation
 
     def _decided(self, other: internal_pb2.ServerRun) -> bool:
-        """Whether this process stays and the duplicate must stop. False if the duplicate decides that."""
+        """Return whether this process decides that it keeps running and the duplicate `other` must stop.
+
+        Only the process with the lower incarnation id decides, so the result is False in the other one.
+        """
         if other.incarnation not in self._stays:
             if len(self._stays) >= MAX_REMEMBERED_DECISIONS:
                 del self._stays[next(iter(self._stays))]

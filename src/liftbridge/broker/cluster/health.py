@@ -58,12 +58,13 @@ class ClusterHealthService(BaseServerService):
         while not self._services.stopping:
             if self._cluster.runs and not self._cluster.removal:
                 self._check_controller()
-                if self._services.serving:  # before that, the metadata may be outdated
+                if self._services.serving:  # during startup, the metadata may be outdated
                     self._check_servers()
             await trio.sleep(POLL_INTERVAL)
 
     def _check_controller(self) -> None:
-        """Detect the loss of the controller through the lease, which only a confirmed controller renews."""
+        """Log a warning if the controller is lost, which shows as this server's lease no longer being
+        renewed."""
         if self._controller.consensus.alone or self._cluster.lease.valid(trio.current_time()):
             if self._polls_without_lease >= CONTROLLER_POLLS:
                 logger.info("this server can reach a controller again")
@@ -71,7 +72,7 @@ class ClusterHealthService(BaseServerService):
             return
         voters = self._controller.consensus.core.members.voters
         if not self._services.serving and 2 * (len(self._cluster.peers.linked) + 1) > len(voters):
-            return  # a starting server has no lease yet, even if a majority is connected
+            return  # a majority is connected, and this server is just still starting up
         self._polls_without_lease += 1
         if self._polls_without_lease == CONTROLLER_POLLS:
             logger.warning("%s", self._no_controller())

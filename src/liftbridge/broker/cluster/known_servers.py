@@ -52,12 +52,12 @@ class ServerAddressBook:
         return tuple(dict.fromkeys(found))
 
     def described(self, server_id: str) -> str:
-        """Return the id of a server with its addresses, for a message."""
+        """Format a server's id and addresses for a log or error message."""
         addresses = ", ".join(f"{host}:{port}" for host, port in self.by_server(server_id))
         return f"{server_id} ({addresses})" if addresses else server_id
 
     def advertised(self, server_id: str) -> Sequence[Address]:
-        """Return the addresses of a server, at least one of which must be reachable.
+        """Return the addresses at which a server is expected to be reachable. One working address is enough.
 
         Normally this is the first address that it announces: `clustering.host` if set, otherwise the client
         address. Until its announcement arrives, all of its addresses in the metadata are returned, because

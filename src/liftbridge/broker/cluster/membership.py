@@ -37,7 +37,8 @@ logger = logging.getLogger("liftbridge.cluster")
 
 # The leader checks the members after each change of the metadata, and at least at this interval.
 MEMBERSHIP_POLL_INTERVAL = 0.5
-# How often it checks whether a learner has caught up. A new server waits for this before it serves clients.
+# How often the leader checks whether a learner has caught up. The interval is short because a new server does
+# not serve clients until it has been promoted.
 CATCH_UP_POLL_INTERVAL = 0.05
 
 
@@ -91,14 +92,15 @@ def changes(
     votes = _vote_changes(
         RaftMembership(members.voters & staying, members.learners & staying), present, max_voters, own
     )
-    # Keep promotions, since a removal may need another voter first. Demote only after all adds and removals.
+    # Promotions are always included, because a voter may need a replacement before it can be removed.
+    # Demotions wait until there are no nodes left to add or remove.
     return found + [each for each in votes if isinstance(each, PromoteLearnerAction) or not found]
 
 
 def _vote_changes(
     members: RaftMembership, present: Mapping[NodeId, RegisteredBroker], max_voters: int, own: NodeId
 ) -> Sequence[Change]:
-    """Return the promotions or demotions that lead to an odd number of voters, the best first."""
+    """Return the promotions or demotions that would make the voter count odd, in order of preference."""
     count, limit = len(members.voters), max_voters - 1 + max_voters % 2 if max_voters else math.inf
     marked = {node for node, broker in present.items() if broker.marked}
     waiting = sorted(
@@ -110,7 +112,8 @@ def _vote_changes(
     if count % 2 and count <= limit:
         if len(waiting) > 1 and count < limit:
             return [PromoteLearnerAction(node) for node in waiting]
-        # A voter that is being drained or removed needs a successor, or the rest must form a majority.
+        # Promote a learner to replace a voter that is being drained or removed. Otherwise demote dead voters,
+        # if that makes room for a learner or the voters that stay would lack a majority.
         leaving = marked & members.voters
         if leaving and (fresh := [node for node in waiting if node not in marked]):
             return [PromoteLearnerAction(node) for node in fresh]
@@ -120,8 +123,8 @@ def _vote_changes(
     if waiting and count < limit:
         return [PromoteLearnerAction(node) for node in waiting]
     spare = dead + [node for node in others if node in marked and node not in dead]
-    # Avoid demoting a healthy voter if the count may become odd anyway: this leader is being drained or
-    # removed, or an inactive learner may be about to start.
+    # The voter count is even or too high. Demote a healthy voter only as a last resort: not if this leader is
+    # about to leave, nor (within the limit) if an inactive learner may yet be promoted.
     if not spare and own not in marked and (count > limit or not members.learners):
         spare = others[::-1]
     return [DemoteVoterAction(node) for node in spare]
@@ -143,12 +146,12 @@ class RaftMembershipManager:
         self._consensus = consensus
         self._state = state
         self._max_voters = max_voters
-        self._catching_up = False  # whether a promotion waits for its learner
+        self._catching_up = False  # whether a learner must catch up before it can be promoted
 
     async def run(self) -> None:
         """Check the members until cancelled."""
         consensus = self._consensus
-        with suppress(NotRaftLeaderError):  # the server stops
+        with suppress(NotRaftLeaderError):  # raised when the server shuts down
             while True:
                 if not consensus.leads:
                     await consensus.wait_role_change(consensus.role)

@@ -3,8 +3,8 @@
 The server rejoins its cluster as a new Raft node (`initial_journal.replace_journal`), and all its replicas
 are refilled from the other servers.
 
-Invariant: metadata is replaced only while the other servers have a controller. This server gives up its old
-Raft node, so they need a majority without it.
+Invariant: metadata is replaced only while the other servers have a controller. Replacing it discards this
+server's Raft identity, so the others must be able to form a majority without it.
 
 Tests: tests/broker/cluster/test_replacement.py, tests/system/clustering/test_lost_data.py.
 """
@@ -86,7 +86,10 @@ async def replace_old_copy(
 async def _wait_controller(
     cluster_id: uuid.UUID | None, discovery: ServerDiscovery, identify: Identify
 ) -> None:
-    """Wait until the others report a controller for long enough to rule out this server's previous run."""
+    """Wait until the other servers have continuously reported a controller for STALE_CONTROLLER_SECONDS.
+
+    A single report is not enough, because it may still refer to this server before its restart.
+    """
     since = None
     while True:
         if not await _others_have_controller(cluster_id, discovery, identify):

@@ -31,7 +31,7 @@ from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# The minimum interval between two checks. Moving a replica takes longer.
+# The minimum interval between two checks for replicas to move. A move takes longer than this anyway.
 MIN_CHECK_INTERVAL = 0.2
 # The delay after a refused operation, before the next one is computed.
 RETRY_DELAY = 1.0
@@ -79,7 +79,7 @@ class ReplicaReassigner:
                 else:
                     await consensus.wait_role_change(role)
             except NotRaftLeaderError:
-                return  # the server stops
+                return  # the server is shutting down
 
     async def _next(self) -> Operation | None:
         state = self._controller.state

@@ -69,6 +69,7 @@ class BrokerRegistrationTask:
                     self.hindrance = error.text
                 else:
                     self.hindrance = ""
-                    # `epoch` stays None until the registration is applied here, so do not retry too soon.
+                    # The registration succeeded, but `epoch` stays None until this server has applied it. Use
+                    # the longest delay, to avoid registering again in the meantime.
                     backoff = ExponentialBackoff(MAX_RETRY_DELAY, MAX_RETRY_DELAY)
             await trio.sleep(backoff.next_delay())

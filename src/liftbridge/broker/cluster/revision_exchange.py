@@ -40,7 +40,10 @@ class DataDirRevisionBroadcaster:
         self._linked = linked
 
     async def run(self, stored: Callable[[], object]) -> None:
-        """Increase the revision periodically until cancelled, provided that `stored()` has changed."""
+        """Periodically increase the data directory's revision if data was written. Runs until cancelled.
+
+        `stored` returns a value that changes with every write.
+        """
         seen, since = stored(), trio.current_time()
         while True:
             await trio.sleep(POLL_INTERVAL)

@@ -8,8 +8,9 @@ The seeds know neither each other nor their number, and NATS may still be connec
   seeds claim at once, the one with the lower server id proceeds.
 
 How long a seed holds its claim before creating the cluster depends on which servers it might have missed. A
-seed that is alone on its NATS server does not wait. Another subscriber may be a released version, which
-creates a cluster without a claim. In a NATS cluster, the other seeds may not be reachable yet.
+seed that is alone on its NATS server does not wait. It waits if there are other subscribers, because they may
+run an older release, which creates a cluster without announcing a claim. It waits longer in a NATS cluster,
+where the other seeds may not be reachable yet.
 
 If a wildcard subscriber such as a monitoring tool is present, no seed is ever the only subscriber. After
 `SILENCE_SECONDS` without a claim or a member, the seed with the lowest id claims the cluster anyway.
@@ -24,21 +25,22 @@ from dataclasses import dataclass
 from enum import Enum
 
 SILENCE_SECONDS = 3.0
-# How long a seed announces its claim before it creates the cluster. The first delay applies if the namespace
-# has other subscribers, the second if NATS itself is clustered.
+# How long a seed announces that it is about to create the cluster before it does so: CROWDED_SECONDS if the
+# namespace has other subscribers, NATS_CLUSTER_SECONDS if NATS itself is clustered.
 CROWDED_SECONDS = 1.5
 NATS_CLUSTER_SECONDS = 4.0
-# The delay between attempts to be the only subscriber: RETRY_SECONDS plus RANK_SECONDS per lower seed id.
+# A seed that has to back off waits RETRY_SECONDS, plus RANK_SECONDS for each rival seed with a lower server
+# id, counting at most MAX_RANK rivals.
 RETRY_SECONDS = 0.1
 RANK_SECONDS = 0.4
 MAX_RANK = 5
-CLAIM_CHECK_INTERVAL = 0.25  # between two checks of a claim
+CLAIM_CHECK_INTERVAL = 0.25  # how often a seed that is about to create the cluster checks for rivals
 # After this time without an announcement, another seed counts as gone.
 SEED_EXPIRY = 2.5
 
 
 class _ClusterBootstrapReason(Enum):
-    """Why a seed may claim the cluster."""
+    """The reason why a seed considers itself entitled to create the cluster."""
 
     SOLE = "it is the only one that listens"
     SILENCE = "nobody answers"
@@ -106,7 +108,8 @@ class SeedElectionStateMachine:
         )
 
     def _yield(self, rivals: Mapping[str, bool], reason: str) -> BootstrapElectionDecision:
-        """Drop the claim and back off. The seed with the lowest id retries first."""
+        """Give up on creating the cluster for now, and back off. The seed with the lowest id retries
+        first."""
         self._claimed = None
         rank = min(sum(server_id < self._own_id for server_id in rivals), MAX_RANK)
         return BootstrapElectionDecision(False, False, False, RETRY_SECONDS + rank * RANK_SECONDS, reason)

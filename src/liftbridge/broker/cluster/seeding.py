@@ -32,7 +32,7 @@ class SeedElectionRunner:
         self._election: SeedElectionStateMachine | None = None
         self._listens = False
         self._sole: bool | None = None
-        self._resubscribe_at = 0.0  # when to resubscribe
+        self._resubscribe_at = 0.0  # when to subscribe to discovery requests again after backing off
 
     async def begin(self) -> None:
         """Check whether other servers are present, and start the election."""

@@ -1,7 +1,7 @@
 """The service that loads the cluster's metadata and makes this server a member.
 
-It opens the metadata first, from which the partitions are then opened. The server joins the cluster only when
-`join` is called, because only then can it respond to the other servers.
+Startup has two steps. `start` loads the metadata, which the server needs to open its partitions. `join` makes
+the server a member later, once it is able to respond to the other servers.
 
 Tests: tests/system/clustering/test_cluster.py, tests/system/clustering/test_stop_wait.py.
 """
@@ -85,7 +85,7 @@ class MetadataService(BaseServerService):
         self.tasks.start_soon(self._run_upgrade)
 
     async def _run_upgrade(self) -> None:
-        await self.cluster.sessions.wait_active()  # before that, the metadata may be outdated
+        await self.cluster.sessions.wait_active()  # the metadata may be outdated until this server is active
         await self.upgrade.run()
 
     async def close(self) -> None:

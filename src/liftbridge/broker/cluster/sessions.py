@@ -63,7 +63,8 @@ from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
 HEARTBEAT = "session.heartbeat"
 FORCE = "leaders.force"
-# How often a restarted broker checks whether its in-sync replicas have been proven complete.
+# After a restart, how often a broker checks whether its replicas in the ISR are known to have all committed
+# messages. It cannot become active before that.
 PROOF_POLL_INTERVAL = 0.05
 # The maximum number of partitions with a stalled leader that one heartbeat reports. Any others are reported
 # after these partitions have new leaders.
@@ -99,8 +100,9 @@ class BrokerSessionManager:
 
     Attributes:
         leaving: whether this broker is stopping. Other brokers then lead its partitions.
-        yielding: whether this broker is about to stop and still transfers its partitions itself.
-        declines: whether it declines leaderships, because its disk is full or failing and others' are not.
+        yielding: whether this broker is handing over its partitions in preparation for a shutdown.
+        declines: whether it refuses to lead partitions, because its disk is full or failing while other
+            brokers have working disks.
         hindrance: why the controller does not accept this broker yet. Empty when it does.
         unclean_elections: how many partitions got a leader that may lack committed messages, since the start.
     """
@@ -282,8 +284,8 @@ class BrokerSessionManager:
     async def _confirm_leadership(self) -> bool:
         """Whether a majority confirms that this broker is still the controller.
 
-        After a suspension it may have been replaced without knowing. Confirming a session then could extend
-        the lease of a leader that the new controller has already replaced.
+        If this process was suspended, another controller may have been elected without its knowledge.
+        Renewing a session could then extend the lease of a partition leader that has already been replaced.
         """
         if self._consensus.alone:
             return True
@@ -303,7 +305,7 @@ class BrokerSessionManager:
                 try:
                     await self._consensus.wait_role_change(role)
                 except NotRaftLeaderError:
-                    return  # the server stops
+                    return  # the server is shutting down
 
     async def _lead(self, term: int, nursery: trio.Nursery) -> None:
         state, session = self._controller.state, self._timeouts.session
@@ -340,8 +342,10 @@ class BrokerSessionManager:
     def _split_transfers(
         self, operations: Iterable[Operation]
     ) -> tuple[list[Operation], list[ChangeLeadersOperation]]:
-        """Split operations into those to propose at once, and leadership transfers. A transfer needs the
-        current leader and takes a while, and nothing else should wait for it."""
+        """Return the operations that can be proposed at once, and separately the leadership transfers.
+
+        A transfer needs the cooperation of the current leader and is slow, so it must not delay the rest.
+        """
         urgent: list[Operation] = []
         moves = []
         for operation in operations:
@@ -383,7 +387,9 @@ class BrokerSessionManager:
             and isinstance(outcome, StreamRecord)
             and any(not outcome.partitions[each].leader for each in operation.partitions)
         ):
-            self._beat_now.set()  # the response will request the log end offsets of the partitions
+            # A resumed partition has no leader. Send a heartbeat now, so that the controller can ask in its
+            # response for the log end offsets that it needs to elect one.
+            self._beat_now.set()
         self._on_restored()
 
     def _note_unclean(self, index: int, outcome: ClusterOperationResult) -> None:

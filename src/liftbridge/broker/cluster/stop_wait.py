@@ -89,7 +89,8 @@ class SafeShutdownWaiter:
                 except ResponseLostError:
                     stays = False
                 except NoResponseError:
-                    stays = self._cluster.is_linked(broker)  # its version does not support the request
+                    # If it is still connected, it runs an older release that ignores this request.
+                    stays = self._cluster.is_linked(broker)
             staying |= stays
 
         async with trio.open_nursery() as nursery:

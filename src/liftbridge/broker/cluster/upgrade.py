@@ -11,7 +11,7 @@ each server keeps the hold in its file `upgrade`, together with the time at whic
 upgraded.
 
 Invariants:
-- Only an operator can finish an upgrade unless every server has answered that it has no hold.
+- An upgrade finishes automatically only if every server has confirmed that it is not on hold.
 - Servers are sealed and held in the order of their ids, so if a hold and a finish are requested concurrently,
   the one that reaches the first server wins.
 
@@ -48,8 +48,8 @@ UPGRADE = "cluster.upgrade"
 UPGRADE_FILE = "upgrade"
 POLL_INTERVAL = 1.0
 REQUEST_TIMEOUT = 2.0
-# An upgrade does not finish automatically within this time after startup. If its delay expired while the
-# servers were down, an operator can then still put it on hold.
+# An upgrade is never finished automatically within this time after startup. This gives an operator time to
+# put it on hold if `clustering.upgrade.finish.delay` expired while the servers were down.
 STARTUP_GRACE_SECONDS = 600.0
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -61,7 +61,8 @@ class _UpgradeProgress:
 
     Attributes:
         held: whether an operator holds the upgrade.
-        index: `ClusterState.upgraded_index` when `since` was taken. A rollback and a new upgrade change it.
+        index: the value of `ClusterState.upgraded_index` at the time `since`. If the current value differs,
+            the cluster was rolled back and upgraded again, and the timer restarts.
         since: when this server saw that all servers were upgraded, in seconds since the epoch.
     """
 
@@ -168,7 +169,10 @@ class UpgradeManager:
         return obstacle and f"the upgrade is not finished, and {obstacle}; see `liftbridge cluster status`"
 
     async def _prepare(self, level: int, feature: str) -> None:
-        """Store the format version that `feature` needs on all servers. Fails if the upgrade may be held."""
+        """Store the format version that `feature` needs on all servers.
+
+        Fails if the upgrade is on hold, or if a server does not respond and might therefore have a hold.
+        """
         reports = await self._reports()
         if obstacle := self._obstacle(reports):
             raise _refusal(
@@ -179,7 +183,7 @@ class UpgradeManager:
         await self._seal(reports, UpgradeRequest(seal=level, override_hold=_any_sealed(reports.values())))
 
     def _obstacle(self, reports: dict[str, UpgradeReport]) -> str:
-        """Return why only an operator may finish the upgrade, or ""."""
+        """Return why the upgrade cannot be finished automatically, or "" if it can."""
         if _any_sealed(reports.values()):
             return ""
         if any(report.held for report in reports.values()):
@@ -204,7 +208,10 @@ class UpgradeManager:
             await trio.Path(self._data_dir / UPGRADE_FILE).unlink()
 
     async def _note_upgrade(self) -> None:
-        """Once all servers are upgraded, start the timer that finishes the upgrade, and copy any hold."""
+        """Once all servers run the new release, start the timer for finishing the upgrade.
+
+        If another server has the upgrade on hold, this server records the hold too.
+        """
         index = self._state.upgraded_index
         if self._outdated() or index == self._progress.index or self._format >= FEATURE_LEVEL:
             return
@@ -262,7 +269,10 @@ class UpgradeManager:
     # -- this server
 
     async def answer(self, payload: bytes) -> bytes:
-        """Handle a request to hold or seal the upgrade, and return this server's upgrade status."""
+        """Handle a request to put the upgrade on hold or to store the new format version.
+
+        Returns this server's upgrade status.
+        """
         request = decode_message(UpgradeRequest, payload, "a request about an upgrade")
         try:
             async with self._lock:

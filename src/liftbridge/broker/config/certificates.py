@@ -119,7 +119,8 @@ class CertificateMonitor:
         while True:
             self._warn(datetime.now(timezone.utc))
             await trio.sleep(EXPIRY_CHECK_INTERVAL)
-            # New connections to NATS use changed files without a reload.
+            # Reread the NATS certificates, because new NATS connections pick up changed files even without a
+            # reload.
             new = await trio.to_thread.run_sync(_read, self._nats)
             self.found = {**self.found, **new}
 

@@ -4,8 +4,8 @@ An image can pass settings only in environment variables, and those override the
 therefore uses separate variables: `LIFTBRIDGE_DEFAULT_DATA_DIR` and `LIFTBRIDGE_DEFAULT_HTTP_LISTEN`.
 
 Invariant: data in the image's directory is never abandoned without a warning. Images before 0.4.0 ignored
-`data.dir` in the configuration file. If that directory is empty and the image's has data, the server
-therefore keeps using the image's.
+`data.dir` in the configuration file. So if the configured directory is empty and the image's default
+directory has data, the server keeps using the default directory.
 
 Tests: tests/system/deploy/test_deploy_container.py.
 """

@@ -32,7 +32,7 @@ from liftbridge.util.quantities import HOUR, MICROSECOND, MILLISECOND, MINUTE, S
 DEFAULT_NAMESPACE = "liftbridge-default"
 DEFAULT_DATA_ROOT = Path("/tmp/liftbridge")  # noqa: S108  # the original Liftbridge's default
 DEFAULT_PORT = 9292
-# The shortest timeout that may be written without a unit.
+# The smallest value accepted for a timeout that is written without a unit, and thus means nanoseconds.
 TIMEOUT = 100 * MILLISECOND
 # Environment variables with secrets, which are withheld from child processes such as the embedded NATS
 # server.
@@ -58,16 +58,16 @@ class StreamsConfig:
     """`streams.*`: defaults for all streams. A stream can override most of them when it is created."""
 
     retention_max_bytes: int = _default("retention_max_bytes", 0)
-    """Delete a partition's oldest messages beyond this size. Segments roll at a quarter of it, but not below
-    1 MiB. 0 or -1 means no limit."""
+    """Delete a partition's oldest messages beyond this size. Segments are limited to a quarter of this
+    size, or to 1 MiB if that is larger. 0 or -1 means no limit."""
     retention_max_messages: int = _default("retention_max_messages", 0)
     """Delete a partition's oldest messages beyond this number. 0 or -1 means no limit."""
     retention_max_age: int = _default("retention_max_age", 168 * HOUR)
-    """Delete segments last written longer ago than this, not counting time when the machine was off. 0 or -1
-    means no limit."""
+    """Delete a segment once this much time has passed since its last write. Time when the machine was off
+    does not count. 0 or -1 means no limit."""
     cleaner_interval: int = _default("cleaner_interval", 5 * MINUTE)
     """How often retention is checked. Size and message limits are also checked when a segment is full. A
-    stream that overrides the retention time but not this interval is checked at least twice in that time."""
+    stream that overrides only the retention time is checked at least twice per retention period."""
     cleaner_workers: int = _option(values.integer(1, 256), 2)
     """† The number of threads that apply retention. The same number of threads run compaction."""
     cleaner_max_rate: int = _option(values.size(note="; 0 means no limit"), 32 << 20)
@@ -91,11 +91,11 @@ class StreamsConfig:
     segment_max_bytes: int = _default("segment_max_bytes", 268_435_456)
     """Start a new segment at this size, which is capped at 2147483647. 0 means 1 GiB."""
     segment_max_age: int = _default("segment_max_age", 168 * HOUR)
-    """Start a new segment at this age, at least 1s. Unset or 0 means `streams.retention.max.age`. A stream
-    with a shorter retention time of its own uses that time."""
+    """Start a new segment when the current one reaches this age (at least 1s). Unset or 0 means
+    `streams.retention.max.age`. If a stream sets a shorter retention time, that time is used instead."""
     segment_preallocate_bytes: int = _option(values.size(0, INT32_MAX), 0)
-    """† The maximum bytes to preallocate ahead of a segment's data, in doubling steps. With 0, space is
-    preallocated only for small synced writes."""
+    """† The maximum disk space to preallocate at the end of a segment file. Each step at most doubles the
+    file. With 0, space is preallocated only after many small synced writes."""
     compact_enabled: bool = _default("compact_enabled", False)
     """Keep only the newest message of each key."""
     compact_max_goroutines: int = _default("compact_max_goroutines", 10)
@@ -123,8 +123,8 @@ class StreamsConfig:
     dedup_max_bytes: int = _option(values.size(1 << 20), 256 << 20)
     """† Memory for a partition's message ids, 36 bytes each. Beyond it, the oldest are evicted."""
     nats_acks: bool = _default("nats_acks", False)
-    """† Send JetStream-style acks to NATS publishers that set a reply subject, except from streams on `>` or
-    `*.…`."""
+    """† Send JetStream-style acks to NATS publishers that set a reply subject, unless one of the stream's
+    subjects is `>` or begins with `*.`."""
     concurrency_control: bool = _default("optimistic_concurrency_control", False)
     """Check the expected offset of each message before storing it."""
     encryption: bool = _default("encryption", False)
@@ -171,8 +171,8 @@ class ClusteringConfig:
     )
     """† The time without a heartbeat after which a server counts as dead. Up to `60s`, for slow networks."""
     leader_rebalance_enabled: bool = _option(values.boolean(), True)
-    """† Move leaderships back to their preferred servers automatically, not only on `cluster elect`. The
-    controller's value applies."""
+    """† Move leaderships back to their preferred servers automatically, not only on `cluster elect`. Only
+    the setting on the current controller counts."""
     upgrade_finish_delay: int = _option(values.duration(TIMEOUT), 24 * 60 * MINUTE)
     """† The delay between upgrading the last server and finishing the upgrade automatically."""
     raft_snapshot_retain: int = _option(values.integer(), 2)
@@ -181,13 +181,14 @@ class ClusteringConfig:
     """The maximum number of metadata operations between snapshots; fewer if replaying them takes over half a
     second. 0 means the default."""
     raft_cache_size: int = _option(values.integer(), 512)
-    """Metadata operations kept in memory after a snapshot. A server further behind gets the snapshot."""
+    """How many metadata operations stay in memory after a snapshot, so that a lagging server can catch up. A
+    server that is further behind is sent the snapshot."""
     raft_bootstrap_seed: bool = _option(values.boolean(), False)
     """Bootstrap a cluster if the data directory has no state."""
     raft_bootstrap_peers: tuple[str, ...] = _option(values.list_of_names(), ())
     """Bootstrap a cluster together with these servers if the data directory has no state."""
     raft_max_quorum_size: int = _option(values.integer(), 0)
-    """The maximum number of Raft voters. An even number counts as one less, and 0 means no limit."""
+    """The maximum number of Raft voters. An even number is rounded down to an odd one. 0 means no limit."""
     replica_max_lag_time: int = _option(values.duration(TIMEOUT), 15 * SECOND)
     """A follower that lags for this long is removed from the ISR."""
     replica_max_leader_timeout: int = _option(values.duration(TIMEOUT), 15 * SECOND)
@@ -216,7 +217,7 @@ class TlsConfig:
     """The certificate, in PEM format. Setting it and `tls.key` enables TLS 1.2 or newer. Setting only one of
     them is an error."""
     client_auth_enabled: bool = _option(values.boolean(), False)
-    """Require a client certificate, or with `tls.client.authz.tokens` a certificate or a token."""
+    """Require a client certificate. If `tls.client.authz.tokens` is set, a token is accepted instead."""
     client_auth_ca: Path | None = _option(values.file_path(), None)
     """The CA of client certificates. Defaults to the system's CAs."""
     client_authz_enabled: bool = _option(values.boolean(), False)
@@ -384,15 +385,17 @@ class LimitsConfig:
     inflight_max_bytes: int = _option(values.size(1 << 20), 1 << 30)
     """† The maximum bytes of requests waiting to be handled, on all connections together."""
     inflight_connection_max_bytes: int = _option(values.size(1 << 20), 64 << 20)
-    """† The maximum bytes of incomplete requests on a connection, beyond its 16 MiB flow-control window."""
+    """† The maximum bytes of partly received requests that are buffered for a connection, in addition to its
+    16 MiB flow-control window."""
     unsent_max_bytes: int = _option(values.size(1 << 20), 256 << 20)
     """† The maximum bytes of responses that clients have not read yet, on all connections together."""
     idle_timeout: int = _option(values.duration(TIMEOUT), HOUR)
     """† The time without a call after which a connection is closed. 0 means never."""
     flood_resets: int = _option(values.integer(1, INT32_MAX), 2_000)
-    """† The calls that a connection may reset or have refused per `limits.flood.period`."""
+    """† The maximum number of calls on a connection that the client resets or the server refuses, per
+    `limits.flood.period`."""
     flood_frames: int = _option(values.integer(1, INT32_MAX), 10_000)
-    """† The frames outside calls (PING, SETTINGS, ...) that a connection may send per
+    """† The maximum number of HTTP/2 control frames (PING, SETTINGS, ...) that a connection may send per
     `limits.flood.period`."""
     flood_period: int = _option(values.duration(TIMEOUT, minimum=1), 10 * SECOND)
     """† The period over which `limits.flood.resets` and `limits.flood.frames` are counted."""
@@ -426,7 +429,8 @@ class HttpConfig:
     """† The address that serves `/metrics`, `/healthz` and `/readyz`. Without `http.authz.enabled`, use one
     that only your monitoring can reach."""
     authz_enabled: bool = _option(values.boolean(), False)
-    """† Require a token for `/metrics` and the reasons in `/readyz`. Needs `tls.client.authz.tokens`."""
+    """† Require a token to read `/metrics`, and to see in `/readyz` why the server is not ready. Needs
+    `tls.client.authz.tokens`."""
     metrics_max_partitions: int = _option(values.integer(), 1000)
     """† If the server has more partitions than this, it reports totals instead of per-partition metrics."""
 
@@ -444,7 +448,7 @@ class ServerConfig:
     listen: ListenAddress | None = _option(values.listen_address(), None)
     """The address to listen on. `:9292` and `[::]:9292` mean all interfaces, `0.0.0.0:9292` IPv4 only."""
     host: str | None = _option(values.host_name(), None)
-    """The host that clients connect to. `0.0.0.0` and `::` only select where to listen."""
+    """The host that clients connect to. `0.0.0.0` and `::` are used for listening but never advertised."""
     port: int = _option(values.integer(0, 65535), DEFAULT_PORT)
     """The port that clients connect to, and to listen on unless `listen` is set. 0 picks a free port."""
     external_addresses: tuple[tuple[str, tuple[str, int]], ...] = _option(values.server_addresses(), ())

@@ -115,7 +115,7 @@ def _complete(config: ServerConfig, given: Mapping[str, RawConfigValue]) -> Serv
     if "nats.embedded" not in given:
         nats = replace(nats, embedded=nats.embedded_config is not None)
     data_dir = config.data_dir
-    if "data.dir" not in given or data_dir is None:  # an empty text is read as None
+    if "data.dir" not in given or data_dir is None:  # an empty string is parsed as None
         data_dir = DEFAULT_DATA_ROOT / clustering.namespace
     return replace(config, streams=streams, clustering=clustering, nats=nats, data_dir=data_dir)
 

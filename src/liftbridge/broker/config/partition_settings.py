@@ -90,8 +90,9 @@ def has_nats_acks(config: ServerConfig, stream: StreamRecord) -> bool:
 def stored_defaults(server: StreamsConfig) -> StreamSettings:
     """Return the defaults that are copied into a stream when it is created or a setting is reset.
 
-    Streams created by earlier versions lack these settings and must behave as before, so None means off. New
-    streams must therefore store the default explicitly. `plain_subjects.py` has the reason for `nats_plain`.
+    Streams created by earlier versions lack these settings and must keep their behavior, so a missing setting
+    means "off" rather than "use the server's default". New streams therefore store the default explicitly.
+    For `nats_plain`, see `plain_subjects.py`.
     """
     window = server.dedup_window // MILLISECOND
     return StreamSettings(dedup_window_ms=window, nats_plain=False, nats_zero_suffix=True)
@@ -163,7 +164,11 @@ def _has_tombstones(server: StreamsConfig, stream: StreamRecord) -> bool:
 
 
 def _cleaner_interval(server: StreamsConfig, own: StreamSettings) -> int:
-    """Return how often a stream is cleaned. A short retention override shortens the interval to match."""
+    """Return the interval between retention checks of a stream.
+
+    If the stream overrides the retention time but not the interval, the interval is capped at half the
+    retention time, though never below one second.
+    """
     if own.cleaner_interval_ms:
         return own.cleaner_interval_ms * MILLISECOND
     interval = server.cleaner_interval or 300 * SECOND
@@ -202,7 +207,8 @@ def _log_options(server: StreamsConfig, own: StreamSettings, *, tombstones: bool
         compact_memory_bytes=server.compact_memory_bytes,
         compression=own.compression or server.compression,
         encryption=server.encryption if own.encryption is None else own.encryption,
-        # New streams store the server's default at creation. Streams of earlier versions have no window.
+        # No fallback to the server's default: new streams store it at creation, and streams created by
+        # earlier versions have no deduplication.
         dedup_window_ns=min((own.dedup_window_ms or 0) * MILLISECOND, INT64_MAX),
         dedup_max_bytes=server.dedup_max_bytes,
     )

@@ -201,7 +201,8 @@ def from_environment(
 
 
 def from_flags(flags: Mapping[str, object]) -> dict[str, RawConfigValue]:
-    """Return the settings of the command line: texts, numbers, booleans or lists of texts by key."""
+    """Convert command-line flags to settings. Values may be strings, numbers, booleans or lists of
+    strings."""
     return prepared({key: RawConfigValue(_as_text(value), COMMAND_LINE) for key, value in flags.items()})
 
 

@@ -105,7 +105,10 @@ def _load_pair(load: Callable[..., None], cert_key: str, cert: Path, key_key: st
 
 
 def _pair_fault(cert_key: str, cert: Path, key_key: str, key: Path) -> str:
-    """Return which file is wrong and how, or "". OpenSSL reports most of these faults as "PEM lib"."""
+    """Diagnose a certificate and key file that failed to load. Returns "" if no cause is found.
+
+    OpenSSL's own message for most of these problems is just "PEM lib".
+    """
     try:
         certificates, private = read_text(cert), read_text(key)
     except OSError:

@@ -150,9 +150,9 @@ def limit(kind: ConfigValueParser[int]) -> ConfigValueParser[int]:
 def duration(shortest: int, minimum: int = 0) -> ConfigValueParser[int]:
     """Return the parser for durations, which yields integer nanoseconds.
 
-    In files of the original Liftbridge, a number without a unit is nanoseconds. People who write one usually
-    mean seconds or milliseconds, and a retention time that is a million times too short empties a stream.
-    Such a number therefore has a lower bound.
+    As in the original Liftbridge, a number without a unit means nanoseconds. Users usually intend seconds or
+    milliseconds, though, and a retention time that is a million times too short would empty a stream. Small
+    numbers without a unit are therefore rejected.
 
     Args:
         shortest: the smallest accepted number without a unit, except 0. A duration with a unit has no such
@@ -276,7 +276,7 @@ def choice(*words: str, any_case: bool = False) -> ConfigValueParser[str]:
 
 # Addresses and lists
 
-# Hosts that mean all interfaces, `0.0.0.0` with IPv4 only (`listening.py`).
+# The host values that mean "listen on all interfaces". `0.0.0.0` covers only IPv4 (`listening.py`).
 EVERYWHERE = ("", "0.0.0.0", "::")
 _LISTEN = re.compile(r"(?:(\[[^\[\]]*\]|[^:\[\]]*):)?([0-9]{1,5})")
 # The original Liftbridge's documentation writes "all interfaces" with this prefix.
@@ -386,7 +386,9 @@ def _nats_url(item: str) -> str:
     if parts.scheme not in ("nats", "tls"):
         raise ValueError("only the schemes nats and tls are supported")
     if "@" in parts.path + parts.query + parts.fragment:
-        raise ValueError("in a user or password, write / as %2F, ? as %3F and # as %23")
+        raise ValueError(
+            "special characters must be escaped: in a user or password, write / as %2F, ? as %3F and # as %23"
+        )
     if not host or _CONTROL.search(url) or " " in url:
-        raise ValueError("a URL without a host")
+        raise ValueError("a URL without a host, or with a space or a control character")
     return url

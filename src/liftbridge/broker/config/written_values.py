@@ -4,8 +4,8 @@ Quotes and spaces around a value are removed, `~` becomes the home directory, an
 `port`. Secrets, server ids and namespaces stay unchanged, because other servers may already use the exact
 same string. `suspicions` warns if one of them looks wrong.
 
-Invariant: released versions took `data.dir` literally. If they created a directory under that literal name,
-it is still used.
+Invariant: earlier releases did not normalize `data.dir`. If one of them created a directory under the
+unnormalized name, such as a literal `~`, the server keeps using that directory.
 """
 
 from __future__ import annotations
@@ -58,9 +58,9 @@ def prepared(settings: Mapping[str, RawConfigValue]) -> dict[str, RawConfigValue
 
 
 def separate_ports(given: dict[str, RawConfigValue]) -> list[str]:
-    """Remove a port from `host` that conflicts with `port`, which takes precedence, and return a warning.
+    """If `host` includes a port and `port` is set too, remove the port from `host` and return a warning.
 
-    The conflict is not an error, because released servers accept it.
+    The conflict is not an error, because earlier releases accepted it.
     """
     host, port = given.get("host"), given.get("port")
     match = _host_and_port(host)

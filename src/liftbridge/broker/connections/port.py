@@ -21,7 +21,8 @@ logger = logging.getLogger("liftbridge")
 
 
 async def listen(config: ServerConfig) -> tuple[list[trio.SocketListener], str]:
-    """Listen for clients. Returns the sockets, and the host to which they belong. Raises ServerStartError."""
+    """Open the listening sockets, and return them with the host they are bound to. Raises
+    ServerStartError."""
     host, port = config.bind_address
     try:
         try:

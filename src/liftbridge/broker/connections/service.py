@@ -145,7 +145,7 @@ class ConnectionService(BaseServerService):
         )
 
     def _warn_without_login(self) -> None:
-        """Warn when the embedded NATS server does not ask for the configured login."""
+        """Warn if NATS credentials are configured but the embedded NATS server requires no authentication."""
         nats = self._config.nats
         if nats.embedded and not self.publishes.wants_login and (nats.user or nats.token or nats.credentials):
             given = "nats.user" if nats.user else "nats.token" if nats.token else "nats.credentials"
@@ -200,7 +200,8 @@ class ConnectionService(BaseServerService):
                     "connection, and there is no other one"
                 )
                 yield ServerProblem("nats_down", text, "restart it", unready=True)
-        for connection in (self.acks, self.publishes):  # partitions report the refusals on `streams`
+        # Refused subscriptions on the `streams` connection are reported by the affected partitions.
+        for connection in (self.acks, self.publishes):
             for subject, reason in connection.missing.items():
                 text = f"NATS refuses the subscription to {subject!r}: {reason}"
                 yield ServerProblem("nats_refused", text, "let the NATS user of this server subscribe there")

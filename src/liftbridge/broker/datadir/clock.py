@@ -5,11 +5,10 @@ advance differently within a second, the machine's clock has jumped. The server 
 corrects the age of messages (`log/clock.py`).
 
 The file `clock` in the data directory reveals jumps that happen while no server is running. Within one boot,
-the monotonic clock still tells how much time has passed. After a reboot it does not: the machine was off, or
-its clock was set, or both. Then only the last time at which a server ran is known, which is the modification
-time of the file.
+the monotonic clock still tells how much time has passed. After a reboot, downtime cannot be distinguished
+from a clock change. All that is known then is when a server last ran, which is the file's modification time.
 
-Invariant: every decision gets its time from `now`, which first checks the clock for a jump.
+Invariant: every time-based decision reads the time through `now`, which first checks the clock for a jump.
 """
 
 from __future__ import annotations
@@ -36,7 +35,7 @@ TOUCH_INTERVAL = 60
 """How often the modification time of the file is updated."""
 _FORMAT = 1
 _LONG_PAUSE_NS = 3600 * 10**9
-"""A longer downtime of the machine is logged as a warning."""
+"""If the machine was off for longer than this, the downtime is logged as a warning."""
 
 logger = logging.getLogger("liftbridge.clock")
 
@@ -84,7 +83,7 @@ class ClockJumpDetector:
 
     @classmethod
     def open(cls, data_dir: Path) -> ClockJumpDetector:
-        """Create the watch and detect jumps since a server last used the directory. This blocks."""
+        """Create the detector and check for jumps since a server last used the directory. This blocks."""
         watch = cls(data_dir / CLOCK_FILE)
         watch.begin()
         return watch
@@ -121,7 +120,10 @@ class ClockJumpDetector:
                 await trio.to_thread.run_sync(self.note)
 
     def note(self) -> None:
-        """Update the file `clock`. This blocks. Errors are only logged, as only the next start needs it."""
+        """Update the file `clock`. This blocks.
+
+        Errors are logged but not raised, because the file is not needed until the next startup.
+        """
         current = _StoredClockState(self._boot, self._ahead, self._history)
         try:
             if not self._is_file_current(current):
@@ -145,7 +147,7 @@ class ClockJumpDetector:
         return abs(noted.ahead - current.ahead) < CLOCK_TOLERANCE_NS // 4
 
     def _read_clocks(self) -> tuple[int, int]:
-        """Return the time, and how far it is ahead of the boot clock."""
+        """Return the wall-clock time and its offset from the boot clock, both in ns."""
         while True:
             before = self._steady()
             now = self._clock()

@@ -1,7 +1,8 @@
-"""Stores the format version of a data directory, which keeps out releases that would misread it.
+"""Stores the format version of a data directory, so that releases too old to read it refuse to start.
 
 The format version is the feature level that a server needs to open the directory. The first line of the file
-`format` has that number. The second has the first release that supports it, for older releases to report.
+`format` has that number. The second line names the earliest release that supports this version, so that an
+older release can tell the operator which one to install.
 
 Releases before 0.4.0 do not read that file. They do load the metadata snapshot with the highest index before
 they open any log, and exit if its header has an unknown version. So from format version 5 on, the directory
@@ -29,7 +30,8 @@ from liftbridge.util.durable_files import replace_file
 FORMAT_FILE = "format"
 BARRIER_INDEX = 10**20 - 1
 BARRIER_FILE = f"metadata/snapshot-{BARRIER_INDEX}"
-# The barrier is padded, because earlier releases skip a file shorter than a snapshot header as damaged.
+# The barrier file is a fake snapshot that makes old releases exit (see above). It is padded, because they
+# would treat a file shorter than a snapshot header as damaged and skip it.
 _BARRIER = struct.Struct("<8sI500x")
 
 

@@ -73,7 +73,7 @@ class DiskSpaceMonitor:
         return self.problem is not None
 
     def stored(self, size: int) -> None:
-        """Count stored bytes, and check the free space after at most `STEP_BYTES` of them."""
+        """Count `size` newly stored bytes. This triggers a free-space check at least every `STEP_BYTES`."""
         self._stored += size
         if self._stored >= self._step > 0:
             self.look()
@@ -125,7 +125,7 @@ class DiskSpaceMonitor:
 
 
 def _limit(status: os.statvfs_result, min_free: int | None) -> int:
-    """Return the bytes that have to be free."""
+    """Return the minimum free space in bytes: `min_free`, or the default for this file system."""
     default = min(DEFAULT_FLOOR_BYTES, status.f_blocks * status.f_frsize // DEFAULT_FLOOR_PART)
     return default if min_free is None else min_free
 

@@ -192,7 +192,7 @@ def _establish_anew(
     path: Path, configured_id: str | None, damage: DataDirectoryError | None, hook: StepHook
 ) -> tuple[str, uuid.UUID | None]:
     """Recover or choose the identity and store it. `damage` is the file's error, or None if it is missing."""
-    # Imported late: commands that only inspect files use this module without the metadata.
+    # Imported lazily, so that commands that only inspect files do not have to import the metadata modules.
     from liftbridge.broker.datadir.identity_recovery import ServerIdentityLostError, identity_in
 
     state_path = path / STATE_FILE
@@ -236,7 +236,10 @@ def _store(path: Path, server_id: str, cluster_id: uuid.UUID | None, hook: StepH
 
 
 def _decode(path: Path, data: bytes) -> tuple[str, uuid.UUID | None]:
-    """Decode the server id and the cluster id. Files of the original server lack checksum and cluster."""
+    """Decode the identity file into the server id and the cluster id.
+
+    A file written by the original Liftbridge server has neither a checksum nor a cluster id.
+    """
     damaged = DataDirectoryError(
         f"{path} is damaged and there is no metadata from which the id of this server could be recovered; "
         "restore the data directory from a copy, or start with --server-id and the id that this server had"

@@ -51,7 +51,7 @@ def _server_id(recovered: RecoveredJournal, node_id: int) -> str:
         try:
             operation = operations.decode(entry.data)
         except OperationError:
-            continue  # an operation of a newer version, so it is not a registration
+            continue  # an operation type that a newer version added, hence not a registration
         if isinstance(operation, RegisterBrokerOperation) and operation.node_id == node_id:
             return operation.broker
     if recovered.snapshot is None:

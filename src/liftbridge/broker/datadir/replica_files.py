@@ -56,7 +56,9 @@ class ReplicaDirectoryManager:
         return directory if partition_id is None else directory / str(partition_id)
 
     def clean_up(self, streams: Mapping[str, StreamRecord], deleted: Collection[str]) -> list[PartitionKey]:
-        """Delete the directories of deleted streams. Returns the moved replicas that still have files here.
+        """Delete the directories of deleted streams.
+
+        Returns the partitions that are no longer assigned to this broker but still have files here.
 
         Arguments:
             streams: all streams by UUID.
@@ -94,7 +96,7 @@ class ReplicaDirectoryManager:
         try:
             delete_log(directory)
         except OSError as error:
-            # Nothing depends on the deletion. The next start tries again.
+            # The leftover files are harmless, and the next startup retries the deletion.
             logger.error("%s could not be removed: %s", directory, error)  # noqa: TRY400
 
 

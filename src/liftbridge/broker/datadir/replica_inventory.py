@@ -32,7 +32,8 @@ class ReplicaFileInventory:
 
     Arguments:
         streams: all streams known to this server. If the stored list is lost, every local replica of a
-            replicated partition is assumed to have had files. At worst a new, empty one is copied again.
+            replicated partition is assumed to have had files. At worst, a replica that was just
+            created is needlessly reported as lost.
 
     Attributes:
         lost: the replicas whose files are gone, with their replication factors.
@@ -45,7 +46,9 @@ class ReplicaFileInventory:
         stored = self._read()
         if stored is None:
             stored = {replica: count for replica, count in self._held(streams).items() if count > 1}
-            if not stored:  # a new server: create the file, since a missing one implies data loss
+            if not stored:
+                # This is a new server. Create the file now, because a later start would take a missing file
+                # as a sign of data loss.
                 with suppress(OSError):
                     replace_file(self._file, b"")
         self._known = stored

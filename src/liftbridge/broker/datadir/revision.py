@@ -81,7 +81,10 @@ def server_id_in(data_dir: Path) -> str:
 
 
 def _read(file: Path) -> dict[str, int]:
-    """Return the stored revisions. A missing or unreadable file is treated like an outdated copy."""
+    """Return the stored revisions, or {} if the file is missing or unreadable.
+
+    In that case, the directory looks like an outdated copy to the other servers.
+    """
     try:
         lines = [line.split() for line in file.read_text().splitlines()]
         return {server_id: int(revision) for server_id, revision in lines}

@@ -51,7 +51,7 @@ def is_python_client(context: CallContext) -> bool:
 
 
 def forwarded_metadata(context: CallContext, key: str) -> dict[str, str]:
-    """Return the metadata with which to forward a call to the server that has `key`."""
+    """Return the gRPC metadata for forwarding a call. `key` is the receiving server's forwarding key."""
     # Handlers use the first of several values with the same name.
     passed = {
         name: value
@@ -71,7 +71,7 @@ class ForwardedIdentityVerifier:
         self._key = secrets.token_hex(32).encode()
 
     async def answer_key(self, payload: bytes) -> bytes:
-        """Return this server's key to another server."""
+        """Handle another server's request for the key that authenticates calls forwarded to this server."""
         return self._key
 
     def guard(self, admit: Guard) -> Guard:
@@ -79,7 +79,8 @@ class ForwardedIdentityVerifier:
         return lambda context, message, end: admit(self.original(context), message, end)
 
     def original(self, context: CallContext) -> CallContext:
-        """Return the context that a call would have if its client had made it here."""
+        """Return the context of a forwarded call as if the original client had called this server
+        directly."""
         forwarded = metadata_value(context, FORWARDED)
         if forwarded is None:
             return context

@@ -10,7 +10,7 @@ from liftbridge.protocol.reasons import NOT_LEADER_PHRASE, Reason
 
 
 class WrongServerError(RpcFailedError):  # type: ignore[misc]  # purerpc is untyped
-    """This server cannot serve the call, and has done nothing that prevents repeating it elsewhere.
+    """This server cannot serve the call, which can safely be retried on another server.
 
     The client gets FAILED_PRECONDITION if the call is not forwarded. `server` is the id of the responsible
     server according to the local metadata. It is empty during an election, and may be this server's own id
@@ -23,5 +23,8 @@ class WrongServerError(RpcFailedError):  # type: ignore[misc]  # purerpc is unty
 
 
 def not_leader(leader: str, explanation: str) -> WrongServerError:
-    """Return the error for a partition that this server does not lead. Clients match its first words."""
+    """Return the error for a partition that this server does not lead.
+
+    Clients recognize the error by its prefix, NOT_LEADER_PHRASE.
+    """
     return WrongServerError(leader, f"{NOT_LEADER_PHRASE}: {explanation}", Reason.NOT_LEADER)

@@ -95,9 +95,9 @@ class RpcForwarder:
     async def unary(
         self, request: RpcRequest, message: Message, local: Callable[[], Awaitable[T]], *, waits: bool = True
     ) -> T | EncodedGrpcMessages:
-        """Return the response of `local`, or that of the responsible server.
+        """Serve a unary call with `local`, or forward it to the responsible server, and return the response.
 
-        `waits` is whether the call waits for a successor if the responsible server is gone.
+        If that server is down and `waits` is true, the call waits until another server has taken over.
         """
         return await self._serve(request, local, partial(_relay_unary, request, message), waits=waits)
 
@@ -121,7 +121,11 @@ class RpcForwarder:
         later: AsyncIterator[EncodedGrpcMessages],
         local: Callable[[], Awaitable[None]],
     ) -> None:
-        """Serve or relay a bidirectional call. `local` must read `later` only if it does serve the call."""
+        """Serve a bidirectional call with `local`, or relay it to the responsible server.
+
+        `later` yields the requests after the first. `local` must not consume any of them if it raises
+        WrongServerError, because they still have to be relayed.
+        """
         await self._serve(request, local, partial(_relay_bidirectional, request, first, later))
 
     async def _serve(
@@ -167,7 +171,9 @@ class RpcForwarder:
     def _leader_timeout(self, context: CallContext, began: float) -> float:
         """Return how many seconds a call may wait for a leader."""
         if metadata_value(context, UNREACHABLE) is not None:
-            return 0.0  # the client retries by itself, and may be able to reach the server when it is back
+            # This client has reported that it cannot reach a server. It does its own retries, and may connect
+            # directly once that server is back, so fail at once.
+            return 0.0
         return min(self._election_seconds, LEADER_WAIT_FRACTION * (context.deadline - began))
 
     async def _forward(
@@ -214,7 +220,7 @@ def _is_temporary(error: RpcError) -> bool:
 
 
 def _own_metadata(headers: Mapping[str, str]) -> CallMetadata:
-    """Return the headers or trailers of a response that a Liftbridge handler has set."""
+    """Return only the `liftbridge-*` entries of a response's headers or trailers."""
     return tuple((name, value) for name, value in headers.items() if name.startswith("liftbridge-"))
 
 
@@ -242,7 +248,7 @@ async def _relay_bidirectional(
         try:
             await _relay_responses(request, call, received)
         except RpcError as error:
-            failure = error  # raised outside the nursery, which would wrap it in a group
+            failure = error  # re-raised below, since the nursery would wrap it in an ExceptionGroup
         nursery.cancel_scope.cancel()
     if failure is not None:
         raise failure

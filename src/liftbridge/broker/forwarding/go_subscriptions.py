@@ -50,7 +50,8 @@ class GoClientSubscriptionRegistry:
         self._cluster = cluster
         self._servers_at = servers_at
         self._shared: set[RpcRequest] = set()
-        # Forwarded subscriptions that came through this server's own address.
+        # The subscriptions of Go clients that connected to this server directly, rather than through a shared
+        # address, and that this server forwards to another one.
         self._forwarded: set[RpcRequest] = set()
         self._held_until = 0.0
         self._stopping = False
@@ -60,7 +61,7 @@ class GoClientSubscriptionRegistry:
     async def serving(self, request: RpcRequest) -> AsyncIterator[None]:
         """Track a Go client's subscription if it came through an address that several servers share."""
         if self._servers_dialled(request) > 1:
-            while trio.current_time() < self._held_until:  # noqa: ASYNC110  # the time may be extended
+            while trio.current_time() < self._held_until:  # noqa: ASYNC110  # the deadline can move later
                 await trio.sleep_until(self._held_until)
             self._shared.add(request)
         try:
@@ -88,7 +89,8 @@ class GoClientSubscriptionRegistry:
         return len(self._servers_at(context.authority))
 
     def before_leaving(self) -> None:
-        """Interrupt the forwarded subscriptions. Call this before the server leaves the metadata."""
+        """Interrupt the forwarded subscriptions. Call this before clients stop seeing this server in the
+        cluster metadata."""
         self._stopping = True
         _interrupt(self._forwarded)
 

@@ -44,8 +44,9 @@ from liftbridge.net.rpc import CallContext
 FORWARDING_LEVEL = 5
 # The flow-control window of one forwarded call, in bytes. A stalled call buffers at most twice this much.
 WINDOW = 1024 * 1024
-# The limit on open plus cancelled calls per connection. It stays below the flood limit
-# (`limits.flood.resets`), at which the other server would close the connection and end all clients' calls.
+# The maximum number of open plus cancelled calls on one connection. It must stay below `limits.flood.resets`:
+# after that many cancellations, the other server closes the connection, which would end the calls of all
+# clients that share it.
 MAX_CALLS = 1000
 # How many seconds to wait for one address of a server before also trying the next.
 NEXT_ADDRESS_DELAY = 0.25
@@ -77,8 +78,8 @@ class UpstreamConnectionPool:
         self._state = services[MetadataService].controller.state
         self._secret = (services.config.clustering.secret or "").encode()
         self._tls = services[AccessControlService].peer_tls
-        # The client's keepalive reaches only this server, which must therefore detect a silent leader on
-        # its behalf.
+        # The client's keepalive pings end at this server. This server therefore sends its own pings upstream,
+        # to detect an unresponsive leader on the client's behalf.
         timeouts = self._cluster.timeouts
         self._options = Options(
             connect_timeout=link_limits.CONNECT_SECONDS,
@@ -121,7 +122,9 @@ class UpstreamConnectionPool:
     def _with_room(self, server: str) -> _UpstreamConnection | None:
         for upstream in self._open.get(server, ()):
             if not upstream.key and self.accepts_identity(server):
-                upstream.connection.retire()  # it was opened before this server learned of the upgrade
+                # The connection was opened before this server learned that the other one was upgraded, so it
+                # lacks the key that is needed to forward a client's identity.
+                upstream.connection.retire()
             elif upstream.has_room:
                 return upstream
         return None

@@ -92,7 +92,7 @@ class ActivityPublisher:
     def note(self, index: int, operation: Operation, outcome: object) -> None:
         """Queue an applied metadata operation for publication."""
         if len(self._waiting) >= MAX_WAITING:
-            self._waiting.clear()  # they are read from the journal later
+            self._waiting.clear()  # the dropped operations are read back from the journal later
         self._waiting.append((index, operation))
         self._wakeup.set()
 
@@ -166,7 +166,10 @@ class ActivityPublisher:
     # -- publishing ------------------------------------------------------------------------------------
 
     async def _publish(self, index: int, operation: Operation) -> bool:
-        """Publish an operation's event, retrying until it is stored. False on a leader change."""
+        """Publish an operation's event, retrying until it is stored.
+
+        Returns False if this server stops leading the activity stream first.
+        """
         event = event_of(index, operation)
         if event is None:
             return True
@@ -206,7 +209,10 @@ class ActivityPublisher:
     # -- the position ----------------------------------------------------------------------------------
 
     async def _find_position(self) -> int | None:
-        """Return the index of the last operation whose event was published, or 0. None on a leader change."""
+        """Return the index of the last operation whose event was published, or 0 if there is none.
+
+        Returns None if this server stops leading the activity stream first.
+        """
         stored = await trio.to_thread.run_sync(self._load)
         partition: PartitionReplica | None = None
         backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
@@ -244,7 +250,8 @@ class ActivityPublisher:
         try:
             await trio.to_thread.run_sync(replace_file, self._file, b"%d\n" % position)
         except OSError as error:
-            # The file matters only when retention has removed all events.
+            # A warning is enough: the position is normally recovered from the stream's newest event, and the
+            # file is needed only if retention has emptied the stream.
             _logger.warning("%s cannot be written: %s", self._file, error)
         self._saved = position
 

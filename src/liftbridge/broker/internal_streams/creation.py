@@ -34,8 +34,8 @@ from liftbridge.net.rpc import StatusCode, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 
-# At startup the server reads all messages that compaction has not removed, and compaction skips the active
-# segment. Small segments keep that amount low.
+# At startup the server reads all of `__cursors`. The active segment is never compacted, so small segments
+# keep the log short and the startup fast.
 CURSORS_SEGMENT_BYTES = 16 << 20
 
 CURSORS_SETTINGS = StreamSettings(
@@ -95,7 +95,7 @@ async def create_internal_streams(
             partitions = cursors.stream_partitions
             await create(CURSORS_STREAM, "cursors", partitions, factors[CURSORS_STREAM], CURSORS_SETTINGS)
         except InternalStreamError as error:
-            logger.error(  # noqa: TRY400  # the text has the reason
+            logger.error(  # noqa: TRY400  # a traceback would add nothing
                 "%s. Cursors and the positions of consumer groups cannot be stored; the next start of a "
                 "server tries again",
                 error,
@@ -157,7 +157,10 @@ class InternalPartitionAccessor:
         return self._streams.partition(name, partition_id)
 
     async def receiving(self, partition_id: int) -> None:
-        """Wait until a partition of `__cursors` receives messages, on any server. Raises RpcFailedError."""
+        """Wait until the leader of a `__cursors` partition, on any server, is ready to receive messages.
+
+        Raises RpcFailedError.
+        """
         try:
             await self._ready(CURSORS_STREAM, partition_id)
         except (MetadataError, PartitionLimitError) as error:

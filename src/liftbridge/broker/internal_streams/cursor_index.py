@@ -41,7 +41,8 @@ from liftbridge.log import CorruptBatchError, Log
 ENTRY_BYTES = 250
 # How many cursors are evicted to the table at a time. Selecting them blocks the event loop.
 CURSORS_PER_EVICTION = 4096
-# How many positions that were stored out of order may be buffered. Further ones are read from the log.
+# Concurrent `SetCursor` calls can finish out of log order. Up to this many of their positions are buffered
+# until the index reaches their offsets; any others are read back from the log.
 MAX_EARLY = 1024
 READ_BYTES = 262_144
 # How many keys `page` examines before yielding to other tasks.
@@ -88,7 +89,10 @@ class CursorIndex:
         return partition.state is ReplicaState.LEADING and self.log is partition.data.log and not self._broken
 
     def keep_active(self) -> None:
-        """Postpone the partition's auto-pause. A mirror that polls cursors would resume it at once anyway."""
+        """Postpone the partition's auto-pause.
+
+        Pausing is pointless while a mirror polls the cursors, because the next poll would resume it.
+        """
         self._partition.data.active_at = time.monotonic()
 
     def stored(self, log_offset: int, key: bytes, position: CursorPosition) -> None:
@@ -152,7 +156,7 @@ class CursorIndex:
                 found = {**stored, **found}
         keys = sorted(found)
         chosen = {key: position for key in keys[:most] if (position := found[key]) is not None}
-        # The table may hold more cursors than it returned.
+        # After a full page, always return a continuation key, because the table may hold more cursors.
         return chosen, keys[most - 1] if len(keys) >= most else b""
 
     async def catch_up(self) -> None:

@@ -109,7 +109,10 @@ class ClusterCursorLister:
     async def _add_pages(
         self, found: ConsumerGroupPositions, query: internal_pb2.CursorQuery, name_of: Callable[[str], str]
     ) -> None:
-        """Add all pages of a query to `found`, keyed by `name_of(cursor_id)` unless that is empty."""
+        """Fetch all pages of a query, and add their cursors to `found`.
+
+        `name_of` maps a cursor id to its key in `found`, or to "" if the cursor is to be skipped.
+        """
         while True:
             page = await self.page(query)
             if page.problem:
@@ -127,7 +130,8 @@ class ClusterCursorLister:
             query.after = page.last
 
     async def page(self, query: internal_pb2.CursorQuery) -> internal_pb2.CursorPage:
-        """Fetch one page of cursors from its leader. A failure is returned in the field `problem`."""
+        """Fetch one page of cursors from the partition's leader. Errors are returned in the field
+        `problem`."""
         stream = self._state.streams.get(CURSORS_STREAM)
         if stream is None or query.partition >= len(stream.partitions):
             return internal_pb2.CursorPage(problem=f"stream {CURSORS_STREAM} has no such partition")

@@ -46,8 +46,8 @@ class CursorPosition(NamedTuple):
     Attributes:
         offset: the position, any int64.
         stream_id: the UUID of the stream, or empty if the stream did not exist yet.
-        after_deletion: without a UUID, the index of the operation that last deleted a stream of that
-            name, or 0.
+        after_deletion: used if `stream_id` is empty. The index of the metadata operation that last deleted a
+            stream of the same name, or 0.
         copied: whether a mirror copied the position from its source, and may therefore replace it.
     """
 
@@ -64,7 +64,10 @@ def _shared(stream_id: bytes) -> bytes:
 
 
 def new_position(state: ClusterState, stream: str, offset: int) -> CursorPosition:
-    """Return a position in the current stream of that name or, if there is none, in the next one."""
+    """Return a position that is tied to the stream named `stream`.
+
+    If no such stream exists, the position is tied to the next stream that is created with that name.
+    """
     found = state.streams.get(stream)
     if found is None:
         return CursorPosition(offset, after_deletion=state.deletion_of(stream))
@@ -82,8 +85,8 @@ def is_current(state: ClusterState, stream: str, position: CursorPosition) -> bo
 def is_obsolete(state: ClusterState, stream: str, cursor_id: str) -> bool:
     """Return whether a position that is about to be stored belongs to a deleted stream.
 
-    Group members store their positions when they lose their partitions, which also happens after the stream
-    is deleted. Groups read only existing streams, so such a position is never meant for a future stream.
+    A group member stores its position when it loses a partition, including when the stream is deleted. Groups
+    read only existing streams, so such a position must not carry over to a new stream of the same name.
     """
     if not cursor_id.startswith(GROUP_CURSORS) or stream in state.streams:
         return False

@@ -26,7 +26,7 @@ _SETTINGS = (
     f"PRAGMA cache_size = -{CACHE_BYTES >> 10}",
     "CREATE TABLE cursors (key BLOB PRIMARY KEY, offset INT, stream BLOB, deletion INT, copied INT) "
     "WITHOUT ROWID",
-    "BEGIN EXCLUSIVE",  # never committed, because nothing has to be on disk
+    "BEGIN EXCLUSIVE",  # never committed, because the table does not have to survive the process
 )
 
 
@@ -49,7 +49,7 @@ class CursorTable:
             ) from error
         self._errors = sqlite3.Error
         with self._converting_errors():
-            self._path.unlink(missing_ok=True)  # left behind if a process was killed within this block
+            self._path.unlink(missing_ok=True)  # a process that was killed here may have left it behind
             self._database = sqlite3.connect(self._path, isolation_level=None, check_same_thread=False)
             weakref.finalize(self, self._database.close)
             for setting in _SETTINGS:

@@ -63,14 +63,15 @@ DEFAULT_TIMEOUT = 5.0
 POSITIONS_AT_ONCE = 64
 # How long to wait for an ack before resending a position.
 ACK_TIMEOUT = 1.0
-# The size limit for stream name and cursor id together, because every index and message holds the key.
+# The maximum combined size of a stream name and a cursor id. Together they form the cursor's key, which is
+# stored in every message and index entry.
 MAX_KEY_BYTES = 4096
 NO_POSITION = -1
 ENABLE_CURSORS_ADVICE = (
     "set cursors.stream.partitions to 1 or more in the configuration of a server, and restart it"
 )
-# Call metadata of `SetCursor` with the `creationTimestamp` of the stream that the client has read. Without
-# it, the position belongs to the stream that exists when the call arrives.
+# The gRPC metadata key with which a `SetCursor` client sends the `creationTimestamp` of the stream that it
+# was reading. Without it, the position applies to whichever stream has that name when the call arrives.
 CREATED = "liftbridge-stream-created"
 
 T = TypeVar("T")
@@ -152,7 +153,8 @@ class CursorStore:
         position = new_position(self._state, stream, offset)._replace(copied=copied)
         value = encode(stream, partition, cursor_id, position)
         stored_at = await self._store(cursors, number, key, value, self._leading)
-        # Updating the index here only saves a log read, since it catches up before every fetch anyway.
+        # This is only an optimization that saves a log read: the index catches up with the log before every
+        # fetch.
         leader, index = self._partitions.find(CURSORS_STREAM, number), self._indexes.get(number)
         if leader is not None and index is not None and index.is_of(leader):
             index.stored(stored_at, key, position)
@@ -190,10 +192,10 @@ class CursorStore:
     async def store_missing(
         self, cursor_id: str, positions: Mapping[tuple[str, int], int], *, copied: bool = False
     ) -> None:
-        """Store one cursor in those partitions where it has no position yet. Raises like `put_all`.
+        """Store `positions` for a cursor id, skipping partitions for which it already has a position.
 
         This server must lead the affected partitions of `__cursors`. With `copied`, the positions come from a
-        mirror's source, and also replace positions that were copied earlier.
+        mirror's source, and also replace positions that were copied earlier. Errors are as for `put_all`.
         """
         await finish_all(
             partial(self._store_if_missing, CursorKey(cursor_id, *where), offset, copied)
@@ -221,8 +223,8 @@ class CursorStore:
     async def _check_member(self, group_id: str, instance: str) -> None:
         """Raise ABORTED if a group member has been replaced by another instance with the same consumer id.
 
-        The successor fetches the position after joining, which brings this server's metadata up to date. The
-        old instance therefore cannot overwrite a position that the successor has read.
+        The new instance fetches its position after joining, and that fetch refreshes this server's metadata.
+        From then on the old instance is rejected, so it cannot overwrite what the new one has read.
         """
         if self._may_store(group_id, instance):
             return
@@ -318,7 +320,10 @@ class CursorStore:
         value: bytes,
         wait_ready: Callable[[int], Awaitable[object]],
     ) -> int:
-        """Store a message and return its offset. `wait_ready` waits until the partition receives messages."""
+        """Publish a message to partition `number` of `__cursors` and return its offset.
+
+        `wait_ready` is awaited before each attempt, and returns when the partition is ready for messages.
+        """
         while True:
             await wait_ready(number)
             with trio.move_on_after(ACK_TIMEOUT):

@@ -72,7 +72,9 @@ class CursorInitializer:
                 except ResponseLostError as error:
                     raise rpc_error(StatusCode.UNAVAILABLE, f"{leader} is gone: {error}") from error
                 except NoResponseError as error:
-                    if copied:  # all servers of a cluster with mirrors support the request
+                    # The fallback below is for old servers that do not support this request. A cluster with
+                    # mirrors has none, so here the leader is really unreachable.
+                    if copied:
                         raise rpc_error(
                             StatusCode.UNAVAILABLE,
                             f"the leader of the cursors' partition ({leader or 'none'}) does not answer",

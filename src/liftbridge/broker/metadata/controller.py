@@ -113,7 +113,7 @@ Decide: TypeAlias = Callable[[ClusterState], Operation | None]
 
 
 def no_guarantees(settings: StreamSettings) -> DurabilitySettings:
-    """Return the guarantees of streams on a server without a configuration."""
+    """Return the default durability settings. Used when the controller has no server configuration."""
     del settings
     return DEFAULT_GUARANTEES
 
@@ -284,8 +284,8 @@ class MetadataController:
                 if decide is None:
                     await self._catch_up(deadline)
                     return None
-                # Only the controller processes one operation at a time. Other brokers forward theirs
-                # concurrently.
+                # The controller holds the lock, so that it validates and commits one operation at a time.
+                # Other brokers only forward their operations, and need no lock.
                 async with self._lock if leads else nullcontext():
                     if leads and not self.is_leader:
                         continue  # the controller has changed during the wait for the lock
@@ -332,13 +332,14 @@ class MetadataController:
         raise MetadataError(MetadataErrorCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
 
     def _needs_upgrade(self, operation: Operation) -> bool:
-        """Whether all brokers support an operation, but using it would rule out a rollback."""
+        """Whether an operation needs a feature level that all brokers support but that is not yet in
+        effect."""
         if isinstance(operation, FinishUpgradeOperation) or self.state.permits(operation):
             return False
         return level_of(operation) <= supported_level(self.state.brokers.values())
 
     async def require_level(self, level: int, feature: str) -> None:
-        """Make a feature level usable for a user who has asked for `feature`, such as "work queues".
+        """Put feature level `level` into effect, because a client wants `feature`, such as "work queues".
 
         If necessary, this finishes the upgrade, which rules out a rollback. Raises MetadataError, with
         FAILED_PRECONDITION if a broker runs an older release or an operator holds the upgrade.
@@ -359,9 +360,9 @@ class MetadataController:
         """Call `decide` on the current metadata and return its result. Raises MetadataError,
         NotRaftLeaderError.
 
-        The controller confirms its leadership with a majority only before it refuses or returns None, because
-        a deposed controller could be deciding on stale metadata. An operation needs no such check, because a
-        deposed controller cannot commit it.
+        A deposed controller could be deciding on stale metadata. If `decide` raises or returns None, the
+        controller therefore confirms its leadership with a majority and calls `decide` again. If `decide`
+        returns an operation, no check is needed, because a deposed controller cannot commit it.
         """
         if self.is_leader:
             with suppress(MetadataError):
@@ -369,7 +370,8 @@ class MetadataController:
                     return operation
         await self._catch_up(deadline)
         if (operation := decide(self.state)) is not None:
-            # An older controller cannot check the feature level: it would skip fields that it does not know.
+            # Check the feature level here, because the controller may run an older release, which would
+            # silently ignore the fields that it does not know.
             check_level(operation, self.state.feature_level, self.state.brokers.values())
         return operation
 
@@ -412,7 +414,7 @@ class MetadataController:
         except TooManyWaitersError as error:
             raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, str(error)) from error
         except JournalError as error:
-            # The text is complete, and a traceback would not help the operator.
+            # The error message says everything that the operator needs, so log no traceback.
             logger.error("a metadata operation was not stored: %s", error)  # noqa: TRY400
             raise MetadataError(MetadataErrorCode.INTERNAL, str(error)) from error
         assert isinstance(applied, _AppliedOperation), applied
@@ -426,7 +428,7 @@ class MetadataController:
         await self.change(None, seconds=seconds)
 
     async def register(self, operation: RegisterBrokerOperation) -> None:
-        """Register a broker, which may be this one before it knows the controller.
+        """Register a broker. This works even if this server does not know the controller yet.
 
         On return the registration is committed, but this server may still have to apply it. Raises
         MetadataError.
@@ -627,13 +629,13 @@ class MetadataController:
 
     @property
     def serving_brokers(self) -> Sequence[str]:
-        """The brokers that accept partitions. This is only this server while none is registered."""
+        """The brokers that accept partitions. Until any broker has registered, that is just this server."""
         brokers = self.state.brokers.values()
         return [broker.id for broker in brokers if broker.serves] if brokers else [self.broker]
 
     @property
     def planned_brokers(self) -> int:
-        """How many brokers accept partitions when all are up."""
+        """The number of brokers that can host partitions, including those that are currently down."""
         brokers = self.state.brokers.values()
         return max(1, sum(each.state is not BrokerState.REMOVED and not each.marked for each in brokers))
 
@@ -668,7 +670,10 @@ class MetadataController:
         ]
 
     def keep_operations_after(self, index: int) -> None:
-        """Keep the operations after `index` in the journal, within its limits, even after a snapshot."""
+        """Ask the journal to retain the operations after `index` even when a snapshot covers them.
+
+        The journal limits how many old files it retains for this purpose.
+        """
         self.consensus.journal.keep_after = index
 
     async def close(self) -> None:
@@ -759,15 +764,15 @@ class _MetadataStateMachine:
         return applied
 
     def needs_snapshot(self) -> bool:
-        """Whether the current feature level has yet to be stored in a snapshot.
+        """Whether a snapshot is needed because the feature level has risen since the last one.
 
-        Such a snapshot makes an older release exit before it opens any log. From EXPLICIT_UPGRADE_LEVEL on,
-        the format version keeps older releases out instead (`datadir/format_version.py`).
+        An older release that finds an unsupported level in the snapshot exits before it opens any log. From
+        EXPLICIT_UPGRADE_LEVEL on, the format version does that job instead (`datadir/format_version.py`).
         """
         return self._snapshot_level < self.state.feature_level < EXPLICIT_UPGRADE_LEVEL
 
     def snapshot(self) -> bytes:
-        """Return the whole metadata."""
+        """Serialize the complete metadata for a Raft snapshot."""
         self._snapshot_level = self.state.feature_level
         return self.state.snapshot()
 

@@ -80,7 +80,7 @@ class ResponseLostError(NoResponseError):
 
 
 class InvalidResponseError(Exception):
-    """The controller's response cannot be decoded. It may run a different version."""
+    """The controller's response cannot be decoded, perhaps because the controller runs another version."""
 
 
 class NotControllerError(Exception):

@@ -76,7 +76,7 @@ def create_initial_journal(
         logger.info("creating cluster %s in %s", cluster_id, data.path)
         members = encode_members(RaftMembership(voters=frozenset({node_id})))
         entries.append(RaftLogEntry(1, 1, EntryKind.MEMBERS, members))
-        # A new cluster cannot be rolled back, so it starts at the current feature level.
+        # A new cluster has no previous release to roll back to, so it starts at the latest feature level.
         entries.append(RaftLogEntry(2, 1, EntryKind.COMMAND, FinishUpgradeOperation(FEATURE_LEVEL).encode()))
     else:
         cluster_id = decision.cluster_id
@@ -124,7 +124,7 @@ def finish_replacement(data: DataDirectory) -> None:
 
 
 def expected_refill(data: DataDirectory) -> str:
-    """Return the reason in the `refill` marker, which flags the local replicas as incomplete, or ""."""
+    """Return why the local replicas may be incomplete, as stored in the file `refill`, or "" without it."""
     try:
         return (data.path / REFILL_FILE).read_text(errors="replace") or "its data directory was replaced"
     except FileNotFoundError:

@@ -118,8 +118,8 @@ class MetadataJournal:
     base: int = 0
     keep_after: int | None = None
     _hard_state: RaftHardState = field(default_factory=RaftHardState)
-    _entries: list[RaftLogEntry] = field(default_factory=list, repr=False)  # after the base
-    _snapshot_index: int = 0  # of the latest valid snapshot, 0 without one
+    _entries: list[RaftLogEntry] = field(default_factory=list, repr=False)  # the entries after index `base`
+    _snapshot_index: int = 0  # the index of the latest valid snapshot, or 0 if there is none
     _descriptor: int = -1
     _sequence: int = 0
     _end: int = 0
@@ -243,7 +243,7 @@ class MetadataJournal:
         """Replace the beginning of the log with a snapshot from the leader.
 
         Later entries are kept if the log contains the last entry of the snapshot. Otherwise the log becomes
-        empty. Raises JournalError. Unless `failed` is set, the log is unchanged then.
+        empty. Raises JournalError, in which case the log is unchanged unless `failed` is set.
         """
         index = snapshot.meta.index
         assert index > self.base, (index, self.base)
@@ -257,7 +257,7 @@ class MetadataJournal:
         self.failed = self.failed or "the metadata journal is closed"
 
     def _has(self, meta: SnapshotMeta) -> bool:
-        """Whether the log after the base contains the last entry of a snapshot."""
+        """Whether the entries after index `base` include the last entry that a snapshot covers."""
         within = self.base < meta.index <= self.last_index
         return within and self._entries[meta.index - self.base - 1].term == meta.term
 
@@ -316,7 +316,8 @@ class MetadataJournal:
 
     def _write(self, data: bytes) -> None:
         try:
-            # This must work on a full disk, because deleting a stream frees space.
+            # Use the reserved disk space if necessary. Even on a full disk, the journal must be able to
+            # record the deletion of a stream, which is how an operator frees space.
             write_with_reserve(self.directory.parent, partial(write_all, self._descriptor, data, self._end))
         except OSError as error:
             self._undo(error)
@@ -378,7 +379,7 @@ class MetadataJournal:
 
 
 def _payloads(hard_state: RaftHardState | None, entries: Sequence[RaftLogEntry]) -> Iterator[bytes]:
-    """Yield the payloads of records: one record, or several if it would be too large.
+    """Encode the hard state and entries as one record payload, or as several if they exceed its size limit.
 
     After a crash within a large write, recovery finds only the first few records. That is safe: the first
     record has the hard state, so the result is the same as if fewer entries had been written. Raises

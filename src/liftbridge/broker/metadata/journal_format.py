@@ -118,7 +118,7 @@ class JournalHeader:
 
     @classmethod
     def decode(cls, path: Path, data: bytes, base: int) -> JournalHeader:
-        """Decode the header of the journal that follows index `base`."""
+        """Decode the header of a journal file whose first entry has the index `base + 1`."""
         size = _JOURNAL_HEADER.size
         _check_version(path, data, _JOURNAL_MAGIC, "a journal", size + _CRC.size)
         if crc32c(data[:size]) != _CRC.unpack_from(data, size)[0]:
@@ -169,7 +169,7 @@ def decode_snapshot(path: Path, data: bytes, index: int) -> tuple[RaftStateSnaps
 
 
 def journal_path(directory: Path, base: int) -> Path:
-    """Return the path of the journal that follows an index."""
+    """Return the path of the journal file whose first entry has the index `base + 1`."""
     return directory / f"{JOURNAL}{base:020}"
 
 
