@@ -43,7 +43,7 @@ class PartitionProblemCause(enum.Enum):
     NO_LEADER = "no_leader"  # the partition has no leader
     IDS_FORGOTTEN = "ids_forgotten"  # message ids were evicted, so a retried message may be stored twice
     MIRROR_UNREACHABLE = "mirror_unreachable"  # the source of a mirror does not answer, or cannot be read
-    MIRROR_REFUSED = "mirror_refused"  # the source does not accept the login, or this server has none
+    MIRROR_REFUSED = "mirror_refused"  # credentials for the source are missing or rejected
     MIRROR_SOURCE_GONE = "mirror_source_gone"  # the stream was deleted in the source
     MIRROR_DIVERGED = "mirror_diverged"  # the source has lost messages that the mirror has
     MIRROR_STOPPED = "mirror_stopped"  # a promotion is unfinished, or the mirror cannot store messages
@@ -74,17 +74,17 @@ class PartitionHealthProblem:
 
 
 class PartitionProblemCategory(enum.Enum):
-    """The components that can report a problem of an open partition. Each reports one at a time."""
+    """The categories of health problems of an open partition. Each has at most one problem at a time."""
 
     SUBSCRIPTION = "subscription"  # NATS does not deliver the partition's messages
-    MORE_SUBJECTS = "more subjects"  # NATS delivers the first subject, but not all others
+    MORE_SUBJECTS = "more subjects"  # NATS refuses one of the partition's additional subjects
     WRITES = "writes"  # the log can be read, but not written
     DAMAGE = "damage"  # some offsets are damaged
     DIFFERENCE = "difference"  # replicas have different messages
     METADATA = "metadata"  # too few replicas in sync, or no leader
     IDS = "ids"  # some message ids needed for deduplication are unknown
-    MIRROR = "mirror"  # a mirror does not copy
-    MIRROR_STATE = "mirror state"  # a mirror does not copy consumer state or settings
+    MIRROR = "mirror"  # a mirror is not copying messages
+    MIRROR_STATE = "mirror state"  # a mirror is not copying consumer state or settings
 
 
 _BY_ERRNO = {
@@ -141,14 +141,15 @@ def log_problem(
     if cause is PartitionProblemCause.DISK_FULL and _lacks_inodes(error):
         reason += ". The file system has free space but no free inodes, so no file can be created"
         advice = "delete streams or other files, or use a file system with more inodes"
-    # If no file can be opened for writing, none can be opened for reading either.
+    # Running out of file descriptors makes reads fail too.
     return PartitionHealthProblem(
         cause, reason, advice, reads=reads and cause is not PartitionProblemCause.TOO_MANY_FILES
     )
 
 
 def leaderless_problem(stream: StreamRecord, model: PartitionRecord) -> PartitionHealthProblem:
-    """Return the problem of a leaderless partition, whose complete replicas are down or have lost data."""
+    """Return the health problem for a partition that has no leader, because every replica that had all
+    messages is down or has lost data."""
     awaited = model.elr or model.last_known
     if awaited:
         reason = "nobody leads the partition: no server that has all of its messages is running"

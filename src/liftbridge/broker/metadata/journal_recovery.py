@@ -1,9 +1,9 @@
 """Recovers the metadata journal from its files after a clean stop or a crash.
 
-Recovery loads the latest valid snapshot, and all journals from the one with the same index on. Each entry in
-a journal either follows its predecessor or replaces existing entries. If the first entry of a record has an
-existing index, that entry and all later ones were truncated. Written data therefore never changes, and a
-truncation needs no system call. The latest hard state applies.
+Recovery loads the latest valid snapshot, and then replays the journal file that starts at the snapshot's
+index and all later ones. A record whose first entry has an existing index truncates the Raft log from that
+index. Written data therefore never changes, and a truncation needs no system call. The latest hard state
+applies.
 
 Invariants:
 - A crash can leave one incomplete record at the end of the latest journal (`journal_format.is_unfinished`),
@@ -85,7 +85,7 @@ class JournalRecoveryReader:
         return 0 if self.snapshot is None else self.snapshot.meta.index
 
     def run(self) -> None:
-        """Load a snapshot and the journals since, and remove an incomplete record at the end."""
+        """Load the latest snapshot and the journal files after it, and truncate an incomplete last record."""
         self.snapshot = self._newest_snapshot()
         journals = listed(self.directory, JOURNAL)
         if self._snapshot_index not in journals:
@@ -121,7 +121,7 @@ class JournalRecoveryReader:
 
     def _read_journal(self, path: Path, data: bytes, header: JournalHeader, *, newest: bool) -> None:
         self.base, self.sequence, self.end = header.base, 0, SECTOR
-        # This file repeats the entries after its base that existed when it was created.
+        # A new journal file starts with a copy of all entries after its base index, so drop the originals.
         self._truncate(header.base + 1)
         while self.end < len(data):
             payload, fault = parse_record(data, self.end, self.sequence + 1)
@@ -143,17 +143,19 @@ class JournalRecoveryReader:
             )
 
     def _add(self, item: RaftHardState | RaftLogEntry, base: int) -> None:
-        """Add the item of a record. Raises ValueError if no valid node could have written it."""
+        """Apply a hard state or log entry from the journal. Raises ValueError if it is out of order."""
         if isinstance(item, RaftHardState):
             if item.term < self.hard_state.term:
                 raise ValueError(
-                    f"it goes back from term {self.hard_state.term} to {item.term}, but Raft terms never "
-                    "decrease"
+                    f"a record is invalid: it goes back from term {self.hard_state.term} to {item.term}, "
+                    "but Raft terms never decrease"
                 )
             self.hard_state = item
             return
         if not base < item.index <= self.last_index + 1:
-            raise ValueError(f"it holds entry {item.index} where {self.last_index + 1} was expected")
+            raise ValueError(
+                f"invalid record: it holds entry {item.index} where {self.last_index + 1} was expected"
+            )
         self._truncate(item.index)
         self.entries.append(item)
 
@@ -212,7 +214,7 @@ def read_entries(directory: Path, after: int, last: int) -> list[RaftLogEntry]:
                 if base < last:
                     _read_into(entries, journals[base].read_bytes())
         except FileNotFoundError:
-            continue  # it was deleted after a snapshot
+            continue  # a snapshot has just deleted a journal file, so list the files again
         return [entries[index] for index in sorted(entries) if after < index <= last]
 
 

@@ -105,7 +105,7 @@ class RaftRole:
 
 class ReplicatedStateMachine(Protocol):
     def apply(self, index: int, data: bytes) -> object:
-        """Apply a command. The result, or a refusal, is returned to its proposer."""
+        """Apply a committed command. The return value, a result or a rejection, goes to the proposer."""
 
     def snapshot(self) -> bytes:
         """Return the whole state. This runs in a worker thread, while nothing is applied."""
@@ -143,7 +143,7 @@ class RaftNode:
         self._options = options or RaftNodeOptions()
         self._replay_seconds = replay_seconds
         self._needs_snapshot = needs_snapshot
-        self._replay_before = 0.0  # the replay time at the last snapshot
+        self._replay_before = 0.0  # the value of `replay_seconds()` at the last snapshot
         self._snapshot_seconds = 0.0  # the duration of the last snapshot
         self._lock = trio.Lock()
         self._queue: list[RaftReadyBatch] = []  # work from the core that is not in the journal yet
@@ -204,7 +204,7 @@ class RaftNode:
                 await self.drain()
             index = await waiter.wait()
         except (JournalError, NotRaftLeaderError) as error:
-            raise NotRaftLeaderError from error  # `begun` is False, since a read changes nothing
+            raise NotRaftLeaderError from error  # a fresh error, since a read is always safe to retry
         finally:
             self._pending_reads.pop(question, None)
         assert isinstance(index, int)
@@ -328,7 +328,7 @@ class RaftNode:
             self._queue.append(ready)
 
     async def _finish(self, ready: RaftReadyBatch) -> None:
-        """Continue with a `RaftReadyBatch` after its data was stored.
+        """Finish a persisted `RaftReadyBatch`: send its deferred messages and apply its committed entries.
 
         One entry may change thousands of partitions and take long to apply. Other tasks may therefore run
         between two entries. The leader also sends the commit index before it applies entries, so that all
@@ -353,7 +353,7 @@ class RaftNode:
                 self._pending_reads[question].finish(None, NotRaftLeaderError())
 
     def _note_role(self) -> None:
-        """Wake the tasks that wait for a role change, and log a leader snapshot that is too large."""
+        """Wake the tasks waiting for a role change. Log an error if the leader's snapshot is too large."""
         role = self.role
         if role != self._seen:
             self._seen = role
@@ -380,7 +380,8 @@ class RaftNode:
         await self._moved.wait()
 
     async def _tick_forever(self, tick_seconds: float) -> None:
-        """Tick the Raft clock. Ticks missed while suspended are skipped, as the other nodes kept running."""
+        """Tick the Raft clock. Ticks that were missed while this process was suspended are not made up,
+        because the suspension does not mean that other nodes have failed."""
         while True:
             # A leader without other members has no timeouts.
             rests = self.leads and self.core.members.all == {self.core.node_id}
@@ -474,7 +475,7 @@ class RaftNode:
         except JournalError as error:
             logger.error("%s", error)  # noqa: TRY400 (a traceback would add nothing)
             return
-        if self.core.log.term_at(index) == term:  # otherwise a snapshot of the leader has replaced the log
+        if self.core.log.term_at(index) == term:  # otherwise the leader's snapshot was installed meanwhile
             self.core.compact(snapshot)
 
     def _give_up_lost_proposals(self) -> None:
@@ -487,7 +488,7 @@ class RaftNode:
         self._waiting.clear()
 
     async def _after_failure(self, error: JournalError) -> None:
-        """Restart from the stored data after a failed write, if the disk is still reliable."""
+        """Rebuild the Raft core from the journal after a failed write, unless the disk error was fatal."""
         self._fail_waiting(error)
         if self.journal.failed is None:
             try:
@@ -496,7 +497,7 @@ class RaftNode:
                 self.journal.failed = f"{error}; then the journal could not be read again: {reason}"
             else:
                 self.core = self._begin(recovered)
-        # Work that was queued during the write belongs to the old core too.
+        # Discard batches queued during the failed write, because the old Raft core produced them.
         self._queue.clear()
         self._fatal_error = self.journal.failed
 
@@ -511,7 +512,7 @@ class RaftNode:
 def _steps(
     readies: Sequence[RaftReadyBatch],
 ) -> Iterator[tuple[RaftStateSnapshot | None, RaftHardState | None, Sequence[RaftLogEntry]]]:
-    """Yield the data to store, in order. Consecutive appends are merged into one write."""
+    """Yield (snapshot, hard state, entries) for each journal write, merging consecutive appends."""
     snapshot: RaftStateSnapshot | None = None
     hard_state: RaftHardState | None = None
     entries: list[RaftLogEntry] = []
@@ -528,7 +529,7 @@ def _steps(
 
 
 class _RaftWaiter:
-    """A caller that waits until an entry of a term is applied, or for the answer to a read."""
+    """The pending result of a proposal or a read-index request that was made in `term`."""
 
     def __init__(self, term: int) -> None:
         self.term = term

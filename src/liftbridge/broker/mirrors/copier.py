@@ -64,8 +64,8 @@ class _SourceSubscription:
     Attributes:
         stop: the stop offset, if there is one.
         metadata: the latest metadata from the server that it reads from.
-        unclean_epoch: an unclean election that the history comparison has yet to cover, or 0.
-        gap_follows: whether an empty marker has arrived, which means that the next message only gives the
+        unclean_epoch: the epoch of an unclean election in the source that is not yet verified, or 0.
+        gap_follows: whether the source has announced a gap. The next message then only gives the
             offset at which the source continues.
     """
 
@@ -87,7 +87,7 @@ class MirrorMessageCopier:
         self._sources, self._creation = sources, creation
         self._failing_since: float | None = None
         self._backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
-        self._caught_up = False  # the last subscription reached its stop offset, so the next needs none
+        self._caught_up = False  # if true, the next subscription needs no stop offset
 
     async def run(self) -> None:
         """Copy until the leadership ends, or the mirror stops or diverges."""
@@ -103,7 +103,7 @@ class MirrorMessageCopier:
             self._target.progress.copying = False
 
     async def _copy_from_source(self) -> None:
-        """Copy until the source's configuration changes. Raises MirrorError if that is unusable."""
+        """Copy until the source's configuration changes. Raises MirrorError if it is missing or invalid."""
         async with self._sources.stream(self._target.mirror()) as source:
             while self._sources.has(source.source):
                 try:
@@ -157,7 +157,8 @@ class MirrorMessageCopier:
     # -- one subscription --------------------------------------------------------------------------------
 
     async def _copy_once(self, source: MirrorSourceStreamClient) -> None:
-        """Run one subscription, or wait briefly if the source partition is closed and fully copied."""
+        """Run one subscription to the source. If the source partition is paused or read-only and is fully
+        copied, only wait briefly."""
         target = self._target
         target.mirror()
         connection = await source.router.leader(source.name, self._number, lasting=True)
@@ -218,7 +219,9 @@ class MirrorMessageCopier:
                 if stop is not None and error.reason == Reason.EMPTY_RANGE:
                     return None
                 raise
-        raise DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "it does not answer a subscription")
+        raise DeadlineExceededError(
+            StatusCode.DEADLINE_EXCEEDED, "the server timed out: it does not answer a subscription"
+        )
 
     async def _read(self, reading: _SourceSubscription, arrived: list[bytes] | None) -> None:
         """Store incoming messages until the subscription ends or has to be replaced."""
@@ -256,7 +259,9 @@ class MirrorMessageCopier:
                 await self._target.wait_for_room()
                 if arrived := await reading.call.receive():
                     return arrived
-                raise UnavailableError(StatusCode.UNAVAILABLE, "it has ended the subscription")
+                raise UnavailableError(
+                    StatusCode.UNAVAILABLE, "the server reported no error, but it has ended the subscription"
+                )
         except RpcError as error:
             if error.reason == Reason.STOP_REACHED:
                 await self._reach_stop(reading, removed=False)

@@ -163,8 +163,8 @@ class MirrorCreator:
         replicas: int = 0,
     ) -> _MirrorDefinition:
         definition, subjects = definition_of(description), subjects_of(description)
-        # A renamed mirror gets its own subject, or it would receive the original's messages after
-        # a promotion.
+        # A mirror with a different name than its source gets its own subject. Otherwise, once promoted, it
+        # would also store the messages that are published to the source stream.
         own_subject = subject or ("" if name == description.name else name)
         if not subject and name.endswith(DEAD_LETTER_SUFFIX):
             own_subject = moved_subject(description, name, self._controller.namespace) or own_subject
@@ -303,7 +303,7 @@ class MirrorCreator:
 
 
 def _copies(stream: StreamRecord | None, wanted: MirrorRecord) -> bool:
-    """Return whether a stream is a mirror of the same original as `wanted`."""
+    """Return whether `stream` mirrors the same source stream as `wanted`."""
     mirror = None if stream is None else stream.mirror
     identity = wanted.source, wanted.stream, wanted.creation_ns
     return mirror is not None and (mirror.source, mirror.stream, mirror.creation_ns) == identity

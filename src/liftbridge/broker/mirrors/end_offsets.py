@@ -68,7 +68,8 @@ class MirrorEndOffsetFetcher:
         return ends
 
     async def _answer(self, payload: bytes) -> bytes:
-        """Report the locally led partitions that are ready. Raises OperationError for an invalid request."""
+        """Return the end offsets of the requested partitions that this server leads and that are ready.
+        Raises OperationError for an invalid request."""
         question = decode_message(internal_pb2.AwaitPartitions, payload, "a request about a mirror")
         await self._controller.consensus.wait_applied(question.applied)
         stream_id, answer = decode_stream_id(question.stream_id), internal_pb2.MirrorEnds()

@@ -56,7 +56,8 @@ class LogDivergenceCheck:
                 self._continue_without_anchor()
 
     def check_messages(self, messages: Sequence[api_pb2.Message]) -> None:
-        """Compare the first message of the subscription with the anchor. Raises SourceDivergedError."""
+        """Compare the first message from the source with the mirror's last one. Raises
+        SourceDivergedError."""
         if self.confirmed or not messages:
             return
         first, anchor = messages[0], self._anchor
@@ -73,7 +74,8 @@ class LogDivergenceCheck:
         self.confirmed = True
 
     def check_gap(self, following: int) -> None:
-        """Handle a gap in the source that ends at offset `following`. Raises SourceDivergedError."""
+        """Handle a report that the source has no messages up to offset `following`, where it continues.
+        Raises SourceDivergedError if the skipped messages were needed to compare the logs."""
         if not self.confirmed and following > self._start:
             self._continue_without_anchor()
 

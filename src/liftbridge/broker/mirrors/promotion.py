@@ -82,7 +82,7 @@ class MirrorPromoter:
         services[MetadataService].cluster.answers[COPY_STATE] = self._answer_copy_state
 
     async def promote(self, request: cluster_pb2.PromoteMirrorRequest) -> cluster_pb2.PromoteMirrorResponse:
-        """Promote a mirror, or repeat the result of its earlier promotion. Raises MetadataError."""
+        """Promote a mirror. If it is already promoted, return the earlier result. Raises MetadataError."""
         await self._controller.refresh()
         stream, ends = self._controller.state.stream(request.stream), dict[int, PartitionEnd]()
         response = cluster_pb2.PromoteMirrorResponse()
@@ -125,7 +125,7 @@ class MirrorPromoter:
             is_in_source = (mirror_of(self._current(stream)).followed or MirrorSyncState()).dead_letters
             goals = await self._source_ends(dead) if goals and is_in_source else {}
             if is_in_source and (result.lasting or not result.problem):  # the source is reachable
-                last = await self._copy_state(dead, None)  # copies its settings and erasures
+                last = await self._copy_state(dead, None)  # sync its settings and erasures once more
                 if last.problem and not last.lasting:
                     warnings.append(
                         f"{dead.name} may still have dead letters that were just erased in the source, so "
@@ -166,7 +166,7 @@ class MirrorPromoter:
         raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
 
     async def _answer_copy_state(self, payload: bytes) -> bytes:
-        """Copy the consumer state on request of any server. Raises OperationError for an invalid request."""
+        """Handle a request to copy the consumer state now. Raises OperationError if it is invalid."""
         result = internal_pb2.MirrorStateResult(problem="partition 0 does not copy its source")
         # A new leader needs a moment to start its state copier.
         key = decode_stream_id(payload), 0
@@ -181,7 +181,7 @@ class MirrorPromoter:
         return result.SerializeToString()
 
     def _dead_letters(self, stream: StreamRecord) -> StreamRecord | None:
-        """Return the mirror of a mirror's dead-letter stream, if there is one."""
+        """Return the local mirror of the source's dead-letter stream, if there is one."""
         mirror = self._current(stream).mirror
         dead = self._controller.state.streams.get(stream.name + DEAD_LETTER_SUFFIX)
         if mirror is None or dead is None or dead.mirror is None:
@@ -246,8 +246,9 @@ class MirrorPromoter:
     ) -> dict[int, PartitionEnd]:
         """Wait until all leaders have committed up to `goals`, and return their end offsets.
 
-        In a stopped mirror they must commit everything. `outcome` describes the state of the stream in the
-        timeout error. With `unless_refused`, the goals are ignored if the source denies access.
+        `goals` maps partitions to offsets. If the mirror is stopped, the leaders must commit their whole
+        logs. `outcome` is the text that describes the stream's state in a timeout error. With
+        `unless_refused`, `goals` is ignored if the source denies access.
         """
         until = trio.current_time() + seconds
         while True:

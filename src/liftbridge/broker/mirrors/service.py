@@ -44,7 +44,7 @@ from liftbridge.util.prometheus import MetricFamilies
 
 # How often the sources file is checked for changes while there are mirrors.
 SOURCES_POLL_INTERVAL = 2.0
-# How often a task checks a partition that it is not currently copying.
+# How often to check whether a mirror partition that is not copying can start to copy.
 PARTITION_POLL_INTERVAL = 0.2
 
 _logger = logging.getLogger("liftbridge.mirrors")

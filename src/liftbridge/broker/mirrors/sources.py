@@ -105,7 +105,9 @@ class MirrorSourceRegistry:
         if listed:
             names = " and ".join(each.name for each in listed)
             raise MirrorError(
-                PartitionProblemCause.MIRROR_REFUSED, f"the sources {names} have this address", "name one"
+                PartitionProblemCause.MIRROR_REFUSED,
+                f"the sources {names} have this address",
+                "name one of them instead of the address",
             )
         address = wanted if ":" in wanted else "HOST:PORT"
         entry = shown(f"{'NAME' if ':' in wanted else wanted}: {{servers: [{address}]}}")
@@ -131,7 +133,7 @@ class MirrorSourceRegistry:
 
     @asynccontextmanager
     async def stream(self, mirror: MirrorRecord) -> AsyncIterator[MirrorSourceStreamClient]:
-        """Borrow the shared handle on a mirror's source stream. Raises MirrorError."""
+        """Yield the shared client for a mirror's source stream. Raises MirrorError."""
         source = self.find(mirror.source)
         async with self._linked(source) as link:
             key = mirror.stream, mirror.creation_ns
@@ -169,7 +171,8 @@ class MirrorSourceRegistry:
 
 
 def _login(source: MirrorSource) -> tuple[SSLContext | None, AuthTokenProvider | None]:
-    """Load a source's TLS context and token, which reload themselves. Raises MirrorError."""
+    """Create a source's TLS context and token provider, both of which pick up changed files automatically.
+    Raises MirrorError."""
     key, tls = "the files for TLS", None
     try:
         if source.tls:
@@ -187,7 +190,7 @@ def _login(source: MirrorSource) -> tuple[SSLContext | None, AuthTokenProvider |
 
 @dataclass(frozen=True)
 class SourceStreamMetadata:
-    """A stream's metadata from one server of a source, which knows the offsets of its own replicas only.
+    """A stream's metadata from one source server. Its offsets are valid only for that server's replicas.
 
     Attributes:
         server: the id of that server. It leads the partition that was requested.
@@ -201,17 +204,17 @@ class SourceStreamMetadata:
     asked_ns: int
 
     def is_from_leader(self, number: int) -> bool:
-        """Return whether the responding server leads a partition."""
+        """Return whether this metadata came from the leader of partition `number`."""
         return number in self.stream.partitions and self.stream.partitions[number].leader == self.server
 
 
 def end_of(partition: api_pb2.PartitionMetadata) -> int:
-    """Return the next offset of a partition, which for an empty one is the high watermark plus one."""
+    """Return a partition's next offset. If its log is empty, that is the high watermark plus one."""
     return max(partition.newestOffset, partition.highWatermark) + 1
 
 
 class MirrorSourceStreamClient:
-    """A handle on a stream in a source cluster, whose metadata cache all mirror partitions share."""
+    """A client for one stream in a source cluster. All partitions of the mirror share its metadata cache."""
 
     def __init__(self, source: MirrorSource, router: RpcRouter, name: str, creation_ns: int) -> None:
         self.source, self.router, self.name = source, router, name
@@ -220,7 +223,7 @@ class MirrorSourceStreamClient:
         self._creation_ns = creation_ns
         self._cached: dict[
             tuple[GrpcClientConnection, str], SourceStreamMetadata
-        ] = {}  # by connection and answering server
+        ] = {}  # keyed by the connection and the id of the server that responded
         self._locks: dict[str, trio.Lock] = {}
         self._leaders_checked_at = -math.inf
         self._leaders: dict[int, str] = {}

@@ -192,13 +192,14 @@ class MirrorStateCopier:
         self._check_limits(exported)
 
     def _followed(self, exported: ExportedStream) -> MirrorSyncState:
-        """Return the metadata record about the source, without the results of the current poll."""
+        """Return the mirror's stored `MirrorSyncState`, updated with the source's subjects and capabilities.
+        Its copying progress is left unchanged."""
         stream, description = self._stream(), exported.description
         subjects, followed = subjects_of(description), self._target.mirror().followed
         if followed is None:
-            # An older version created this mirror. Treat settings that differ from the source as the mirror's
-            # own: either side may have been edited, or the operator may rely on the local defaults, and
-            # adopting a shorter retention would delete messages.
+            # An older version created this mirror. Treat settings that differ from the source as local
+            # overrides. The difference may be intended, and adopting a shorter retention would delete
+            # messages.
             theirs = self._services.creation.carried(description, StreamSettings()).given()
             wanted = settings_in_effect(description).given() | theirs
             ours = in_effect(stream, self._target.partition.settings).given()
@@ -250,8 +251,8 @@ class MirrorStateCopier:
                 continue
             (wanted[key],) = state.limited([item], known)
             if wanted[key] != item and kind.of_consumers:
-                # The source's consumers are ahead of the mirror, so the state is current only to the time
-                # when the mirror last had all messages.
+                # The source's consumers have read messages that the mirror lacks, so their positions were
+                # clamped. They are accurate only as of the time when the mirror was last caught up.
                 state_ns = min(state_ns, ends[item.partition].complete_ns)
         if changed := state.changes(before, wanted):
             self._imported = None  # a failed import may be partly applied
@@ -268,7 +269,8 @@ class MirrorStateCopier:
         ends: Mapping[int, PartitionEnd],
         followed: MirrorSyncState,
     ) -> tuple[int, ...]:
-        """Apply erasures that the source no longer lists, and return the new `MirrorSyncState.erasures`."""
+        """Catch up on erasures that the source dropped from its metadata before the mirror saw them. Return
+        the number of applied erasures for each partition."""
         applied = dict(enumerate(followed.erasures))
         for item in exported.items:
             number, erasures = item.partition, item.erasures
@@ -299,7 +301,8 @@ class MirrorStateCopier:
         await stores.erase(self._stream(), number, offsets, only_stored=True)
 
     async def _record(self, settings: StreamSettings, followed: MirrorSyncState) -> None:
-        """Store the settings and `followed` in the metadata if they changed or a periodic update is due."""
+        """Store the settings and the sync state in the metadata, if they changed or a periodic save is
+        due."""
         stream, before, state_ns = (
             self._stream(),
             self._target.mirror().followed,

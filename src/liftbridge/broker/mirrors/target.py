@@ -90,7 +90,7 @@ class MirrorWriter:
             self.appended_at = trio.current_time()
 
     async def skip_to(self, offset: int, *, removed: bool) -> None:
-        """Advance the log to an offset before which the source has no more messages.
+        """Advance the log's next offset to `offset`, skipping a range in which the source has no messages.
 
         `removed` is true if retention or a purge removed the skipped messages, which is reported as a loss.
         """
@@ -105,7 +105,7 @@ class MirrorWriter:
                 _logger.warning(text, self.partition, first, offset - 1)
 
     async def _begin_at(self, offset: int) -> None:
-        """Move the start of a log that has never had a message to the source's first offset."""
+        """If the log has never had a message, make it start at `offset`, the source's first offset."""
         self.mirror()
         if self.next_offset == 0 and offset > 0:
             await self._leading.begin_at(offset)

@@ -27,7 +27,7 @@ MAX_CONNECTIONS = 32
 MAX_HEAD_BYTES = 16 * 1024
 # The timeout for receiving a request, for sending its response, and for an idle connection.
 REQUEST_TIMEOUT = 30.0
-# Maximum number of partitions with a problem that `/readyz` names.
+# The maximum number of unhealthy partitions that `/readyz` lists.
 MAX_NAMED = 100
 
 logger = logging.getLogger("liftbridge.http")

@@ -32,7 +32,7 @@ _HTTP_STATUS = {
 
 
 class HttpEndpointAuthorizer:
-    """Checks requests and encrypts connections, if this is configured."""
+    """Adds token authorization and TLS to the monitoring endpoint, if they are configured."""
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._services = services
@@ -62,8 +62,10 @@ class HttpEndpointAuthorizer:
                 self._tls = await trio.to_thread.run_sync(http_ssl_context, self._services.config.tls)
             except ConfigError:
                 if self._tls is None:
-                    raise trio.BrokenResourceError("there is no certificate") from None
-                # The files have changed again. The next reload will report what is wrong with them.
+                    raise trio.BrokenResourceError(
+                        "there is no certificate loaded for the HTTP endpoint"
+                    ) from None
+                # Keep the old context. The gRPC server reports the invalid files at its next reload.
             self._made_for = current
         return self._tls
 

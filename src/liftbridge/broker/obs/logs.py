@@ -91,7 +91,7 @@ def _joined(text: str) -> str:
 
 if TYPE_CHECKING:
     _Handler = logging.StreamHandler[TextIO]
-else:  # Python 3.10 cannot subscript it
+else:  # StreamHandler is not subscriptable at run time in Python 3.10
     _Handler = logging.StreamHandler
 
 

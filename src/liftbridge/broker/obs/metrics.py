@@ -73,7 +73,7 @@ def _resident() -> float | None:
     try:
         pages = int(Path("/proc/self/statm").read_text().split()[1])
     except (OSError, IndexError, ValueError):
-        # Other systems report only the maximum memory of the process.
+        # Without /proc, fall back to the peak resident set size.
         peak = resource.getrusage(resource.RUSAGE_SELF).ru_maxrss
         return peak if sys.platform == "darwin" else peak * 1024
     return pages * os.sysconf("SC_PAGE_SIZE")
@@ -82,6 +82,6 @@ def _resident() -> float | None:
 def _descriptors() -> float | None:
     place = Path("/proc/self/fd" if sys.platform == "linux" else "/dev/fd")
     try:
-        return len(list(place.iterdir())) - 1  # without the descriptor of the listing itself
+        return len(list(place.iterdir())) - 1  # exclude the descriptor that `iterdir` itself opens
     except OSError:
         return None

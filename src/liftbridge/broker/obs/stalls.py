@@ -22,7 +22,8 @@ INTERVAL_SECONDS = 0.05
 QUIET_INTERVAL_SECONDS = 0.2
 QUIET_DELAY_SECONDS = 0.005
 BOUNDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5)
-# Longer delays are logged with the stack of the blocking code, with this minimum interval between log lines.
+# A stall longer than LOGGED_SECONDS is logged with the stack of the blocking code, at most once per
+# LOG_INTERVAL_SECONDS.
 LOGGED_SECONDS = 0.25
 LOG_INTERVAL_SECONDS = 60.0
 

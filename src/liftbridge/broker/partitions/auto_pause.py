@@ -63,7 +63,8 @@ class IdlePartitionPauser:
         self._wakeup = trio.Event()
 
     async def request(self, partition: PartitionReplica) -> None:
-        """Ask to pause a partition if it stays idle, and wait for the attempt and then for RETRY_DELAY."""
+        """Request that an idle partition be paused. Returns RETRY_DELAY seconds after the attempt has
+        ended."""
         partitions, done = self._requests[partition.stream.stream_id]
         partitions.append(partition)
         self._wakeup.set()

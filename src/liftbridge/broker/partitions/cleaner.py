@@ -51,11 +51,11 @@ from liftbridge.log.size_limits import SMALL_SEGMENT_BYTES
 
 _CLEANED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 STEPS_PER_INTERVAL = 100
-"""Due times are rounded up to a multiple of the interval divided by this number, so that one wakeup
-checks many partitions."""
+"""The cleaning interval is divided into this many steps. Due times are rounded up to the next step, so that
+one wakeup checks many partitions."""
 FIRST_RETRY_DELAY = 0.25
 LOG_INTERVAL = 60.0
-"""Removals are logged at most this often: a busy log with a size limit loses many segments a second."""
+"""The minimum interval between log lines about removed segments, which can be very frequent."""
 
 logger = logging.getLogger("liftbridge.cleaner")
 
@@ -66,9 +66,9 @@ class _PartitionCleaningState:
 
     partition: PartitionReplica
     discarded: bool = False
-    idle: trio.Event | None = None  # set at the end of the running job; None without one
+    idle: trio.Event | None = None  # set when the running job ends; None if no job is running
     unfinished: bool = False  # the last compaction could not process all keys
-    due: _ScheduledJob | None = None  # its heap item; None during a job or while queued for compaction
+    due: _ScheduledJob | None = None  # the next job; None while one runs or is queued for compaction
     hastened: bool = False  # run the next job as soon as the current one ends
     retry_delay: float = FIRST_RETRY_DELAY  # the backoff while the log exceeds its retention limit
     quiet_until: float = -inf  # removals are not logged before this time
@@ -351,7 +351,8 @@ class LogCleaner:
 
 
 def _has_urgent_size_limit(partition: PartitionReplica) -> bool:
-    """Return whether a log has a size or message limit and is too large to wait for the interval."""
+    """Return whether a log should be cleaned ahead of schedule: its retention is limited by bytes or
+    messages, and it is larger than SMALL_SEGMENT_BYTES."""
     options = partition.settings.log
     limited = bool(options.retention_max_bytes or options.retention_max_messages)
     return limited and partition.state in _CLEANED and partition.data.log.size_bytes > SMALL_SEGMENT_BYTES

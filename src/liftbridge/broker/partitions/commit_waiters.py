@@ -24,7 +24,7 @@ MAX_CALLBACKS_PER_COMMIT = 16
 
 OnCommit = Callable[[], bool]
 """A callback that sends newly committed messages, or returns False to leave that to the waiting task. It must
-not raise, nor wake or cancel tasks that wait for the partition."""
+not raise, and must not wake or cancel any task that waits for the partition."""
 
 
 class CommitWaiters:

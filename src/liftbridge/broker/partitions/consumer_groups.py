@@ -79,7 +79,7 @@ class MemberHeartbeats:
         return key in self._last_requests
 
     def renew(self, key: MemberKey, now: float) -> None:
-        """Record a heartbeat, or start to watch a member."""
+        """Record a member's heartbeat, and start tracking the member if it is new."""
         self._last_requests[key] = now
         self._last_requests.move_to_end(key)
 
@@ -91,7 +91,7 @@ class MemberHeartbeats:
         self._last_requests = OrderedDict.fromkeys(self._last_requests, now)
 
     def is_silent(self, key: MemberKey, now: float) -> bool:
-        """Whether a member is watched and its timeout has expired."""
+        """Whether a member's heartbeats are tracked here and have timed out."""
         return key in self._last_requests and now >= self._last_requests[key] + self.timeout
 
     def first(self) -> tuple[MemberKey, float] | None:
@@ -189,7 +189,7 @@ class ConsumerGroupManager:
             text = f"this server is not the coordinator of group {shown(group_id)}; ask {group.coordinator!r}"
             raise WrongServerError(group.coordinator, text)
         if instance and consumer_id in group.members:
-            _member(group, consumer_id, instance)  # report a replaced instance before a stale epoch
+            _member(group, consumer_id, instance)  # this error takes precedence over a stale epoch
         _check_epoch(group, epoch)
         member = _member(group, consumer_id, instance)
         if (group_id, consumer_id) not in self._liveness:  # the member has expired and is being removed
@@ -345,7 +345,7 @@ class ConsumerGroupManager:
             self._watch(outcome)
 
     def _watch(self, group: ConsumerGroupRecord) -> None:
-        """Start or stop watching the members of a group."""
+        """Track the heartbeats of a group's members if this server is its coordinator, and otherwise stop."""
         for consumer_id in group.members:
             if group.coordinator == self._controller.broker:
                 self._renew((group.group_id, consumer_id))
@@ -361,7 +361,7 @@ class ConsumerGroupManager:
     @property
     def _brokers(self) -> Sequence[str]:
         """The brokers that can coordinate a group."""
-        # A group needs a coordinator even if all brokers are drained.
+        # If all brokers are drained, fall back to this one, because a group needs a coordinator.
         return self._controller.serving_brokers or [self._controller.broker]
 
     def _group(self, group_id: str) -> ConsumerGroupRecord:

@@ -53,7 +53,8 @@ class DirectPublishRegistry:
         self._only: dict[str, bool] = {}  # results of `is_only_recorder`
 
     def enable(self, state: ClusterState) -> None:
-        """Enable direct paths once every server in the cluster recognizes and drops marked copies."""
+        """Let publishes bypass NATS, provided that every server can recognize and drop the copy that is then
+        republished to NATS."""
         self._copies.enabled = state.feature_level >= MARKS_LEVEL
 
     def stream_changed(self, stream: StreamRecord) -> None:
@@ -82,7 +83,8 @@ class DirectPublishRegistry:
         return sorted({name for name, _ in self._index.recorders(subject)})
 
     def plain_recorders(self, subject: str) -> list[tuple[PlainNatsRoute, int]]:
-        """Return the route and the id of each partition with `nats-plain` that records a subject."""
+        """Return (route, partition id) for each partition that stores `subject` and has `nats-plain`
+        enabled."""
         found = (
             (self._routes.get(name.encode()), each) for name, each in set(self._index.recorders(subject))
         )
@@ -97,14 +99,14 @@ class DirectPublishRegistry:
             route.sinks[partition_id] = sink
 
     def remove(self, stream: StreamRecord, partition_id: int, sink: PartitionSink) -> None:
-        """Remove the path of a leadership that has ended."""
+        """Remove the direct publish path to a replica that is no longer the leader."""
         route = self._routes.get(stream.name.encode())
         if route is not None and route.sinks.get(partition_id) is sink:
             del route.sinks[partition_id]
 
     def close(self, subject: str) -> None:
-        """Close the direct paths for a subject, after a message for it was sent through NATS or
-        refused by NATS."""
+        """Stop publishes to `subject` from bypassing NATS for now, because NATS has refused a message on it
+        or one may still be in flight."""
         for name, partition_id in self._index.recorders(subject):
             route = self._routes.get(name.encode())
             sink = None if route is None else route.sinks.get(partition_id)

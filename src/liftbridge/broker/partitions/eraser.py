@@ -37,7 +37,7 @@ from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle, Log, Log
 from liftbridge.log.erasure import note_completed, read_completed
 from liftbridge.util.backoff import ExponentialBackoff
 
-# How often the eraser checks for logs that were reopened or repaired, or have reached an erased offset.
+# How often to check for new erasure work: a log was reopened or repaired, or has replicated an erased offset.
 POLL_INTERVAL = 0.25
 # The backoff after a failure. Each attempt interrupts any compaction of the same log.
 FIRST_RETRY_DELAY = 1.0
@@ -75,13 +75,13 @@ class _ErasureProgress:
 class LogEraser:
     """A task (`run`) that removes erased messages from the segment files of all replicas on a server.
 
-    `throttle` limits the bytes per second, and stopping it aborts the work.
+    `throttle` limits the disk bandwidth. Stopping the throttle aborts any erasure in progress.
     """
 
     def __init__(self, throttle: DiskBandwidthThrottle) -> None:
         self._throttle = throttle
         self._partitions: dict[PartitionReplica, _ErasureProgress | None] = {}
-        self._busy: dict[PartitionReplica, trio.Event] = {}  # set at the end of an attempt
+        self._busy: dict[PartitionReplica, trio.Event] = {}  # each is set when its erasure attempt ends
         self._threads = trio.CapacityLimiter(MAX_CONCURRENT_LOGS)
         self._wake = trio.Event()
         self._attempt_ended = trio.Event()
@@ -126,8 +126,8 @@ class LogEraser:
         return not left, progress.hindrance if left and progress.attempted == erasures else ""
 
     async def wait_changed(self) -> None:
-        """Wait until an erasure attempt ends or the poll interval passes, so that `state`
-        may have changed."""
+        """Wait until an erasure attempt ends, or at most POLL_INTERVAL. The caller then checks `state`
+        again."""
         with trio.move_on_after(POLL_INTERVAL):
             await self._attempt_ended.wait()
 
@@ -226,8 +226,8 @@ class LogEraser:
 
 
 def _complete(partition: PartitionReplica, progress: _ErasureProgress) -> int:
-    """Return the number of completed erasures, assuming that those the metadata no longer lists
-    are complete."""
+    """Return the number of completed erasures. Old erasures that were dropped from the metadata count as
+    completed."""
     erasures, committed = partition.model.erasures, partition.data.high_watermark
     complete = takewhile(lambda each: each in progress.gone and each <= committed, erasures.offsets)
     return erasures.forgotten + sum(1 for _ in complete)

@@ -92,7 +92,7 @@ class EncodedMessageCache:
         if found is not None:
             return found
         if key in self._reading:
-            raise BlockingIOError("these frames are being read")
+            raise BlockingIOError("these frames are being read by another subscriber")
         self.misses += 1
         result = read()
         self._keep(key, result)

@@ -98,7 +98,7 @@ class GroupSubscriptionFencer:
 
         Raises the errors of `check` and of `batches`.
         """
-        self.check(partition, consumer)  # check again, because resolving the positions takes time
+        self.check(partition, consumer)  # the group may have changed since the caller's check
         key = key_of(partition)
         holders = self._holders.setdefault(consumer.groupId, {})
         before = holders.get(key)

@@ -20,7 +20,7 @@ from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.native._wire import DurationHistogram
 from liftbridge.net.nats.connection import MAX_PENDING, NatsConnection
 
-# A read with at least this many messages is part of a flood.
+# After a read with at least this many messages that need no acks, the next read is delayed to batch more.
 FLOOD_MESSAGES = 256
 FLOOD_PAUSE_SECONDS = 0.001
 

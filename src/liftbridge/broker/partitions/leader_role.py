@@ -90,7 +90,7 @@ class LeaderRole(ReplicaRole):
         self._subscriptions: NatsSubscriptions | None = None
         self._counted = -1  # the message count at the last call of `shrink_buffers`
         self._ids_dropped = self._log.known.dropped
-        replica.commit_times.continue_at(self._log.next_offset)  # earlier commit times are unknown
+        replica.commit_times.continue_at(self._log.next_offset)  # commit times start at this offset
         self.mirror = None if replica.stream.mirror is None else MirrorProgress(self._log.last_timestamp)
         if len(replica.model.replicas) > 1:
             self._start_replication()
@@ -128,13 +128,13 @@ class LeaderRole(ReplicaRole):
         """
         refusals = self.refusals
         if refusals is not None and refusals.group != group:
-            await refusals.finish()  # two queue groups would each get every message
+            await refusals.finish()  # unsubscribe first, or both queue groups would get every message
         if self.ended:
             return
         self._subscriptions = self._replica.reception(self._sink, group)
         await self._subscriptions.begin(self._on_subscription_changed)
         if refusals is not None:
-            await refusals.finish()  # within one queue group, each message is delivered only once
+            await refusals.finish()  # overlapping is safe: a queue group gets each message once
 
     def _on_subscription_changed(self, refused: Mapping[str, str]) -> None:
         """Update the partition's health problems. `refused` maps each subject that NATS refuses
@@ -195,7 +195,7 @@ class LeaderRole(ReplicaRole):
             self._replica.adjust(self._subscriptions)
         if self.followers is not None:
             self.followers.machine.guarantee(self._replica.stream.guarantees)
-        # Pending acks may be waiting for a sync or for replicas that the new settings no longer require.
+        # The new settings may require fewer syncs or replicas, so pending acks may be ready to send.
         self.commit_stored()
 
     def hold(self) -> bool:
@@ -216,7 +216,8 @@ class LeaderRole(ReplicaRole):
             self.store_held()
 
     def store_held(self, before: bytes = b"") -> None:
-        """Store the messages that earlier leaders held (`before`), then those held here, and stop holding."""
+        """Stop buffering, and store the messages that were buffered during a leadership transfer: first those
+        from previous leaders (`before`), then this leader's own."""
         sink = self._sink
         sink.holding = False
         held = before + sink.take_held()
@@ -279,7 +280,7 @@ class LeaderRole(ReplicaRole):
     def closed(self, *, paused: bool) -> None:
         """Commit the remaining messages, after the log has been synced and closed."""
         self._committer.commit(self._log.next_offset)
-        if paused:  # some messages are not committed if too few replicas are in sync
+        if paused:  # if the ISR is too small, some messages are still uncommitted
             self._refuse_waiting("the partition was paused before enough replicas had the message")
 
     def end(self) -> None:
@@ -322,8 +323,8 @@ class LeaderRole(ReplicaRole):
     # -- callbacks of the committer
 
     def admits(self) -> bool:
-        """Return whether publishes may bypass NATS, which requires that NATS would deliver them only
-        to this leader.
+        """Return whether publishes may bypass NATS. That is allowed only if this leader would be the only one
+        to receive them from NATS.
 
         A leader whose lease has expired may have been replaced, and NATS would then also deliver
         to its successor.
@@ -411,7 +412,7 @@ class LeaderRole(ReplicaRole):
         self.restore(builder, self._log.next_offset)
         return True
 
-    # -- storing copies, of a backup or for a mirror -----------------------------------------------------
+    # -- storing messages from a backup or a mirror's source ---------------------------------------------
 
     async def begin_at(self, offset: int) -> None:
         """Set the start offset of an empty log. Publishes must be rejected meanwhile. Raises
@@ -477,7 +478,7 @@ class LeaderRole(ReplicaRole):
 
     @property
     def acks_wait(self) -> bool:
-        """Whether messages wait for an ack."""
+        """Whether any received messages have not been acked yet."""
         return self._sink.acks_wait
 
     def synced(self, offset: int) -> None:

@@ -53,19 +53,19 @@ from liftbridge.protocol.metadata_errors import MetadataError
 MOVE = "handover.move"
 HOLD = "handover.hold"
 RESUME = "handover.go-on"
-# The maximum number of partitions in a batch. Publishers to one of them wait for the whole batch.
+# The maximum number of partitions transferred together. Their publishers are blocked until all are done.
 BATCH_SIZE = 64
 # How long to wait for other servers to block their publishers. If this expires, messages may be reordered but
 # are not lost.
 BLOCK_TIMEOUT = 0.2
 # How long to wait for stored messages to commit. A replica that is slower drops out of the ISR anyway.
 COMMIT_TIMEOUT = 1.0
-# The timeout for all transfers during a shutdown. Messages that are still uncommitted after it are rejected,
-# so it is long enough for a dead replica to leave the ISR.
+# The total timeout for leadership transfers during a shutdown. It must be long enough for a dead replica to
+# leave the ISR, because messages that are still uncommitted when it expires are rejected.
 SHUTDOWN_TRANSFER_TIMEOUT = 4.0
 
 MOVES_REMEMBERED = 256
-# The maximum number of partitions whose publishers wait for a server that stops.
+# The maximum number of partitions for which a server blocks publishers when it shuts down.
 MAX_BLOCKED_PARTITIONS = 10_000
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -206,8 +206,8 @@ class LeadershipTransfer:
                     leading.resume()
 
     def _hold(self, key: PartitionKey) -> LeaderRole | None:
-        """Start holding a partition's new messages. Return its leader role, or None if it cannot
-        hold messages."""
+        """Start buffering a partition's new messages for the next leader. Return the partition's leader role,
+        or None if buffering is not possible."""
         partition = self._streams.replica(key)
         leading = None if partition is None else partition.leading
         return leading if leading is not None and leading.hold() else None
@@ -269,8 +269,8 @@ class LeadershipTransfer:
     # -- on the controller
 
     async def change_leaders(self, operation: ChangeLeadersOperation) -> None:
-        """Ask the current leaders to transfer leaderships. If a leader does not respond, change its
-        partitions directly. Raises MetadataError."""
+        """Ask the current leaders to transfer leaderships. If a leader does not respond, commit the leader
+        change without its cooperation. Raises MetadataError."""
         by_leader: dict[str, list[LeaderChange]] = {}
         for change in operation.changes:
             stream = self._controller.state.stream_by_id(change.stream_id)

@@ -51,8 +51,8 @@ logger = logging.getLogger("liftbridge.partition")
 
 
 class ReplicaLifecycle:
-    """The code that opens, runs and closes replicas. Each replica has one task that executes `run`. For
-    `power_lost`, see `Log.open`."""
+    """Opens, runs and closes replicas. Each replica has one task that executes `run`. `power_lost` means that
+    the machine may have lost power, and with it unsynced data, since the logs were last open."""
 
     def __init__(
         self,
@@ -113,7 +113,7 @@ class ReplicaLifecycle:
             await partition.data.open_log(
                 self._keyring, power_lost=self._power_lost and not partition.checked
             )
-        except Exception as error:  # no error of one log may affect the other partitions
+        except Exception as error:  # one bad log must not affect other partitions
             offline = partition.offline
             same_disk = offline is not None and offline.problem.cause is PartitionProblemCause.WRITE_FAILED
             cause = PartitionProblemCause.WRITE_FAILED if same_disk else PartitionProblemCause.LOG_UNREADABLE
@@ -143,10 +143,10 @@ class ReplicaLifecycle:
                 else:
                     await self._autopause.request(partition)
         finally:
-            role.cancel()  # not `end`: a closing leader still stores incoming messages
+            role.cancel()  # unlike `role.end()`, this lets a closing leader store in-flight messages
 
     async def _take_over(self, partition: PartitionReplica, role: LeaderRole) -> None:
-        """Subscribe to NATS, and store the messages that earlier leaders have held (`held_messages.py`)."""
+        """Subscribe to NATS, and store the messages that previous leaders buffered (`held_messages.py`)."""
         role.commit_stored()
         key, held = key_of(partition), b""
         try:
@@ -156,7 +156,7 @@ class ReplicaLifecycle:
                 group = await self._held_messages.join(predecessor, key) if predecessor else ""
                 await role.receive(group or partition.queue_group)
                 if group and not role.ended:
-                    with trio.CancelScope(shield=True):  # the held messages are sent only once
+                    with trio.CancelScope(shield=True):  # cancelling would lose the buffered messages
                         held += await self._held_messages.take(predecessor, key)
         finally:
             if role.ended:
@@ -180,7 +180,7 @@ class ReplicaLifecycle:
             while role.nursery is not None:
                 await partition.sleep()
         finally:
-            role.end()  # a follower cannot truncate the log without its nursery
+            role.end()  # stop fetching too: a log truncation would need the cancelled nursery
 
     def _set_ready(self, partition: PartitionReplica) -> None:
         """Let publishers, subscribers and maintenance use a replica whose role has begun."""
@@ -204,8 +204,8 @@ class ReplicaLifecycle:
                     # the old one. So repeat the request to leave the ISR.
                     epoch = self._replicator.broker_epoch
                     partition.withdraw(lost=offline.is_lost)
-                # A stream in a load-balance group does not subscribe, so that NATS gives the messages to
-                # another stream of the group.
+                # An offline leader subscribes in order to send negative acks, except in a load-balance group,
+                # where NATS should deliver the messages to another stream of the group.
                 must_refuse = partition.elected and partition.records and not partition.stream.group
                 if must_refuse and not offline.refuses:
                     with trio.CancelScope(shield=True):

@@ -27,7 +27,9 @@ class MirrorProgress:
         self.complete_ns = complete_ns
         self.copying = False
         self.state_ns = 0
-        self._goal: tuple[int, int] | None = None  # (source end, time seen) that the mirror has yet to reach
+        # An end offset of the source and the time when it was observed. Once the mirror has copied up to
+        # that offset, `complete_ns` advances to that time.
+        self._goal: tuple[int, int] | None = None
 
     def note(self, source_end: int, seen_ns: int, high_watermark: int) -> None:
         """Record the source's end offset as seen at `seen_ns`, and the mirror's current high watermark."""

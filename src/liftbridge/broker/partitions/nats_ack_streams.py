@@ -1,7 +1,7 @@
 """Coordinates streams with the setting `nats-acks` whose subjects overlap.
 
 A publisher accepts the first ack that it receives. If a message names a stream in
-`Nats-Expected-StreamRecord`, and that stream sends acks for the subject, the other streams store the message
+`Nats-Expected-Stream`, and that stream sends acks for the subject, the other streams store the message
 without an ack. Without that header, every stream sends an ack. The command that creates such an overlap
 therefore returns a warning.
 
@@ -31,8 +31,8 @@ class NatsAckSubjectLookup:
         self._index = -1
 
     def is_answered_by(self, group: str, name: bytes, subject: bytes) -> bool:
-        """Return whether stream `name` acks a message that a stream in load-balance group `group`
-        has received."""
+        """Return whether stream `name` also receives and acks a message on `subject`. `group` is the
+        load-balance group of the calling stream; streams in the same group never get the same message."""
         stream = self._state.streams.get(name.decode(errors="replace"))
         if stream is None or (group and group == stream.group):
             return False

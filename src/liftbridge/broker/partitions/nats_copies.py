@@ -21,10 +21,11 @@ from liftbridge.native._wire import MAX_UNCONFIRMED_BYTES, NatsRepublishBuffer
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.net.sockets import ReadCycle
 
-# The delay before a PING, so that one PING confirms many copies. Every PING delays concurrent messages.
+# How long to wait before a PING, so that one PONG confirms many republished messages. PINGs are kept rare
+# because each one adds latency to other messages.
 CONFIRM_DELAY = 0.1
-# Once this many bytes of copies are unconfirmed, BUSY_CONFIRM_DELAY applies, so that the queue does
-# not fill up.
+# Once this many republished bytes are unconfirmed, the shorter BUSY_CONFIRM_DELAY is used, so that the queue
+# does not fill up.
 BUSY_BYTES = MAX_UNCONFIRMED_BYTES // 32
 BUSY_CONFIRM_DELAY = 0.02
 
@@ -32,7 +33,8 @@ logger = logging.getLogger("liftbridge.nats.publishes")
 
 
 class NatsRepublishQueue(NatsRepublishBuffer):
-    """The queue of NATS copies of directly stored messages.
+    """A queue that republishes messages to NATS after a local leader has stored them without going through
+    NATS.
 
     The owner must run the task `run`, and call `lose` when the connection is lost.
     """

@@ -65,7 +65,7 @@ class NatsSubscriptions:
         self._spawn = spawn
         self._subjects: Sequence[str] = ()
         self._sids: dict[str, int] = {}
-        self._leaving: tuple[int, ...] = ()  # ids for removed subjects, until their messages have arrived
+        self._leaving: tuple[int, ...] = ()  # ids of removed subscriptions that are still draining
         self._refused: dict[str, str] = {}
         self._on_change: OnChange | None = None  # None until `begin`
         self._changed: trio.Event | None = None  # set when NATS has processed the last change

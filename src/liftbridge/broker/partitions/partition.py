@@ -75,9 +75,9 @@ class PartitionReplica:
     Arguments:
         elected: whether the metadata names this replica as the leader. The role changes slightly later.
         replicates_only: whether the partition is paused, and its log is open only for replication.
-        space: no messages are stored while it reports low disk space. None for no such limit.
+        space: the disk space monitor. Messages are refused while space is low. None disables the check.
         changed: called when `problem` changes or `ready` is set.
-        counts: counters of received messages. A resumed partition continues them.
+        counts: counters of received messages. They carry over when a paused partition is resumed.
 
     Attributes:
         data: the log and the current role.
@@ -250,7 +250,7 @@ class PartitionReplica:
         if self._broker not in self.model.isr:
             return False
         if not isinstance(self.data.role, FollowerRole):
-            return True  # it has just been deposed, and its subscriptions continue
+            return True  # a leader that was just deposed keeps serving its subscribers
         return self._fetcher is not None and self._fetcher.machine.readable
 
     @property
@@ -279,7 +279,7 @@ class PartitionReplica:
 
     @property
     def broken(self) -> PartitionHealthProblem | None:
-        """The failure that the replica's task is retrying to recover from, or None."""
+        """The log or write failure for which recovery is being retried, or None."""
         if self.closing or self._state in ENDED:
             return None
         return (
@@ -317,7 +317,8 @@ class PartitionReplica:
 
     @property
     def queue_group(self) -> str:
-        """The NATS queue group for a leader that does not join the queue group of its predecessor."""
+        """The default NATS queue group of the leader. After a leadership transfer, the new leader uses the
+        previous leader's group instead."""
         return self.stream.group or f"{self.stream.stream_id}.{self.model.id}.{self.model.leader_epoch}"
 
     @property
@@ -358,7 +359,7 @@ class PartitionReplica:
     def take_offline(self, problem: PartitionHealthProblem) -> None:
         """Mark the log as unusable: give up any leadership, and reject messages until the log is reopened."""
         if self.closing and self._state in ENDED and self.leading is None:
-            return  # the replica has ended and no longer needs its log
+            return  # the replica is shutting down and no longer needs its log
         offline = self.offline
         if offline is None or offline.problem.reason != problem.reason:
             logger.error("%s is offline: %s", self, problem)
@@ -367,7 +368,7 @@ class PartitionReplica:
         else:
             if self.leading is not None:
                 self.leading.stop(str(problem))
-            # Another member of a load-balance group can store the messages.
+            # In a load-balance group, unsubscribe instead of rejecting, so that NATS picks another stream.
             refusals = None if self.stream.group else self.data.role.take_refusals()
             offline = OfflineRole(self.data, problem, refusals)
             self.transition(ReplicaEvent.FAILED, offline)
@@ -441,7 +442,8 @@ class PartitionReplica:
             self.ready = trio.Event()
 
     def sleep(self) -> Awaitable[None]:
-        """Wait for a change of the state, the settings or a problem, or, while offline, of the metadata.
+        """Wait until the state, the settings or a health problem changes. An offline replica also wakes up
+        when its metadata changes.
 
         The result must be awaited immediately. This uses Trio's low-level API, because a `trio.Event` and a
         coroutine would add 1 KiB to each idle replica.
@@ -495,7 +497,7 @@ class PartitionReplica:
                 except (OSError, LogError, ValueError) as error:
                     self._fail_to_lead(error)
             self.waiters.wake()
-        # Even if the partition is unchanged, this server may have registered with a new epoch.
+        # Do this even if the partition is unchanged, because this server's broker epoch may have changed.
         if isinstance(self.data.role, FollowerRole):
             self.data.role.follow()
         elif self.offline is not None:
@@ -508,7 +510,7 @@ class PartitionReplica:
             self.data.hide_erased()
 
     def apply_settings(self, settings: PartitionSettings) -> None:
-        """Apply changed settings or subjects of the stream, whose metadata was applied already."""
+        """Apply the stream's changed settings or subjects. Call this after `apply_metadata`."""
         self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(self.stream, self.model))
         self.data.apply_settings(settings)
         if self.leading is not None:
@@ -536,17 +538,19 @@ class PartitionReplica:
         self.transition(ReplicaEvent.MOVED, ReplicaRole())
 
     def leads_alone(self, model: PartitionRecord) -> bool:
-        """Return whether this sole replica keeps leading although the metadata names no leader.
+        """Return whether this is the partition's only replica, and may keep leading after the metadata has
+        dropped it as the leader.
 
-        A sole replica has all messages, so this is safe. It lets a server that is shutting down store
-        incoming messages.
+        This is safe because no other replica can be elected. It lets a server keep storing incoming messages
+        while it shuts down.
         """
         own = self._broker
         alone = model.replicas == (own,) and own in model.elr
         return self.elected and alone and not model.leader and not model.paused
 
     def _is_epoch_of(self, model: PartitionRecord) -> bool:
-        """Return whether the current leadership is still valid. A sole replica ignores a new leader epoch."""
+        """Return whether the current leader role is still valid under the metadata `model`. A new leader
+        epoch invalidates it only if the partition has followers."""
         if self.leading is not None and self.leading.mirror is not None and self.stream.mirror is None:
             return False  # the mirror was promoted
         followers = None if self.leading is None else self.leading.followers
@@ -560,7 +564,7 @@ class PartitionReplica:
             self.transition(ReplicaEvent.ELECTED, ReplicaRole())
         elif self.offline is not None and self.broken is not None:
             self._clear_ready()  # not ready until it has subscribed to send negative acks
-            if len(self.model.isr) > 1:  # otherwise it leaves the ISR at the next retry
+            if len(self.model.isr) > 1:  # the last ISR member asks to leave only at its next retry
                 self.withdraw(lost=self.offline.is_lost)
 
     def step_down(self) -> None:

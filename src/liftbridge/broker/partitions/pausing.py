@@ -35,8 +35,8 @@ from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
-# How long PauseStreamOperation waits for partitions to release their resources. The release continues after a
-# timeout.
+# How long a pause request waits for partitions to release their resources. After that, the request returns
+# and the release continues in the background.
 RELEASE_TIMEOUT = 5.0
 # How long publishers wait until a new leader receives messages.
 LEADER_READY_TIMEOUT = 5.0
@@ -172,7 +172,7 @@ class PartitionPauseManager:
             partition = self._streams.partition(name, partition_id)
             if partition is None:
                 return
-            if partition.ready.is_set():  # a leader may still wait for its NATS subscription
+            if partition.ready.is_set():  # unset until a leader has subscribed to NATS
                 self._streams.mark_route(partition)
                 return
             await partition.ready.wait()

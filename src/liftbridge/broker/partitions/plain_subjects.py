@@ -21,7 +21,8 @@ from liftbridge.native._wire import PlainNatsRoute
 
 
 def plain_route(namespace: str, stream: StreamRecord) -> PlainNatsRoute | None:
-    """Return the route of a stream whose leaders subscribe to private subjects, and None for others."""
+    """Return the route to a stream's private subjects, or None if the stream has never set `nats-plain` or is
+    in a load-balance group."""
     if stream.settings.nats_plain is None or stream.group:
         return None
     return PlainNatsRoute(f"{namespace}.partition.{stream.stream_id.hex}.".encode(), stream.stream_id.bytes)

@@ -22,7 +22,7 @@ class PartitionProblems:
     """The current health problems of one partition, at most one per `PartitionProblemCategory`.
 
     Arguments:
-        space: the free space of the disk. None if it does not matter for the partition.
+        space: the disk space monitor, or None if the partition ignores low disk space.
         metadata: the initial problem that follows from the metadata, such as a missing leader.
         changed: is called when a problem has begun, changed or ended.
     """
@@ -45,7 +45,7 @@ class PartitionProblems:
         return self._found.get(source)
 
     def set(self, source: PartitionProblemCategory, problem: PartitionHealthProblem | None) -> None:
-        """Set or clear the problem of a source."""
+        """Set the health problem of the category `source`, or clear it if `problem` is None."""
         before = self._found.get(source)
         if problem is None:
             if before is None:

@@ -28,7 +28,7 @@ from liftbridge.net.nats.connection import NatsUnavailableError as NatsUnavailab
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.proto import api_pb2
 
-# Clients match the endings of these messages to decide whether the outcome is unknown or they can resend.
+# Clients match the suffixes of these error texts to tell an unknown outcome from a safe resend.
 MAYBE_STORED = "the message may have been stored or not"
 ACKS_LOST = f"the server lost its connection to NATS before the ack came: {MAYBE_STORED}"
 NOT_READ = (
@@ -44,7 +44,7 @@ class PublishRefusedError(Exception):
 
 
 class AutoResetEvent:
-    """An event that resets itself: `wait` returns once for all `set` calls since its last return."""
+    """An event that is cleared when `wait` returns. Several `set` calls before that cause only one wakeup."""
 
     def __init__(self) -> None:
         self._event = trio.Event()

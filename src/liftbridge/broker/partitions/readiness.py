@@ -24,7 +24,7 @@ from liftbridge.core.metadata.operation_format import decode_message, decode_str
 from liftbridge.proto import internal_pb2
 
 READY = "partitions.settled"
-# How long to wait until other servers know a stream.
+# How long to wait for a stream's metadata to reach the other servers.
 PROPAGATION_TIMEOUT = 1.0
 
 logger = logging.getLogger("liftbridge.cluster")

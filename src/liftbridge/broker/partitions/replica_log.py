@@ -82,12 +82,12 @@ class ReplicaLog(ReplicaProgress):
         take_offline: is called when the log is unusable.
 
     Attributes:
-        stream, model, settings: the current metadata. The partition replaces them.
-        space: no messages are stored while it reports low disk space. None for no such limit.
-        repaired: waits until a damaged offset is repaired, as `PartitionRecord.repaired` does.
-        role: the current role, which only `PartitionRecord` replaces.
+        stream, model, settings: the current metadata, which `PartitionReplica` keeps up to date.
+        space: the disk space monitor. Messages are refused while space is low. None disables the check.
+        repaired: waits until a damaged offset is repaired, as `PartitionReplica.repaired` does.
+        role: the current role, which only `PartitionReplica` replaces.
         active_at: the monotonic time of the last message or of the start of the leadership, in seconds.
-        received: when messages were stored here as the leader.
+        received: the times of the first and the latest message that this replica stored as the leader.
         sent: the traffic delivered to subscribers of this replica.
         stored: the traffic stored here as the leader.
         log_version: identifies the content of the log for `frame_cache.py`. It is replaced when existing
@@ -99,7 +99,7 @@ class ReplicaLog(ReplicaProgress):
             longer lists (`eraser.py`).
     """
 
-    # Slots save memory, because Python stops sharing dict keys between instances above 30 attributes.
+    # Slots save memory: instances with more than 30 attributes cannot use key-sharing dicts.
     __slots__ = (
         "_last_bounds",
         "_log",
@@ -261,7 +261,7 @@ class ReplicaLog(ReplicaProgress):
             self._log.configure(settings.log)
 
     async def discard_log(self, idle: Callable[[], Awaitable[None]]) -> None:
-        """Close a failed log, so that it can be opened again. `idle` waits until nobody uses it."""
+        """Close a failed log, so that it can be reopened. `idle` must wait until no thread uses the log."""
         if self._log is None:
             return
         await self._flushed(self._log)
@@ -373,7 +373,8 @@ class ReplicaLog(ReplicaProgress):
             prefix = private_prefix(route, self.model.id)
             sink.receive_privately(prefix, route.mark)
             subjects += (f"{prefix.decode()}>",)
-        if self.settings.excluded_subjects:  # never cleared: messages of a removed subject may be in flight
+        # The sink's exclusion is never removed, because messages for an old subject may still be in flight.
+        if self.settings.excluded_subjects:
             sink.skip_subjects(self.settings.excluded_subjects.encode())
         reception.set_subjects(subjects)
 

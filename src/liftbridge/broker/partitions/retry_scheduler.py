@@ -46,7 +46,7 @@ class ReplicaRetryScheduler:
 
     @contextmanager
     def delay(self, partition: PartitionReplica, cause: PartitionProblemCause) -> Iterator[None]:
-        """Cancel the block when the next retry of a replica is due."""
+        """Run the body of the `with` statement until the replica's backoff expires, and then cancel it."""
         failed = len(self._waiting) + self._limit.statistics().tasks_waiting
         longest = (MAX_OPERATOR_DELAY if cause in NEEDS_OPERATOR else MAX_DELAY) + DELAY_PER_REPLICA * failed
         # A successful retry does not reset the backoff, because a replica may fail again right afterwards.

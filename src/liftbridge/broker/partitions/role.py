@@ -7,11 +7,11 @@
 | `OfflineRole` (`offline_role.py`) | the problem of the log, and the subscription that refuses messages |
 | `ReplicaRole` itself | at most a subscription that rejects messages, until the next role begins |
 
-A replica stores messages only while its role is `LeaderRole`, which `Partition.leading` returns. The leader
-of a paused partition with several replicas has no NATS subscription, and so receives no messages.
+A replica stores messages only while its role is `LeaderRole`, which `PartitionReplica.leading` returns. The
+leader of a paused partition with several replicas has no NATS subscription, and so receives no messages.
 
 Invariants:
-- A partition has one role at a time, and only `Partition.transition` replaces it. The previous role's
+- A partition has one role at a time, and only `PartitionReplica.transition` replaces it. The previous role's
   resources are released, and its tasks are cancelled.
 - A role that has ended stores nothing. The next role uses the log only after the previous role's
   tasks have finished.
@@ -57,7 +57,7 @@ class ReplicaRole:
             self.nursery = None
 
     def take_refusals(self) -> NatsSubscriptions | None:
-        """Give up the subscriptions that reject messages, so that the next role can take them over."""
+        """Detach and return the NATS subscriptions whose messages get negative acks, for the next role."""
         refusals, self.refusals = self.refusals, None
         return refusals
 

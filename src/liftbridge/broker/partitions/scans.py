@@ -40,7 +40,7 @@ _MAX_LOOP_COMPARISONS = 16
 # Reads of at most this many offsets bypass the shared lock, so subscribers at the end of a log do not wait
 # for each other.
 _FEW_OFFSETS = 64
-_DISK_THREADS = 8  # scans leave the other worker threads to the rest of the server
+_DISK_THREADS = 8  # limits filtered reads, so that they cannot occupy all worker threads
 
 _SharedLimits = tuple[trio.Lock, trio.CapacityLimiter, trio.CapacityLimiter]
 _limits: trio.lowlevel.RunVar[_SharedLimits] = trio.lowlevel.RunVar("turns of scans")
@@ -69,8 +69,7 @@ def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: 
     partition = request.partition if partitions > 1 else None
     scan = FilteredScan(wanted, partition, reports=request.reportSkipped, newest_only=request.newestOnly)
     if request.newestOnly:
-        # The result must not depend on whether compaction has run: a deleted key must not return an older
-        # value.
+        # A lookup of a deleted key must not return an older value that compaction has yet to remove.
         by_key = options.compact and bool(wanted.keys) and b"" not in wanted.keys
         scan.only.keep_newest(expired_deletes=by_key, tombstone_deletes=by_key and options.tombstones)
     return scan
@@ -122,7 +121,8 @@ class FilteredScan:
             return await trio.to_thread.run_sync(read, limiter=disk)
 
     def note(self, offset: int, following: int, size: int, sent: TrafficMeter) -> None:
-        """Account for a read of `size` bytes that started at `offset` and continues at `following`."""
+        """Update the traffic counters and the scan position after a read that returned `size` bytes. The read
+        started at `offset`, and the next one starts at `following`."""
         if size:
             sent.add(self.only.passed, size, time.monotonic())
         if self._reports and following != offset:
@@ -132,13 +132,14 @@ class FilteredScan:
 
     @property
     def deadline(self) -> float:
-        """When the next report is due, on Trio's clock. Infinite while there is nothing to report."""
+        """When skipped messages must next be reported, on Trio's clock. Infinite if there are none."""
         if not self._skipped:
             return math.inf
         return self._reported if self._skipped >= REPORT_OFFSETS else self._reported + REPORT_SECONDS
 
     def report(self) -> bytes:
-        """Return the frames of a position report, or b"" if nothing was skipped since the last one."""
+        """Return gRPC frames that tell the client how far the filter has read, or b"" if no messages were
+        skipped since the last report."""
         if not self._skipped:
             return b""
         report = api_pb2.Message(offset=self._offset, timestamp=self._timestamp, skipped=self._skipped)

@@ -26,7 +26,7 @@ from liftbridge.broker.time_slices import in_slices
 from liftbridge.log import CleaningStoppedError, CorruptBatchError, DiskBandwidthThrottle, LogError
 from liftbridge.log.segments import SealedSegment
 
-# How many times per scrub interval to check for segments that are due, but at most once per second.
+# The scrubber looks for due segments this many times per scrub interval, but at most once per second.
 POLLS_PER_INTERVAL = 100
 _CHECKED = (ReplicaState.LEADING, ReplicaState.FOLLOWING)
 
@@ -127,7 +127,7 @@ class LogScrubber:
             if checked > since:
                 continue
             if partition.state not in _CHECKED or segment not in partition.data.log.segments.sealed:
-                continue  # closed, removed or replaced
+                continue  # the partition was closed, or the segment was removed or replaced
             try:
                 await self._check_one(partition, segment)
             except CleaningStoppedError:

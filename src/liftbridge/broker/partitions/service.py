@@ -39,7 +39,7 @@ from liftbridge.log import DiskBandwidthThrottle
 from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.util.prometheus import Kind, MetricFamilies
 
-# How long a shutdown waits for NATS to receive the last acks and copies.
+# How long a shutdown waits for NATS to receive the last acks and republished messages.
 LAST_ACKS_TIMEOUT = 2.0
 # How often the progress of replicas that are catching up is updated.
 CATCH_UP_POLL_INTERVAL = 2.0
@@ -188,7 +188,7 @@ class PartitionService(BaseServerService):
         self._add_checks(metrics)
 
     def _add_copies(self, metrics: MetricFamilies) -> None:
-        """Add the metrics of the direct path."""
+        """Add the metrics for publishes that bypass NATS and are republished to it afterwards."""
         copies = self.publisher.copies
         text = "Messages that this server stored directly, without a round trip through NATS."
         metrics.counter("messages_direct_total", text, copies.total)

@@ -8,11 +8,10 @@ reported otherwise (`replica_files.py`).
 No replica leads until this server process has registered in the metadata, because a leadership from before
 the restart does not prove that the disk still has the data.
 
-A pause ends a `PartitionReplica` object, and a resume creates a new one. Pauses and resumes can therefore be
-applied
-faster than logs open and close: the new object waits until the old one has closed the log. While a partition
-is paused, its log is still kept open if it has several replicas, has erasures, or is being read by a backup
-or a mirror (`_adjust_paused`).
+A pause ends a `PartitionReplica` object, and a resume creates a new one. The new object waits until the old
+one has closed the log, so pauses and resumes can be applied faster than logs open and close. While a
+partition is paused, its log is still kept open if it has several replicas, has erasures, or is being read by
+a backup or a mirror (`_adjust_paused`).
 
 A stream with thousands of partitions is created a few partitions at a time (`time_slices.py`). `wait_created`
 waits until all of them exist.
@@ -115,7 +114,7 @@ class _LocalStreamReplicas:
     subjects: tuple[str, ...] = ()
 
     def has(self, partition: PartitionReplica) -> bool:
-        """Whether a partition is neither deleted nor replaced by a new object."""
+        """Whether `partition` is still the current replica object, and its stream has not been deleted."""
         return not self.deleted and self.partitions.get(partition.model.id) is partition
 
     def reserve(self, partition_id: int) -> Awaitable[None]:
@@ -139,7 +138,7 @@ class _LocalStreamReplicas:
             waiting[0].set()
 
     async def wait_released(self) -> None:
-        """Wait for all tasks that use the directories, after the partitions were stopped."""
+        """Wait until no task uses a replica directory of this stream. Stop the replicas first."""
         for partition_id in list(self.in_use):
             await self.reserve(partition_id)
             self.release(partition_id)
@@ -255,7 +254,7 @@ class ReplicaManager:
         """Yield a warning for each `<subject>.0` that NATS refuses to deliver to a partition leader here.
 
         NATS permissions that were written for an earlier release do not include this subject. The refusal is
-        therefore not a problem of the partition, which would make a working cluster count as unhealthy.
+        only a warning, because reporting it as a partition problem would mark a working cluster as unhealthy.
         """
         refused = self._ingest.connection.missing
         for stream in streams if refused else ():
@@ -377,7 +376,7 @@ class ReplicaManager:
             self._on_brokers_changed()
 
     def on_restored(self) -> None:
-        """Compare all partitions with the metadata, which may have changed completely."""
+        """Reconcile all local replicas with the metadata, for example after a snapshot has replaced it."""
         self._paths.enable(self._state)
         for stream_id, local in list(self._local.items()):
             if self._state.stream_by_id(stream_id) is None and not local.deleted:
@@ -409,7 +408,7 @@ class ReplicaManager:
         local = self._local.get(stream.stream_id)
         if local is None:
             if self._nursery is None:
-                return  # `run` is about to apply all metadata, or the server stops
+                return  # the server is stopping, or `run` has not started and will apply this change
             local = self._local[stream.stream_id] = _LocalStreamReplicas(stream.name.encode())
             if len(stream.partitions) > PARTITIONS_PER_SLICE:
                 self._nursery.start_soon(self._create_in_slices, local, stream.stream_id)
@@ -429,7 +428,7 @@ class ReplicaManager:
         ):
             local.subjects = subjects
             self._paths.stream_changed(stream)
-            # Calls that hold the old route will look up the new one. The per-partition flags are set below.
+            # Publish calls that cached the old route will look up the new one. Its flags are set below.
             route = StreamRoute(
                 local.name,
                 stream.subject.encode(),
@@ -453,8 +452,8 @@ class ReplicaManager:
         self._apply_metadata(local, stream, partitions, partition_settings(self._config, stream))
 
     async def _create_in_slices(self, local: _LocalStreamReplicas, stream_id: uuid.UUID) -> None:
-        """Create many partitions, each from the current metadata. Publishers wait until their
-        partition is ready."""
+        """Create the replicas of a large stream in batches, rereading the metadata for each batch. Publishers
+        wait until their partition is ready."""
         try:
             while not local.deleted and (stream := self._state.stream_by_id(stream_id)) is not None:
                 partitions = stream.partitions[local.created : local.created + PARTITIONS_PER_SLICE]
@@ -500,7 +499,7 @@ class ReplicaManager:
                 self._adjust_paused(local, partition)
             running = local.running.get(model.id)
             if running is not None and running.elected and not local.has(running) and not self._leads(model):
-                running.step_down()  # a paused and replaced object that still stores earlier messages
+                running.step_down()  # the replica object from before a pause is still draining messages
             self._mark_route(stream, model)
         if pausing:
             self._spawn(partial(self._pause, pausing))
@@ -531,7 +530,7 @@ class ReplicaManager:
             self._services,
             elected=self._leads(model),
             replicates_only=replicates_only,
-            # Internal streams are small, and reads need them while the disk is nearly full.
+            # Internal streams ignore the free space limit: they are small, and consumers depend on them.
             space=None if stream.name in RESERVED_NAMES else self._space,
             changed=self._on_replica_changed,
             counts=ReceiveCounters(self.counts) if previous is None else previous.counts,
@@ -540,7 +539,7 @@ class ReplicaManager:
             partition.data.received = previous.data.received
             if replicates_only:
                 partition.data.continue_after(previous.data)
-            if previous.replicates_only:  # otherwise `_pause` stops it when earlier messages have arrived
+            if previous.replicates_only:  # otherwise `_pause` stops it after draining in-flight messages
                 previous.stop()
         if partition.closed:
             self._adjust_paused(local, partition)
@@ -561,7 +560,7 @@ class ReplicaManager:
         await reservation
         if previous is not None:
             partition.data.keep_committed(previous.data)
-        del previous, reservation  # this task may run for months
+        del previous, reservation  # do not keep these alive for the life of the replica
         local.running[partition.model.id] = partition
         try:
             await self._lifecycle.run(partition)
@@ -610,7 +609,7 @@ class ReplicaManager:
             partition.stop()
 
     def _needs_paused_log(self, partition: PartitionReplica) -> bool:
-        """Whether a paused partition needs its log to replicate, to erase, or for `reading_paused`."""
+        """Whether a paused partition's log must stay open for replication, erasure or `reading_paused`."""
         model = partition.model
         is_read = (partition.stream.stream_id, model.id) in self._paused_readers
         needed = len(model.replicas) > 1 or bool(model.erasures.offsets) or is_read
@@ -664,7 +663,7 @@ class ReplicaManager:
 
     def mark_route(self, partition: PartitionReplica) -> None:
         """Update the publish route of a partition to show whether it accepts messages."""
-        if self.partition(partition.stream.name, partition.model.id) is partition:  # not deleted or replaced
+        if self.partition(partition.stream.name, partition.model.id) is partition:  # still the current object
             self._mark_route(partition.stream, partition.model)
 
     def _mark_route(self, stream: StreamRecord, model: PartitionRecord) -> None:
@@ -764,7 +763,7 @@ class ReplicaManager:
         stream_id, partition_id = key
         with trio.CancelScope(shield=True):
             await reservation
-            if partition_id not in local.partitions:  # otherwise it was moved back here
+            if partition_id not in local.partitions:  # otherwise the replica was reassigned to this server
                 directory = self._files.directory(stream_id, partition_id)
                 stream = self._state.stream_by_id(stream_id)
                 if stream_id in self._state.deleted_ids or (
@@ -789,7 +788,7 @@ class ReplicaManager:
         for key in await trio.to_thread.run_sync(self._files.clean_up, streams, deleted):
             local, stream = self._local.get(key[0]), self._state.stream_by_id(key[0])
             if local is None or stream is None or key[1] in local.in_use:
-                continue  # it is open, or another task handles its files
+                continue  # the replica is open, or another task is removing its files
             if self._broker not in stream.partitions[key[1]].replicas:
                 self._logger.info(HAS_MOVED, stream.name, key[1])
                 await self._remove_replica(local, key, local.reserve(key[1]))
@@ -798,7 +797,7 @@ class ReplicaManager:
 def _max_open_logs() -> int:
     """Raise the limit of open files as far as possible. Returns how many logs may stay open."""
     soft, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(OSError, ValueError):  # macOS reports a higher limit than it allows
+    with contextlib.suppress(OSError, ValueError):  # macOS may reject its own hard limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
         soft = hard
     unlimited = soft == resource.RLIM_INFINITY

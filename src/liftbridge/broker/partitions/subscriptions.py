@@ -140,8 +140,8 @@ async def resolve(
 async def _committed(partition: PartitionReplica, offset: int, *, replica: bool) -> None:
     """Wait until an offset is committed on this replica.
 
-    Its publisher may already have an ack, either under the ack policy LEADER or from a former leader with a
-    higher watermark.
+    A client may ask for an offset that is not committed here yet, because its publisher was acked under the
+    ack policy LEADER, or by a former leader whose high watermark was further ahead.
     """
     while _may_be_read(partition, replica=replica):
         if partition.data.high_watermark >= offset:
@@ -167,8 +167,8 @@ async def _start(partition: PartitionReplica, request: api_pb2.SubscribeRequest)
         start = await _search(partition, partition.data.log.reader.offset_at_or_after, request.startTimestamp)
     else:
         raise rpc_error(StatusCode.INVALID_ARGUMENT, f"unknown start position {position}")
-    # Clamp the start offset to the bounds of the log. A follower may lag behind the leader, so there an
-    # explicit offset beyond the end is kept, and the subscription waits for it.
+    # Clamp the start offset to the bounds of the log. The exception is an explicit offset that is read from a
+    # follower: the follower may be lagging, so the subscription waits for that offset.
     if not (position == api_pb2.OFFSET and request.readISRReplica):
         start = min(start, partition.data.log.next_offset)
     return max(0, partition.data.start_offset, start)
@@ -225,7 +225,7 @@ def _reversed(partition: PartitionReplica, start: int, stop: int | None) -> Subs
 
 
 async def refuse_paused(partition: PartitionReplica) -> AsyncIterator[EncodedGrpcMessages]:
-    """Refuse a subscription to a paused partition, after the handshake."""
+    """Send the initial empty response, and then fail the subscription because the partition is paused."""
     yield HANDSHAKE
     raise interrupted(partition)
 
@@ -307,7 +307,7 @@ async def _forward(
         else:
             data, following = await read()
         if wanted.due is not None and offset < log.start_offset:
-            # Messages were removed during the read, perhaps after it had found its first one.
+            # The log start moved during the read. Report a gap, but only up to the first message read.
             begin = min(log.start_offset, _first_read(data, following, scan))
             if begin > offset:
                 yield _gap(begin, scan)
@@ -342,8 +342,8 @@ def _gap(following: int, scan: FilteredScan | None) -> EncodedGrpcMessages:
 
 
 def _first_read(frames: bytes, following: int, scan: FilteredScan | None) -> int:
-    """Return the first offset that a read encountered, even if the filter skipped it. If the read found no
-    message, return `following`."""
+    """Return the offset of the first message that a log read scanned, even if the filter skipped it. If there
+    was none, return `following`, the offset of the next read."""
     if scan is not None and scan.only.first >= 0:
         return scan.only.first
     if not frames:
@@ -376,7 +376,7 @@ class _LiveMessageSender:
         self.offset = 0
 
     async def follow(self, offset: int) -> int:
-        """Send committed messages from `offset` on. Returns the offset at which the task has to continue."""
+        """Send messages from `offset` on each commit until the task is woken. Return the next offset."""
         self.offset = offset
         await self._partition.waiters.wait(self._serve)
         return self.offset
@@ -404,7 +404,7 @@ class _LiveMessageSender:
                 data, following = self._shared.read_at_once(partition.data.log_version, offset, limit, read)
             else:
                 data, following = read()
-        except (OSError, LogError):  # the task repeats the read, and handles the error
+        except (OSError, LogError):  # the subscription's task repeats the read and handles the error
             return False
         if data:
             if not self._outlet.send_at_once(data):
@@ -421,7 +421,7 @@ class _LiveMessageSender:
         deadline = scan.deadline
         scan.note(self.offset, following, len(data), self._partition.data.sent)
         self.offset = following
-        return following >= limit and scan.deadline == deadline  # a new report deadline must wake the task
+        return following >= limit and scan.deadline == deadline  # False wakes the task to reset its timer
 
 
 def _shareable(partition: PartitionReplica, offset: int) -> bool:
@@ -437,7 +437,7 @@ async def _backward(
     offset, scan = wanted.start, wanted.scan
     floor = wanted.stop
     assert floor is not None, "a reverse range always has an end"
-    # Messages may be removed meanwhile. The subscription then ends at the new start of the log.
+    # Retention or a purge may advance the log start during the loop. The subscription then ends there.
     while offset >= (floor := max(floor, partition.data.start_offset)):
         _check_running(partition, wanted)
         last = wanted.sent.noted = offset

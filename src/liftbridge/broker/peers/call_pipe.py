@@ -52,9 +52,9 @@ class PeerCallEndpoint(Protocol):
         """The number of bytes that `send_at_once` accepts now."""
 
     def set_on_messages(self, take: OnMessages) -> None:
-        """Pass messages to `take` in the read cycle that receives them, while `receive` is waiting.
+        """Set a callback that handles messages as soon as they are read, without waking a task.
 
-        If `take` returns False, it has not consumed the messages and `receive` returns them.
+        It is called only while `receive` is waiting. If it returns False, `receive` returns the messages.
         """
 
     async def receive(self) -> list[bytes]:
@@ -90,7 +90,7 @@ class HandshakeChannel:
         await self._pipe.send(message_frame(message))
 
     def end(self) -> tuple[PeerCallEndpoint, list[bytes]]:
-        """Return the pipe, and the messages that have arrived after the handshake."""
+        """Return the underlying call, and any messages that arrived after the last handshake message."""
         return self._pipe, self._inbox
 
 
@@ -116,16 +116,18 @@ class IncomingPeerCall:
         try:
             messages = await self._call.receive()
         except RpcFailedError as error:
-            raise LinkError(f"the other server sends no messages: {error}") from error
+            raise LinkError(
+                f"the gRPC call failed, so the other server sends no messages: {error}"
+            ) from error
         if not messages:
-            raise LinkError("the other server closed it")
+            raise LinkError("the gRPC call ended because the other server closed it")
         return messages
 
     async def send(self, data: bytes | memoryview) -> None:
         try:
             await self._call.send(data)
         except trio.ClosedResourceError as error:
-            raise LinkError("the other server closed it") from error
+            raise LinkError("the gRPC call ended because the other server closed it") from error
 
 
 class OutgoingPeerCall:
@@ -156,7 +158,7 @@ class OutgoingPeerCall:
         except RpcError as error:
             raise LinkError(error.message, refused=error.code in _REFUSALS) from error
         if not messages:
-            raise LinkError("the other server closed it")
+            raise LinkError("the gRPC call ended because the other server closed it")
         return messages
 
     async def send(self, data: bytes | memoryview) -> None:
@@ -204,7 +206,7 @@ async def dial(
             else:
                 await work(OutgoingPeerCall(address, connection, call))
         except (LinkError, HandshakeError) as error:
-            failed = error  # raised outside the nursery, which would wrap it in a group
+            failed = error  # re-raised below, so that the nursery does not wrap it in an ExceptionGroup
         nursery.cancel_scope.cancel()
     if failed is not None:
         raise failed

@@ -196,7 +196,7 @@ class PeerControlLink(PeerLink):
         if self._answers is None:
             return  # the link is closed, and the other server is about to notice
         if len(self._answering) >= link_limits.MAX_UNANSWERED:
-            # The sender observes MAX_UNANSWERED too, but does not count the requests that it has cancelled.
+            # The sender enforces MAX_UNANSWERED too, but does not count the requests that it has cancelled.
             # Their handlers may still be running here, so reject this request without closing the link.
             self._put(_ID.pack(_FAILED, number) + bytes((_NOT_HANDLED,)) + b"too many requests at a time")
             return
@@ -253,7 +253,7 @@ class PeerControlLink(PeerLink):
         )
 
     def _put(self, message: bytes) -> None:
-        """Queue a message that the other server relies on, and close the link if the queue is full."""
+        """Queue a message that must not be dropped. If the queue is full, close the link instead."""
         if not self._out.put(MessagePriority.REQUESTS, message):
             self.lose("the send queue is full")
 

@@ -86,7 +86,7 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._window = window
         self._codec = FollowerCodec(own.server_id)
         self._receipts = credit.FlowCreditReturner(window)
-        self._outstanding = 0  # received bytes whose credit was not renewed
+        self._outstanding = 0  # bytes received for which no credit has been returned to the leader yet
         self._fetches: dict[PartitionKey, FetchPosition] = {}
         self._forgotten: list[PartitionKey] = []
         self._inbox: list[tuple[PartitionKey, ToFollower, bytes]] = []
@@ -102,7 +102,7 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._drop_before: dict[PartitionKey, int] = {}
 
     def send(self, key: PartitionKey, fetch: FetchPosition) -> None:
-        """Send the fetch position of a partition. It replaces an earlier one that still waits."""
+        """Queue a partition's fetch position for sending, replacing any unsent one."""
         assert fetch.broker == self._own, fetch
         self._fetches[key] = fetch
         if not self.read_cycle.before_end(self._send_before_end):
@@ -118,7 +118,7 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
         if self._newest.pop(key, None) is not None:
             self._drop_before[key] = len(self._inbox)
             if 2 * len(self._drop_before) >= len(self._inbox):
-                self._drop_forgotten()  # in bulk, so that forgetting thousands of partitions is not quadratic
+                self._drop_forgotten()  # batched, because one inbox scan per partition would be quadratic
 
     def _drop_forgotten(self) -> None:
         """Drop the queued messages of the partitions that were passed to `forget`."""
@@ -132,7 +132,7 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._newest = {item[0]: index for index, item in enumerate(self._inbox)}
 
     def dealt_with(self, size: int) -> None:
-        """Renew the credit for batches that were appended or dropped."""
+        """Return `size` bytes of flow-control credit to the leader, for appended or dropped batches."""
         if self._receipts.dealt_with(size):
             self._grant_due = True
             self._send_soon()
@@ -141,7 +141,7 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
         """Return all received messages in order, at least one, with their batches. Raises LinkError when the
         link is lost."""
         while not (items := await super().receive()):
-            pass  # all messages belonged to forgotten partitions
+            pass  # all messages were for partitions that are no longer followed
         return items
 
     def _on_messages(self, messages: list[bytes]) -> bool:
@@ -247,7 +247,9 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
             self._add(key, said, b"")
         if update.payload:
             if self._outstanding >= self._window:
-                raise LinkError(f"a leader sends beyond its credit: {self._outstanding} of {self._window}")
+                raise LinkError(
+                    f"a leader sends beyond its credit: {self._outstanding} of {self._window} bytes used"
+                )
             self._outstanding += update.payload
             self._payload = update.payload
 
@@ -257,7 +259,7 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
         if len(payload) != size:
             raise LinkError(f"received {len(payload)} bytes of batches where {size} were announced")
         if described is None:
-            self.dealt_with(size)  # the partition was forgotten
+            self.dealt_with(size)  # the partition is no longer followed, so drop the payload
         else:
             self._add(*described, payload)
 
@@ -310,7 +312,7 @@ class LinkToFollower(ReplicationLink[tuple[PartitionKey, FetchPosition]]):
         self.broker = other.server_id
         self.incarnation: uuid.UUID = other.incarnation
         self.turns: credit.CreditScheduler[PartitionKey] = credit.CreditScheduler(window, quantum)
-        self._in_flight = 0  # sent bytes whose credit was not renewed
+        self._in_flight = 0  # bytes sent for which the follower has not returned credit yet
         self._codec = LeaderCodec(other.server_id)
         self._fetches: dict[PartitionKey, FetchPosition] = {}
         self._forgotten: list[PartitionKey] = []
@@ -318,7 +320,7 @@ class LinkToFollower(ReplicationLink[tuple[PartitionKey, FetchPosition]]):
         self._has_updates = False
         self._due = trio.Event()
         self._sending = trio.Lock()
-        self._in_a_row = 0  # bytes sent since other tasks could run
+        self._in_a_row = 0  # bytes sent since the last yield to the event loop
 
     def _on_messages(self, messages: list[bytes]) -> bool:
         if (
@@ -462,7 +464,7 @@ class LinkToFollower(ReplicationLink[tuple[PartitionKey, FetchPosition]]):
                 self.lose("sending was interrupted in the middle of a message")
 
     def forget(self, key: PartitionKey) -> None:
-        """Stop using the link for a partition. Its waiting data and answers are dropped."""
+        """Stop replicating a partition over this link, and drop its unsent data and responses."""
         self.turns.remove(key)
         self._answers.pop(key, None)
 
@@ -496,7 +498,8 @@ class LinkToFollower(ReplicationLink[tuple[PartitionKey, FetchPosition]]):
         self._forgotten += update.forgotten
         if len(self._forgotten) > MAX_ALIASES:
             raise LinkError(
-                f"a follower forgets partitions faster than its messages are read: {len(self._forgotten)}"
+                f"too many requests to stop fetching are queued; a follower forgets partitions faster than "
+                f"its messages are read: {len(self._forgotten)}"
             )
         self._fetches.update(update.fetches)
         if update.clock is not None:

@@ -8,9 +8,10 @@ HMAC of the first two messages, which include both nonces, both identities, the 
 link. The two servers' proofs differ, so one cannot be reflected as the other. The secret itself
 is never sent.
 
-With client certificates (mutual TLS) and without a secret, the certificate has to contain the host of the
-server that it claims to be, because API clients have certificates of the same authority. With neither a
-secret nor client certificates, a server with TLS refuses all links, and a server without TLS accepts all.
+With client certificates (mutual TLS) and without a secret, a peer's certificate must name the host of the
+server that the peer claims to be. A valid signature is not enough, because the same CA signs the certificates
+of API clients. With neither a secret nor client certificates, a server with TLS refuses all links, and a
+server without TLS accepts all.
 
 Invariants:
 - Nothing from the other side is used before its proof is verified, except to abort the handshake and, in the
@@ -38,8 +39,8 @@ from .call_pipe import HandshakeChannel
 from .model import LEVEL, HandshakeError, LinkRefusalReason, PeerLinkKind, ServerIdentity
 
 VERSION = 1
-"""The version of the handshake and of the basic protocol. Other versions are refused. Additions change the
-level instead."""
+"""The version of the handshake and of the basic protocol. Other versions are refused. Backward-compatible
+additions increase `LEVEL` instead."""
 _NONCE_BYTES = 32
 _CONTEXT = b"liftbridge link\0"
 _CONNECTS, _ANSWERS = b"connects", b"answers"
@@ -75,7 +76,7 @@ class LinkHandshake:
         self._transcript = b""
         self._level = level
         self._revisions = revisions
-        self._revision = self._known_revision = 0  # as received in the challenge
+        self._revision = self._known_revision = 0  # data directory revisions sent by the other server
         self.window = 0
         """The initial replication credit that the connecting server has granted, in bytes."""
         self.level = 0
@@ -180,10 +181,11 @@ class LinkHandshake:
         return other
 
     def _compare(self, other: ServerIdentity | None, revision: int, known: int) -> None:
-        """Record the revision of the other server's data directory, and compare this server's own revision
-        with the one that the other server last saw.
+        """Check that this server's data directory was not restored from an old copy, and record the other
+        server's `revision`.
 
-        Raises HandshakeError if that shows this server's data directory to be an older copy.
+        A revision is an increasing counter in each data directory. `known` is this server's revision as the
+        other server last saw it. Raises HandshakeError if that is newer than the revision on disk.
         """
         revisions = self._revisions
         if revisions is None:
@@ -257,7 +259,7 @@ def check_certificate(
 ) -> None:
     """Check whether a verified certificate belongs to a server with one of these addresses.
 
-    Raises HandshakeError. None means that there is no certificate.
+    Raises HandshakeError if it does not, or if `certificate` is None.
     """
     if certificate is None:
         raise HandshakeError(
@@ -311,7 +313,9 @@ def _identity(read: internal_pb2.PeerIdentity) -> ServerIdentity:
 
 def _read(kind: type[M], data: bytes) -> M:
     if len(data) > link_limits.MAX_HANDSHAKE_BYTES:
-        raise HandshakeError(LinkRefusalReason.MALFORMED, f"a handshake message has {len(data)} bytes")
+        raise HandshakeError(
+            LinkRefusalReason.MALFORMED, f"a handshake message has {len(data)} bytes, which exceeds the limit"
+        )
     try:
         return kind.FromString(data)
     except DecodeError as error:
@@ -326,4 +330,7 @@ def _check_form(version: int, nonce: bytes) -> None:
             LinkRefusalReason.VERSION, f"the other server has protocol version {version}, this one {VERSION}"
         )
     if len(nonce) != _NONCE_BYTES:
-        raise HandshakeError(LinkRefusalReason.MALFORMED, f"the handshake has a nonce of {len(nonce)} bytes")
+        raise HandshakeError(
+            LinkRefusalReason.MALFORMED,
+            f"the handshake has a nonce of {len(nonce)} bytes, which is the wrong length",
+        )

@@ -35,10 +35,10 @@ MAX_RECONNECT_DELAY = 1.0
 ADDRESS_POLL_INTERVAL = 0.1
 """How often to check for a changed address during the reconnect delay."""
 PEER_POLL_INTERVAL = 0.5
-"""How often this server looks for servers without a link. New servers connect by themselves."""
+"""How often to check for known servers to which there is no link. A new server opens its own links."""
 DEMAND_SECONDS = 30.0
-"""How long to keep trying to connect to a server that is not in `AddressBook.anybody()`, after a message was
-last addressed to it."""
+"""How long to keep connecting to a server that the address book does not list as a peer, counted from the
+last attempt to send it a message."""
 REACHABILITY_INTERVAL = 15.0
 """How often to test the advertised address of a server to which there is no outgoing link."""
 REACHABILITY_RETRY_DELAY = 1.0
@@ -58,7 +58,7 @@ MAX_POSITIONS_PER_SEND = 256
 MAX_RAFT_BYTES = 64 * MIB
 """The maximum size of a Raft message, as in `raft.codec`."""
 MAX_REQUEST_BYTES = 36 * MIB
-"""The maximum size of a request or response, which fits the largest metadata entry with its envelope."""
+"""The maximum size of a request or response. The largest metadata entry and its envelope must fit."""
 MAX_KIND_BYTES = 64
 MAX_UNANSWERED = 1024
 """The maximum number of outstanding requests on one link, in each direction."""
@@ -68,13 +68,13 @@ QUEUE_BYTES = (1 * MIB, 8 * MIB, 16 * MIB, 4 * MIB)
 MIN_WINDOW = 64 * KIB
 WINDOW = 8 * MIB
 MAX_WINDOW = 256 * MIB
-"""The initial credit of a follower in bytes."""
+"""The minimum, default and maximum flow-control window that a follower grants to a leader, in bytes."""
 QUANTUM = 256 * KIB
 """The bytes that one partition may send on a data link before it is the next partition's turn."""
 MAX_BYTES_WITHOUT_YIELD = 64 * KIB
 SEND_OVERHEAD_BYTES = 1 * KIB
-"""A leader that sends small batches yields to other tasks after MAX_BYTES_WITHOUT_YIELD bytes, counting this
-overhead for each send."""
+"""A leader yields to other tasks after sending MAX_BYTES_WITHOUT_YIELD bytes. Each send counts as this many
+extra bytes, so that many tiny sends also cause a yield."""
 MAX_PAYLOAD_BYTES = 160 * MIB
 """The maximum payload of one `ReplicationDataMessage` message. It must fit the largest batch, because batches
 are not split."""

@@ -30,7 +30,7 @@ class AddressBook(Protocol):
     """The known addresses of other servers."""
 
     def by_node(self, node: int) -> tuple[str, Sequence[tuple[str, int]]] | None:
-        """Return the server id and the addresses (host, port) of the broker with a Raft node, or None."""
+        """Return the id and the (host, port) addresses of the server that runs Raft node `node`, or None."""
 
     def by_server(self, server_id: str) -> Sequence[tuple[str, int]]:
         """Return the addresses of a server, or an empty sequence if they are unknown."""

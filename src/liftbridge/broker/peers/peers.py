@@ -70,7 +70,7 @@ class PeerLinkManager:
         own: returns the identity of this server, or None while it has no cluster. Without an identity, the
             server can only exchange cluster ids.
         secret: the cluster secret, or empty.
-        ssl_context: for connections to other servers, None for plaintext. Without a secret it has to verify
+        ssl_context: for outgoing connections, or None for plaintext. If `secret` is empty, it must verify
             certificates and hosts.
         whereabouts: finds the addresses of other servers.
         deliver: processes Raft messages for this server.
@@ -121,7 +121,7 @@ class PeerLinkManager:
         self._links = PeerLinkRegistry()
         self._reach = ReachabilityCheck(whereabouts, self._links, self._try_to_reach)
         self._handshakes: Counter[str] = Counter()  # running handshakes by address
-        self._demanded: dict[str, float] = {}  # when the last message for a server without a link was sent
+        self._demanded: dict[str, float] = {}  # by server id: when a send last found no link to it
         self._demand = trio.Event()
         self._dialing: set[str] = set()
         self._logged: dict[tuple[str, str], float] = {}  # when each failure last occurred
@@ -455,7 +455,8 @@ class PeerLinkManager:
             )
 
     async def _accept_link(self, purpose: PeerLinkKind, call: RawGrpcCall) -> PeerLink | None:
-        """Perform the handshake. Returns the link, or None if the call needs none. Raises HandshakeError."""
+        """Perform the handshake and return the link, or None if the caller only asked for this server's
+        identity. Raises HandshakeError."""
         own = self._own()
         if purpose is not PeerLinkKind.CLUSTER and own is None:
             raise HandshakeError(LinkRefusalReason.NO_CLUSTER, "this server belongs to no cluster yet")
@@ -534,5 +535,5 @@ def _member(other: ServerIdentity | None) -> ServerIdentity:
     the next address.
     """
     if other is None:
-        raise LinkError("the server there belongs to no cluster yet")
+        raise LinkError("the address is reachable, but the server there belongs to no cluster yet")
     return other

@@ -53,7 +53,7 @@ class PrioritySendQueues:
         self.waiting = trio.Event()
         self._queues: list[deque[bytes]] = [deque() for _ in MessagePriority]
         self._sizes = [0] * len(MessagePriority)
-        self._sent = [0] * len(MessagePriority)  # how much of the first message was sent
+        self._sent = [0] * len(MessagePriority)  # bytes already sent of each queue's first message
         self._room = trio.lowlevel.ParkingLot()
 
     def put(self, priority: MessagePriority, message: bytes) -> bool:
