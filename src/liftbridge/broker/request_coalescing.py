@@ -27,7 +27,7 @@ class _CoalescedCallResult(Generic[T]):
 
 
 class CoalescedCall(Generic[T]):
-    """Calls `make` once for all requests that arrive before the call starts."""
+    """Runs the async function `make` for concurrent callers. Those waiting when a run starts share it."""
 
     def __init__(self, make: Callable[[], Awaitable[T]]) -> None:
         self._make = make

@@ -63,7 +63,7 @@ class ServerProblem:
 
 
 class BaseServerService:
-    """The base class of a server's services. A service is constructed from those that started before it.
+    """The base class of a server's services. The constructor finds its dependencies in the registry.
 
     Attributes:
         tasks: the service's nursery, which is cancelled when it stops.
@@ -80,7 +80,7 @@ class BaseServerService:
         """Start the service's tasks. Returns when the next service can start."""
 
     async def stop(self) -> None:
-        """Finish pending work during a graceful shutdown, after all later services have stopped."""
+        """Finish pending work during a graceful shutdown, which stops services in reverse start order."""
 
     async def close(self) -> None:
         """Release resources. This is always called, after the service's tasks have exited."""

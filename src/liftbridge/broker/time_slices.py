@@ -17,7 +17,7 @@ T = TypeVar("T")
 
 # How many partitions are processed before yielding to the event loop. This takes a few milliseconds.
 PARTITIONS_PER_SLICE = 32
-# The number of log lines about partitions in a period. Further lines have the level DEBUG.
+# At most this many partition events per period are logged at INFO. The rest are logged at DEBUG.
 LINES_PER_PERIOD = 32
 PERIOD_SECONDS = 1.0
 

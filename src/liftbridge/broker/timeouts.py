@@ -1,8 +1,8 @@
 """The timeouts with which servers detect each other's failures, derived from `clustering.session.timeout`.
 
-The setting can differ between servers: an operator changes it on one server at a time, and released servers
-do not have it. It therefore changes only how long a server waits for others, never what others can expect
-from it.
+The setting can differ between servers, because an operator changes it on one server at a time and older
+versions lack it. It therefore affects only how long a server waits for others, and never the timing that
+other servers rely on.
 
 Invariants:
 - Heartbeats have the same intervals on every server, so they are frequent enough for every receiver.
@@ -48,12 +48,12 @@ class FailureDetectionTimeouts:
 
     @property
     def handover_start(self) -> float:
-        """How long the old leader waits for its successor to start, before it unblocks the publishers."""
+        """How long a leadership transfer blocks publishers while waiting for the new leader to take over."""
         return self.session * 2 / 3
 
     @property
     def handover_expiry(self) -> float:
-        """How long the old leader buffers messages for its successor, which may first open many logs."""
+        """How long the old leader buffers messages for the new one, which can be slow to open its logs."""
         return self.session * 10 / 3
 
     @property

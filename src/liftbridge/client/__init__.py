@@ -44,7 +44,7 @@ else:
         if name.startswith("__") and name != "__all__":
             raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
         names = import_module("liftbridge.client._names")
-        # The import also binds the submodules of this package in `globals()`.
+        # Importing `_names` adds this package's submodules to `globals()`, and `name` may be one of them.
         found = globals()[name] if name in globals() else getattr(names, name)
         globals()[name] = found
         return found

@@ -723,8 +723,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         instance: str = "",
         timeout: float | None = None,
     ) -> None:
-        """Store a cursor. A consumer group member passes its `GroupMembershipClient.instance` as
-        `instance`."""
+        """Store a cursor. `instance` identifies the calling consumer group member, if there is one."""
         request = api_pb2.SetCursorRequest(
             stream=stream, partition=partition, cursorId=cursor_id, offset=offset, instance=instance
         )

@@ -89,7 +89,8 @@ class PeerLinkRegistry:
         if self.count >= link_limits.MAX_LINKS:
             raise HandshakeError(
                 LinkRefusalReason.TOO_MANY,
-                f"{self.count} links of other servers are open, of at most {link_limits.MAX_LINKS}",
+                f"too many incoming links: {self.count} links of other servers are open, "
+                f"of at most {link_limits.MAX_LINKS}",
             )
 
     def add(self, link: PeerLink, *, answered: bool) -> None:

@@ -53,7 +53,7 @@ _NEED_NO_STATE = (
     PartitionRequest.FORGET_LOST,
     PartitionRequest.RESUME,
 )
-# Requests that store state which version 0.3 would ignore, with their descriptions for error messages.
+# These requests write state that version 0.3 does not understand. The values name them in error messages.
 _NEW_FORMATS = {
     PartitionRequest.RETRY_JOB: "retrying a single job",
     PartitionRequest.DROP_JOB: "dropping a single job",
@@ -254,8 +254,9 @@ class QueueAdmin:
             raise rpc_error(StatusCode.UNIMPLEMENTED, f"this server does not know request {kind} for queues")
         key = name.stream, name.partition, name.group
         if kind in _NEW_FORMATS and self._leaders.state.stream(name.stream).mirror is not None:
-            # A loaded queue stops receiving state from the mirror's source, so refuse these changes unless a
-            # worker has already taken the queue over in this cluster.
+            # These changes would load the queue, and a loaded queue no longer receives updates from the
+            # mirror's source. So allow them only if a worker has already started to use the queue in this
+            # cluster.
             if (queue := await self._queues.get(key, create=False)) is None:
                 text = (
                     f"stream {name.stream!r} is a mirror, and this queue follows its source; change it "
@@ -281,14 +282,15 @@ class QueueAdmin:
     async def _list_dead(self, name: Name, request: pb.ListDeadJobsRequest) -> pb.ListDeadJobsResponse:
         partition, state, queue = await self._state(name)
         if queue is not None and queue.core.state.jobs.dying:
-            # Dying jobs already count as dead, so store their dead letters first. If that fails, list the
-            # other dead jobs anyway.
+            # Jobs whose dead letters are not stored yet already count as dead, so store those dead letters
+            # first. If that fails, list the other dead jobs anyway.
             with trio.move_on_after(DESCRIBE_TIMEOUT), suppress(RpcFailedError, MetadataError):
                 async with queue.dead_jobs.settled():
                     pass
         if state is None:
             return pb.ListDeadJobsResponse()
-        erased = set(partition.model.erasures.offsets)  # the failure reason of an erased job may quote it
+        # Omit erased jobs, because their failure reasons may quote the erased content.
+        erased = set(partition.model.erasures.offsets)
         jobs = await self._queues.dead_letters.find(
             partition, name.group, state.letters, request.start, request.limit, skip=erased
         )
@@ -296,7 +298,7 @@ class QueueAdmin:
 
 
 async def _change(queue: RunningQueue, kind: PartitionRequest.Kind) -> int:
-    """Apply a change that needs no log reads, and return the job count for the response."""
+    """Delete, purge, pause or resume a queue, or reset its lost count. Returns the job count to report."""
     queue.tick()
     core = queue.core
     if kind == PartitionRequest.DELETE:

@@ -1,8 +1,8 @@
 """The sending side of a `Work` call: encodes responses, and buffers those that the worker has not read.
 
-A response is normally sent inline, in the read cycle that caused it. The call's task sends it only if the
-worker's flow-control window is full. Until then the worker gets no more jobs, and status updates
-(confirmations and lost jobs) accumulate in its `WorkerCallState`.
+A response is normally sent inline, in the read cycle that caused it. If the worker's flow-control window is
+full, the response is buffered for the call's task to send. While it is buffered, the worker gets no more
+jobs, and status updates (confirmations and lost jobs) accumulate in its `WorkerCallState`.
 
 Jobs are never held back for a read quota once they are assigned, because their leases are already running.
 Instead, a worker that has exceeded its quota gets no further jobs for a while, but still gets status updates.
@@ -26,8 +26,9 @@ class WorkResponseSender:
     """The sender of the responses of one `Work` call.
 
     Attributes:
-        opened, limit: fields for the next response, or None.
-        last: once the worker has left, the sequence number whose confirmation ends the call.
+        opened, limit: values for the fields of these names in the next response, or None to omit them.
+        last: the sequence number of the worker's final request, or None while it may send more. The call ends
+            when that request is confirmed.
         above_quota: whether the worker must wait for its read quota before it gets more jobs.
     """
 
@@ -78,7 +79,7 @@ class WorkResponseSender:
         return self._send(self._encode_status((), leased), awaited=False)
 
     def send_jobs(self, jobs: bytes, deliveries: Sequence[int], *, with_status: bool, awaited: bool) -> bool:
-        """Send the encoded field `jobs`. Returns False if it had to be buffered. Requires the leader lease.
+        """Send encoded jobs. Returns False if they were buffered. The caller must hold the leader lease.
 
         Arguments:
             with_status: whether to include a status update that is due anyway.

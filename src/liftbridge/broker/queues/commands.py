@@ -66,7 +66,7 @@ async def _state_of(queue: RunningQueue, offset: int) -> pb.JobState:
 
 
 async def _unpack(queue: RunningQueue, offset: int) -> None:
-    """If `offset` lies in a summarized span of delayed jobs, load those jobs from the log."""
+    """If `offset` is in a range of delayed jobs that is tracked only as a summary, load each of its jobs."""
     spans = queue.core.state.spans
     while (span := spans.containing(offset)) is not None:
         frames, following = await queue.read(span.first, span.end)

@@ -1,12 +1,11 @@
 """The dead jobs of a running queue: stores their dead letters, and retries or drops them.
 
-A job that has failed for good is "dying" until its dead letter is stored, and "dead" afterwards. A dead job
-has no state of its own: it is one of the queue's dead letters within a range of the dead-letter stream
-(`DeadLetterRange` in `core/queues/state.py`).
+A job that has failed permanently is "dying" until its dead letter is stored, and "dead" afterwards. The queue
+does not track dead jobs individually. It records only an offset range of the dead-letter stream
+(`DeadLetterRange` in `core/queues/state.py`), and finds its dead jobs by scanning that range.
 
 Invariants:
-- The lock is held while dead letters are stored, and while jobs that were found by their dead
-  letters are changed.
+- One lock serializes the storing of dead letters and the commands that look up and change dead jobs.
 - A job whose message was erased is never rebuilt from its dead letter.
 
 Tests: tests/system/server/test_server_queues.py, tests/system/server/test_server_queue_commands.py.
@@ -98,7 +97,8 @@ class DeadJobManager:
     async def settled(self) -> AsyncIterator[None]:
         """Store all pending dead letters, and prevent further ones from being stored during the block.
 
-        Inside the block, the queue's state covers all its dead letters, including those of an earlier leader.
+        Inside the block, every dead letter of the queue is recorded in its state, even if a previous leader
+        stored it.
         """
         async with self._lock:
             await self._queue.stored()
@@ -153,7 +153,7 @@ class DeadJobManager:
     # -- dead letters in place of removed messages -------------------------------------------------------
 
     async def copies(self, offsets: list[int]) -> tuple[list[api_pb2.Message], int | None]:
-        """Rebuild retried jobs whose messages are gone from their dead letters.
+        """Use dead letters to rebuild retried jobs whose original messages are no longer in the log.
 
         Returns the jobs, and the first offset that was not read, if any. Raises DeadLettersUnavailableError.
         """
@@ -176,8 +176,8 @@ class DeadJobManager:
     def _erased(self, offsets: Sequence[int], missing_below: int) -> set[int]:
         """Return the job offsets that were erased, or may have been.
 
-        The metadata lists only recent erasures. The jobs below `missing_below` are known to have no message,
-        so once older erasures were dropped from that list, any of those jobs may have been erased.
+        The metadata lists only recent erasures. If older ones were dropped from that list, any job whose
+        message is missing may have been erased. Jobs below `missing_below` are known to have no message.
         """
         erasures = self._partition.model.erasures
         doubtful = min(erasures.end, missing_below) if erasures.forgotten else 0

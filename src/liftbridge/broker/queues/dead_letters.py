@@ -1,8 +1,8 @@
 """Stores dead letters in the stream `<stream>.dead` exactly once, and looks them up.
 
-The first dead letter creates the stream. Its subject is in the cluster's namespace, which no other stream
-records, whatever its wildcards. An existing stream of that name is used as it is, except that it does not
-inherit a default retention that would remove dead letters before their jobs.
+The stream is created when the first dead letter is stored. Its subject is in the cluster's reserved
+namespace, so no other stream records it, even with wildcards. If a stream of that name already exists, it is
+used, but a default retention limit is overridden if dead letters would expire before the original jobs.
 
 A queue's leader can die after storing a dead letter but before recording that in the queue's state. Each
 pending job therefore records the lowest offset at which its dead letter may already exist. The leader of the
@@ -44,15 +44,18 @@ from liftbridge.util.words import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER
 LETTERS = "queues.letters"
 # The size limit for the dead letters in one request or response. A single dead letter may exceed it.
 MAX_BYTES = 1 << 20
-# Headers that are not copied: they would delay the dead letter for workers on the dead-letter stream, or make
-# a restored one expire.
+# Job headers that are not copied to the dead letter. The first two would delay its delivery to workers that
+# consume the dead-letter stream, and the TTL would make it expire after a restore.
 _TIMING_HEADERS = ("liftbridge-deliver-at", "liftbridge-delay", "nats-ttl")
 
 logger = logging.getLogger("liftbridge.queues")
 
 
 def queue_id(partition: PartitionReplica, group: str, letters: DeadLetterRange) -> str:
-    """Return the id that marks the dead letters of a queue in one partition. A copied queue keeps its id."""
+    """Return the id with which a queue tags its dead letters from one partition.
+
+    The id stays the same when the queue is restored or mirrored into another stream.
+    """
     return f"{(letters.origin or partition.stream.stream_id.bytes).hex()}/{partition.model.id}/{group}"
 
 
@@ -115,10 +118,10 @@ def _longer_retention(config: ServerConfig, of: StreamRecord, dead: StreamRecord
 async def extend_retention(
     config: ServerConfig, controller: MetadataController, name: str, *, edited: bool
 ) -> None:
-    """Extend the retention of a dead-letter stream to that of its parent. Raises MetadataError.
+    """Make `<name>.dead` retain messages at least as long as the stream `name`. Raises MetadataError.
 
-    A limit that is set explicitly on the dead-letter stream is an operator's choice and is kept, unless the
-    server created that stream and the retention of the jobs has just been `edited`.
+    Limits that are set explicitly on the dead-letter stream are normally kept. They are extended only if the
+    server created that stream and `edited` is true, meaning that the retention of `name` has just changed.
     """
 
     def extension(state: ClusterState) -> EditStreamOperation | None:
@@ -287,8 +290,8 @@ class DeadLetterStore:
     def _subjects_in(self, stream: StreamRecord) -> bytes:
         """Return the subject filter that selects dead letters.
 
-        A wildcard is used where that is safe, because restored and mirrored dead letters have the namespace
-        of their original cluster.
+        Restored and mirrored dead letters have the namespace of their original cluster, so the filter matches
+        any namespace, unless the stream's own subjects could let ordinary messages match it too.
         """
         records_such = any(each.endswith((DEAD_LETTER_SUFFIX, "*", ">")) for each in stream.subjects)
         return self._subject if records_such else b"*" + DEAD_LETTER_SUFFIX.encode()
@@ -308,7 +311,10 @@ class DeadLetterStore:
         return answer
 
     async def _read(self, partition: PartitionReplica, request: pb.LettersRequest) -> pb.LettersAnswer:
-        """Read dead letters by offset, up to the size limit. The response lists the offsets tried."""
+        """Read dead letters by offset until `MAX_BYTES` is reached.
+
+        The response also lists the offsets that were looked up, including those that had no dead letter.
+        """
         answer, size = pb.LettersAnswer(), 0
         for offset in request.offsets:
             answer.offsets.append(offset)

@@ -55,8 +55,8 @@ async def describe(state: QueueState, partition: PartitionReplica, limit: str = 
     if data.is_open:
         end = data.high_watermark + 1
     unread, wall = max(state.next, start), time.time_ns()
-    # Delayed jobs are summarized in spans of offsets, which are read only when a worker can take more jobs.
-    # The number of due jobs in a span is therefore an estimate.
+    # The queue tracks ranges of delayed jobs only as summaries (count, earliest and latest due time) until a
+    # worker can take them. The number of due jobs in such a span is therefore an estimate.
     overdue = {
         span.first: span.count if span.latest <= wall else 1 for span in state.spans if span.earliest <= wall
     }
@@ -114,7 +114,7 @@ def open_jobs(state: QueueState) -> list[pb.OpenJob]:
 def add_metrics(
     found: MetricFamilies, described: Mapping[tuple[str, int, str], pb.QueuePartition], max_labelled: int
 ) -> None:
-    """Add the metrics of queues, by stream, partition and group if there are not too many."""
+    """Add the queue metrics. Series with per-queue labels are omitted beyond `max_labelled` queues."""
     wall = time.time_ns()
     ages = {
         key: max(0, wall - each.oldest_timestamp) / SECOND if each.oldest_timestamp else 0

@@ -44,7 +44,7 @@ def by_cause(streams: ReplicaManager, queues: Iterable[RunningQueue]) -> dict[st
 
 
 def add_problem_metrics(found: MetricFamilies, problems: Mapping[str, list[ServerProblem]]) -> None:
-    """Add a gauge for each cause in the result of `by_cause`."""
+    """Add a gauge with the number of queue problems for each cause."""
     for cause, (name, text) in _METRICS.items():
         found.gauge(name, text, len(problems[cause]))
 

@@ -1,6 +1,8 @@
-"""Sends isolation polls, which keep a worker free of other jobs while it runs a job suspected of crashes.
+"""Coordinates a queue's partitions, so that a job suspected of causing crashes has a worker to itself.
 
-See `core/queues/isolation.py` for the rules. Each server gets one poll for all the partitions that it leads.
+The job's partition repeatedly sends an isolation poll, which asks the other partitions to give that worker no
+jobs. Each server gets one poll for all the partitions that it leads. See `core/queues/isolation.py` for the
+rules.
 
 Tests: tests/client/queues/test_client_queue_isolation.py.
 """
@@ -22,7 +24,7 @@ ISOLATE = "queues.isolate"
 POLL_TIMEOUT = 1.0
 
 Reserve = Callable[[tuple[str, int, str], pb.IsolationPoll], Awaitable[list[str]]]
-"""A function that passes a poll to the queue (stream, partition, group) and returns its busy workers."""
+"""A function that applies a poll to a local queue, and returns the polled workers that hold jobs there."""
 
 
 class WorkerIsolationCoordinator:
@@ -34,7 +36,10 @@ class WorkerIsolationCoordinator:
         leaders.serve(ISOLATE, pb.IsolationPoll, self._answer)
 
     async def poll(self, name: pb.Name, workers: dict[str, bool]) -> set[str]:
-        """Reserve workers in the other partitions of a queue, and return those that may hold jobs there."""
+        """Ask the other partitions of a queue to send no more jobs to `workers`.
+
+        Returns the workers that may still hold jobs from those partitions.
+        """
         state, busy = self._leaders.state, set[str]()
         stream = state.streams.get(name.stream)
         by_leader: defaultdict[str, list[int]] = defaultdict(list)

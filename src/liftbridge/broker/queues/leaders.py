@@ -1,8 +1,8 @@
 """Sends requests to partition leaders, on this server or another, and lets leaders append their own records.
 
-Queues store their state and dead letters without going through NATS. The leader of the target partition
-decides and appends in one step, so a late or repeated request cannot overtake a newer one, and no other
-stream records the data.
+Queues store their state and dead letters without going through NATS, so no other stream can record the data.
+The leader of the target partition validates a request and appends its records atomically, so a delayed or
+repeated request cannot overwrite the effect of a newer one.
 
 Tests: tests/system/clustering/test_queue_cluster.py.
 """

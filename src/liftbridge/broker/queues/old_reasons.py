@@ -1,9 +1,9 @@
 """Erases the failure reasons that version 0.3 stored in `__cursors`, when their jobs are erased.
 
-That version stored the failure reason of a job in a page of the queue's state, and such reasons often quote
-the job. Compaction gives no guarantee about when it removes the record. The leader of the `__cursors`
-partition therefore collects these records when it loads the state, and compares them with the erasures at
-that time and after each new erasure.
+That version stored a job's failure reason in the queue's state records. A reason often quotes the job's
+content, so it must be erased with the job, and compaction may not remove the record for a long time. The
+leader of the `__cursors` partition therefore indexes these records when it loads the state. It erases those
+of erased jobs right away, and again after each new erasure.
 
 Invariant: a record that is the current value of its key is never erased.
 

@@ -102,7 +102,10 @@ class QueueManager:
         if self._stopping:
             raise _stopping()
         if key[0] in RESERVED_NAMES:
-            raise invalid(f"stream {key[0]!r} is the server's own, and has no queues")
+            raise invalid(
+                f"stream {key[0]!r} is the server's own, and has no queues: its name is reserved for "
+                "internal use"
+            )
         if len(key[0]) + len(DEAD_LETTER_SUFFIX) > MAX_NAME_LENGTH:
             raise invalid(
                 f"the name of stream {shown(key[0])} is too long to add {DEAD_LETTER_SUFFIX} for dead letters"
@@ -180,12 +183,13 @@ class QueueManager:
             del self._running[key]
 
     async def stop(self) -> None:
-        """Confirm the results received so far, store the pending dead letters, and end all calls."""
+        """Persist the job results received so far and the pending dead letters, then end all worker calls."""
         self._stopping = True
         running = list(self._running.values())
         with trio.move_on_after(SHUTDOWN_TIMEOUT):
             for queue in running:
-                with suppress(RpcFailedError):  # workers send their results to the next leader
+                # If this fails, workers resend their unconfirmed results to the next leader.
+                with suppress(RpcFailedError):
                     await queue.stored()
             for queue in running:
                 # Store pending dead letters now. The next leader could too, but would lack the failure
@@ -207,9 +211,10 @@ class QueueManager:
                 self._tasks.start_soon(self.store.erase_old_reasons, number)
 
     async def _remove_deleted(self, stream: str) -> None:
-        """Remove the queues of a deleted stream, which is a side effect of listing them.
+        """Remove the stored state of a deleted stream's queues.
 
-        If this fails, a later listing removes them.
+        The store drops such state whenever it lists queues, so this only requests a listing. If that fails, a
+        later listing does the cleanup.
         """
         number = self.store.partition_of(stream)
         partition = self.leaders.streams.partition(CURSORS_STREAM, number)
@@ -248,7 +253,7 @@ class QueueManager:
                     await self.get((name.stream, name.partition, name.group), create=False)
 
     def loaded(self) -> Iterator[RunningQueue]:
-        """Yield the running queues, after advancing each to the current time."""
+        """Yield the running queues, after processing any of their timers that have expired."""
         for queue in list(self._running.values()):
             if queue.runs:
                 queue.tick()

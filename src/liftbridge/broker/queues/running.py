@@ -52,10 +52,11 @@ from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.reasons import Reason
 
 TICK_INTERVAL = 0.25
-# The delay before storing changes that nobody waits for, such as job starts and `unhurried` results.
+# The delay before persisting changes that nobody waits for, such as job starts, and results that the worker
+# has marked as not urgent (`unhurried`).
 LAZY_WRITE_DELAY = 0.05
-# The interval between polls of the other partitions while a suspect job runs in isolation. It is short enough
-# for several polls within the shortest lease.
+# While a job that is suspected of crashing workers runs in isolation, the queue polls its other partitions at
+# this interval to keep the worker reserved. Several polls fit within the shortest job lease.
 ISOLATION_POLL_INTERVAL = 0.2
 READS_PER_STEP = 4
 
@@ -76,13 +77,16 @@ class QueueDependencies(NamedTuple):
 
 
 class JobBatch(NamedTuple):
-    """The jobs from one log read: the first three results of `jobs_in`, and the due times of delayed jobs."""
+    """The jobs from one log read, encoded for workers, with their offsets and positions in `encoded`.
+
+    `dues` maps the offset of each delayed job to its due time, or to an error text if its header is invalid.
+    """
 
     encoded: bytes
     offsets: list[int]
     positions: list[int]
     dues: dict[int, int | str]
-    delays: list[tuple[int, int]]  # the length and the due time of each valid delay
+    delays: list[tuple[int, int]]  # (duration, due time) of each job with a valid delay header
 
 
 def read_jobs(frames: bytes) -> JobBatch:
@@ -132,7 +136,8 @@ class RunningQueue:
         self._write_at = self._tick_at = math.inf
         self._wrote = trio.Event()
         self._polled: dict[str, bool] = {}
-        self._removed, self._removed_at = core.state.counts.removed, -math.inf  # as last logged
+        # The count of removed jobs at the last log message about them, and the time of that message.
+        self._removed, self._removed_at = core.state.counts.removed, -math.inf
 
     def __str__(self) -> str:
         return f"queue {shown(self.name.group)} of {self.partition}"
@@ -405,7 +410,10 @@ class RunningQueue:
     # -- isolation ---------------------------------------------------------------------------------------
 
     async def _poll(self) -> None:
-        """Tell the other partitions which workers run suspect jobs here. An empty poll frees them."""
+        """Ask the queue's other partitions to send no jobs to workers that run a suspect job in isolation.
+
+        A final poll that names no workers lifts the restriction.
+        """
         isolation = self.core.isolation
         while True:
             with trio.move_on_after(ISOLATION_POLL_INTERVAL if self._polled else math.inf):

@@ -105,7 +105,7 @@ class QueueStateStore:
         return answer
 
     def _list(self, table: QueueStateTable, stream: str) -> tuple[Answer, list[Record]]:
-        """Return the queues that exist, and the records that remove those of deleted streams."""
+        """List the stored queues, and build tombstone records for the queues whose streams were deleted."""
         answer, records, state = Answer(), [], self._leaders.state
         for fence in table.fences(stream):
             # The epoch is an index in the metadata log. If this server has not applied that index yet, an
@@ -131,7 +131,7 @@ class QueueStateStore:
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])
             reasons.note(message)
-        # Check again that we still lead. If not, the log may have changed during the scan, and this raises.
+        # This raises if leadership was lost during the scan, in which case the log may have changed.
         await committed(partition, leading)
         self._tables[partition.model.id] = leading, table
         self._old_reasons[partition.model.id] = reasons

@@ -21,8 +21,8 @@ import trio
 
 from liftbridge.native._wire import BURST_SECONDS, QuotaRateLimiter
 
-# Large batches are charged in slices of this many seconds' worth of quota, so that calls alternate and
-# messages flow evenly.
+# A large batch is sent and charged in slices, each as large as the quota allows in this many seconds.
+# Concurrent calls then take turns, and messages flow evenly.
 SLICE_SECONDS = 0.02
 # How long a client or a stream counts as slowed down after its last wait.
 RECENT_SECONDS = 10.0
@@ -110,7 +110,7 @@ class TokenBucketQuota(QuotaRateLimiter):
             self.delay_seconds += queue.delayed_at - began
 
     def slowed(self) -> list[str]:
-        """Return the owners whose calls wait, or have waited within `RECENT_SECONDS`."""
+        """Return the clients or streams that are being throttled, or were within `RECENT_SECONDS`."""
         now = trio.current_time()
         return [owner for owner, queue in self._queues.items() if queue.is_slowed(now)]
 

@@ -1,11 +1,11 @@
 """Throttles publish calls to the quotas of their clients and streams.
 
-A message waits before it is sent to NATS or stored, so quotas also hold for messages without acks. While
-`PublishAsync` waits, the server takes no requests from it, and the window of its HTTP/2 stream stops the
-client. Other calls on the connection continue. A waiting unary call already holds its message in memory, so
+A message is delayed before it is sent to NATS or stored, so quotas also apply to messages without acks. While
+a `PublishAsync` call is delayed, the server stops reading its requests, so HTTP/2 flow control blocks the
+client. Other calls on the connection continue. A delayed unary call already holds its message in memory, so
 the total size of such calls is limited.
 
-The size of a message is that of its request.
+Byte quotas count the size of the whole publish request.
 
 Invariants:
 - Quotas are the last step of the publish pipeline, so a message that an earlier step rejects is not charged.
@@ -39,7 +39,7 @@ NOTICE_INTERVAL = 0.25
 MAX_WAIT_FRACTION = 0.8
 
 Charge = tuple[TokenBucketQuota, str, int]
-"""A quota, the client or stream, and the amount."""
+"""A charge against a quota: the quota, the client or stream that is charged, and the amount."""
 
 
 class PublishQuotas:
@@ -78,18 +78,18 @@ class PublishQuotas:
     async def wait(self, context: CallContext, size: int, streams: Collection[str], count: int = 1) -> None:
         """Wait until the quotas allow a unary call to publish `count` messages to `streams`.
 
-        Raises the error of `take`.
+        Raises RpcFailedError RESOURCE_EXHAUSTED if the call cannot wait, as in `take`.
         """
         for quota in self.active:
             for owner in streams if quota.of_streams else [self._client_of(context)]:
                 await self.take(context, (quota, owner, count if quota.counts_messages else size), size)
 
     async def take(self, context: CallContext, charge: Charge, size: int) -> None:
-        """Wait for one quota and charge it, for a unary call whose request occupies `size` bytes
-        of memory meanwhile.
+        """Delay a unary call until one quota has capacity, and then charge that quota.
 
-        Raises RpcFailedError RESOURCE_EXHAUSTED if its deadline comes first, or too many bytes
-        are already waiting.
+        `size` is the memory that the request occupies while it waits. Raises RpcFailedError
+        RESOURCE_EXHAUSTED if the call's deadline comes first, or if the waiting requests already use too much
+        memory.
         """
         quota, owner, amount = charge
         if quota.take_at_once(owner, amount):
@@ -142,8 +142,10 @@ class PublishThrottle:
         self._notice_at = -math.inf if asked else math.inf
 
     async def take(self, charge: Charge, correlation_id: str) -> None:
-        """Wait for a quota and charge it for one message. Delay notices to the
-        client carry `correlation_id`."""
+        """Wait until the quota has capacity for one message, and then charge it.
+
+        Meanwhile the client may be notified of the delay, with the message's `correlation_id`.
+        """
         quota, owner, amount = charge
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._notify, charge, correlation_id)

@@ -1,8 +1,8 @@
-"""Throttles the messages that a call receives to the read quota of its client.
+"""Enforces a client's read quota on the messages that the server sends to it.
 
-Messages leave in two ways: the task of the call sends batches, and a commit sends new messages at once
-through the outlet of the call. The outlet accepts only as many bytes as remain of the quota. The call's task
-sends the rest later, as it does for a slow client. Messages that a filter skips are not charged.
+Messages are sent on two paths. The call's task sends batches from the log, and waits for the quota. A commit
+also sends new messages inline, but only if they fit in the remaining quota; otherwise the task sends them
+later, as it does for a slow client. Messages that a filter skips are not charged.
 
 Tests: tests/system/server/test_server_quotas.py.
 """
@@ -21,8 +21,11 @@ _LARGEST_MESSAGE = (1 << 32) - 1
 
 
 class ReadThrottle:
-    """The read throttle of one call. It wraps the call's `NonblockingResponseSender`, and delays the batches
-    that its task sends."""
+    """Applies the client's read quota to one call.
+
+    It wraps the call's `NonblockingResponseSender` to limit inline sends, and delays the batches that the
+    call's task sends.
+    """
 
     def __init__(self, quota: TokenBucketQuota, client: str, request: RpcRequest) -> None:
         self._quota = quota
@@ -43,7 +46,7 @@ class ReadThrottle:
         return True
 
     def charge(self, size: int) -> bool:
-        """Charge bytes that were sent without waiting. Return whether more may follow without `wait`."""
+        """Charge the quota for bytes that were already sent. Returns False if the quota is now overdrawn."""
         self._quota.charge(self._client, size)
         return self._quota.available(self._client) >= 0
 
@@ -56,7 +59,7 @@ class ReadThrottle:
     ) -> AsyncGenerator[EncodedGrpcMessages, None]:
         """Yield a subscription's batches in slices, at the rate of the quota.
 
-        The handshake is not delayed, because clients apply a timeout to it.
+        The first response confirms the subscription. It is not delayed, because clients time out on it.
         """
         async with aclosing(batches):
             yield await anext(batches)

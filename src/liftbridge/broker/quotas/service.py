@@ -94,7 +94,7 @@ class QuotaService(BaseServerService):
             logged = current
 
     async def _count_from_nats(self, seconds: float) -> None:
-        """Find the streams to which programs have published more through NATS than the quota allows."""
+        """Find the streams whose quota is exceeded by messages that are published directly to NATS."""
         before, self._from_nats = self._from_nats, {}
         sizes: Counter[str] = Counter()
         async for partition in in_slices(self._streams):
@@ -112,7 +112,7 @@ class QuotaService(BaseServerService):
                 self._exceeded[name] = now, round(size / seconds)
 
     def reached(self) -> Iterator[cluster_pb2.ReachedQuota]:
-        """Yield the clients and streams that were above a quota in the last seconds."""
+        """Yield the clients and streams that exceeded a quota within the last `RECENT_SECONDS`."""
         for quota in self._all:
             for owner in quota.slowed()[:MAX_NAMED]:
                 stream, client = (owner, "") if quota.of_streams else ("", owner)

@@ -3,7 +3,7 @@
 Invariants:
 - The protocol core (`core/replication/follower.py`) approves every change to the log, and is notified when
   the change is done.
-- During a truncation, which runs in a thread, there is no session, so nothing is appended.
+- The fetcher has no fetch session while a thread truncates the log, so nothing is appended meanwhile.
 - A stopped fetcher starts no further work on the log. The partition's next role must wait for `idle`.
 """
 
@@ -86,7 +86,7 @@ class ReplicaFetcher:
         self.asked = trio.current_time()  # when the last session was started
         self._watch = LeaderStallTimer(self.asked)
         self._stopped = False
-        self._idle: trio.Event | None = None  # set at the end of a truncation; None without one
+        self._idle: trio.Event | None = None  # set when the running truncation ends; otherwise None
         self._rejected = False  # whether a rejection of the leader's data has been logged
 
     def follows(self, model: PartitionRecord) -> bool:
@@ -105,7 +105,7 @@ class ReplicaFetcher:
             logger.warning("%s: data of the leader was rejected: %s", self.partition, reason)
 
     def connected(self, link: LinkToLeader | None) -> None:
-        """Handle a new link to the leader, or None for a lost one."""
+        """Restart the fetch session on a new link to the leader. `link` is None if the link was lost."""
         self.link = link
         self.begin()
 
@@ -128,7 +128,10 @@ class ReplicaFetcher:
         )
 
     def _has_more_than(self, committed: int) -> bool:
-        """Whether this log has messages above `committed` that could be committed."""
+        """Whether this replica has messages after offset `committed` that the leader could commit.
+
+        That requires this replica to be in the ISR, and the ISR to have its minimum size.
+        """
         partition = self.partition
         isr, guarantees = partition.model.isr, partition.stream.guarantees
         if self._server.broker not in isr or len(isr) < partition.model.required_isr(guarantees):
@@ -247,13 +250,12 @@ class ReplicaFetcher:
 
 
 def _received(message: ReplicationDataMessage, payload: bytes) -> ReceivedBatches:
-    """Parse the payload of a `ReplicationDataMessage` message. Raises ValueError if it does not match the
-    message's batches."""
+    """Parse the batches in `payload`. Raises ValueError if they differ from those that `message` lists."""
     batches = message.batches
     received = ReceivedBatches(payload, batches[0].first)
     if received.number != len(batches):
-        raise ValueError("the batches are not those that were announced")
+        raise ValueError("the batches are not those that were announced in the message header")
     for number, each in enumerate(batches):
         if received[number] != (each.first, each.next_offset, each.epoch, each.size):
-            raise ValueError("the batches are not those that were announced")
+            raise ValueError("the batches are not those that were announced in the message header")
     return received

@@ -1,9 +1,9 @@
-"""The followers of the partitions that this server leads.
+"""The leader side of replication: tracks the followers of each partition and sends them batches.
 
-The leader answers a fetch position with batches of its log, which it reads from the page cache as they are
-stored. The protocol core decides what a follower needs, how far the partition is committed
-(`core/replication/leader.py`), and who is in the ISR (`core/replication/isr.py`). Changes of the ISR are
-proposed here.
+A follower reports its fetch position, and the leader responds with the following batches, read unchanged from
+the page cache. State machines decide which batches a follower needs, what the high watermark is
+(`core/replication/leader.py`), and which replicas are in the ISR (`core/replication/isr.py`). This module
+does the I/O, and proposes ISR changes to the controller.
 
 A single small batch takes a fast path: it is read once and sent to all caught-up followers at the end of the
 read cycle. It bypasses the round-robin scheduling of a link if no other partition is queued there.
@@ -52,21 +52,22 @@ ISR_CHECK_INTERVAL = 0.5
 WATERMARK_DELAY = 0.005
 # The delay before a leader retries sending damaged offsets that could not be repaired.
 REPAIR_RETRY_DELAY = 5.0
-# Appends up to this size are sent in the read cycle that made them. Larger ones are cheaper to read in bulk.
+# Appends up to this size are sent to followers inline, in the same read cycle. Larger ones are left to each
+# link's task, which reads them from the log in bulk.
 MAX_INLINE_BYTES = 16 * 1024
 
 logger = logging.getLogger("liftbridge.replication")
 
 
 class FollowerLink:
-    """The link to a broker that follows partitions of this one.
+    """The leader's end of a replication link to one follower broker.
 
     Data is sent either by the link's task or, while that task is idle, inline at the end of a read cycle.
 
     Attributes:
         wake: wakes the link's task. It is unset only while the task is idle.
-        early_fetches: fetch positions for leader epochs in which this broker does not lead yet.
-        held_back: partitions that are throttled because their replica there is not in sync.
+        early_fetches: fetch positions that arrived before this broker learned that it is the leader.
+        held_back: partitions that the catch-up throttle is delaying, because this follower is out of sync.
     """
 
     def __init__(self, link: LinkToFollower, send_in_turn: Callable[[], None]) -> None:
@@ -78,7 +79,7 @@ class FollowerLink:
         self.early_fetches: dict[PartitionKey, FetchPosition] = {}
 
     def send_soon(self) -> None:
-        """Send the queued partitions at the end of this read cycle, or else wake the link's task."""
+        """Schedule the queued data to be sent: at the end of the read cycle if possible, else by the task."""
         if not self.link.read_cycle.before_end(self._send_in_turn):
             self.wake.set()
 
@@ -101,9 +102,9 @@ class LedPartitionRegistry:
     """All replicated partitions that this server leads, with their shared links and timers.
 
     Arguments:
-        lease: allows this broker to send acks without consulting others.
+        lease: the leader lease. While it is valid, no other leader can be elected, so acks are safe to send.
         max_lag: for how long an in-sync replica may lag, in seconds.
-        read_cycle: the read cycle, which batches the writes to followers.
+        read_cycle: used to combine the writes to followers that one pass over the sockets causes.
     """
 
     def __init__(
@@ -132,7 +133,7 @@ class LedPartitionRegistry:
         self._committed_sent = -math.inf  # when a high watermark was last sent without delay
 
     def begin(self, partition: ReplicaLog) -> PartitionFollowerTracker:
-        """Start to lead a partition. Its log must contain the start of the leader epoch."""
+        """Start leading a partition. The new leader epoch must already be recorded in its log."""
         machine = LeaderStateMachine(
             self._controller.broker,
             partition.stream.stream_id,
@@ -167,7 +168,7 @@ class LedPartitionRegistry:
                     )
 
     def lost(self, follower: FollowerLink) -> None:
-        """Remove a link, and its sessions."""
+        """Remove a follower's link that was lost, and all fetch sessions on it."""
         del self.links[follower.link]
         for followers in self.partitions.values():
             followers.end_session(follower)
@@ -187,7 +188,8 @@ class LedPartitionRegistry:
             self._committed_sent = now
             followers.offer()
             return
-        # While batches keep coming, postpone the timer. That is far cheaper than letting it expire.
+        # While batches keep arriving, they carry the high watermark, so push the timer's deadline back. That
+        # is far cheaper than letting the timer fire with nothing to send.
         if not self.unsent_watermarks and not WATERMARK_DELAY / 2 < self._timer_due - now <= WATERMARK_DELAY:
             self._timer.deadline = self._timer_due = now + WATERMARK_DELAY
         self.unsent_watermarks.setdefault(followers, now)
@@ -214,11 +216,11 @@ class LedPartitionRegistry:
                         followers.offer()
 
     def await_lease(self, followers: PartitionFollowerTracker) -> None:
-        """Remember to retry a partition's acks, which are waiting for the lease."""
+        """Register a partition whose acks may be blocked by the expired leader lease, to retry them later."""
         self._awaiting_lease[followers] = None
 
     def lacks_lease(self, followers: PartitionFollowerTracker, now: float) -> bool:
-        """Whether the lease has expired, or the partition still holds back acks from an earlier expiry."""
+        """Whether the leader lease has expired, or the partition has acks still waiting for its renewal."""
         return now >= self.lease.until or followers in self._awaiting_lease
 
     def check_isr(self, followers: PartitionFollowerTracker) -> None:
@@ -332,7 +334,7 @@ class PartitionFollowerTracker:
             self.offer()
             return
         batch, payload = last
-        in_sync = machine.isr.committed  # other replicas are throttled
+        in_sync = machine.isr.committed  # out-of-sync replicas are throttled, so they skip this path
         for follower, session in self._sessions.items():
             link = follower.link
             progress = machine.followers.get(link.broker)
@@ -354,7 +356,10 @@ class PartitionFollowerTracker:
         self._led.unsent_watermarks.pop(self, None)
 
     def offer(self, *, much: bool = False) -> None:
-        """Queue the partition on its followers' links. `much` means too much data to send inline."""
+        """Mark the partition as having data to send, on the link to each of its followers.
+
+        With `much`, the data is too large to send inline, so the links' tasks are woken to send it.
+        """
         self._led.unsent_watermarks.pop(self, None)
         for follower in self._sessions:
             follower.link.turns.offer(self.key)
@@ -364,13 +369,12 @@ class PartitionFollowerTracker:
                 follower.send_soon()
 
     def end_session(self, follower: FollowerLink) -> int | None:
-        """Forget the session on a link. Returns its number, if there is one."""
+        """Remove a follower's fetch session, and return its session number, or None if it had none."""
         session = self._sessions.pop(follower, None)
         return None if session is None else session.number
 
     def begins_anew(self) -> None:
-        """Send `LogStartAheadResponse` to all followers, because the empty log now starts at a different
-        offset."""
+        """Notify all followers that the leader's log was emptied and now starts at another offset."""
         start = self.partition.log.start_offset
         for follower, session in self._sessions.items():
             follower.link.send(self.key, LogStartAheadResponse(self.machine.epoch, session.number, start))
@@ -381,13 +385,14 @@ class PartitionFollowerTracker:
             self.machine.followed(follower.link.broker, session.number, follower.link.followed_at)
 
     def commit(self) -> HighestAckableOffsets:
-        """Advance the high watermark after a local append or sync. Returns the resulting ack limits."""
+        """Advance the high watermark after a local append or sync, and return the highest ackable offsets."""
         machine, led = self.machine, self._led
         before, now = machine.high_watermark, led.now()
         if machine.commit() != before:
             led.schedule_watermark(self, now)
         if now >= led.lease.until:
-            # Without a valid lease, whether acks may be sent depends on which followers are connected.
+            # The lease from the controller has expired. Acks are still safe if every replica that could be
+            # elected has recently followed this leader, so refresh when each follower was last seen.
             self.note_followers()
             if self.partition.role.acks_wait:
                 led.await_lease(self)
@@ -419,7 +424,7 @@ class PartitionFollowerTracker:
             self._moved(before, now)
 
     def _moved(self, before: int, now: float) -> None:
-        """React to a high watermark that may have moved, and to acks that may now be sent."""
+        """Propagate the high watermark if it has advanced from `before`, and send any acks now due."""
         high_watermark, partition = self.machine.high_watermark, self.partition
         if high_watermark != before:
             self._led.schedule_watermark(self, now)
@@ -469,16 +474,16 @@ class PartitionFollowerTracker:
         return len(payload), self.machine.has_more(follower.link.broker)
 
     def _place(self, follower: FollowerLink) -> SendPosition | None:
-        """Return where the next batches for a follower begin. None without a session on this link."""
+        """Return the log position to send from next, or None if the follower has no current fetch session."""
         place, session = self.machine.send_from(follower.link.broker), self._sessions.get(follower)
         return None if place is None or session is None or session.number != place.session else place
 
     def _data(
         self, follower: FollowerLink, place: SendPosition, described: list[tuple[int, int, int, int]]
     ) -> ReplicationDataMessage | None:
-        """Return the `ReplicationDataMessage` message for these batches, and count them as sent.
+        """Build the message that announces the `described` batches to a follower, and mark them as sent.
 
-        Returns None if the session has ended or the message would tell the follower nothing new.
+        Returns None if the session has ended or there are neither batches nor changed offsets to send.
         """
         data = self.machine.data(
             follower.link.broker, place.session, [BatchInfo(*each) for each in described]

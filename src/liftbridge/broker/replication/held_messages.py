@@ -90,20 +90,23 @@ class _RequestBatcher:
         self._next = _RequestBatch()
 
     async def ask(self, key: PartitionKey) -> internal_pb2.PartitionLeft | None:
-        """Return the answer for a partition. None if the broker holds nothing or does not answer."""
+        """Add a partition to the next request, and return the previous leader's response for it.
+
+        Returns None if that broker holds no messages for the partition, or does not respond.
+        """
         mine = self._next
         mine.keys.append(key)
         async with self._lock:
             if not mine.over:
                 self._next = _RequestBatch()
                 mine.over = True
-                with trio.CancelScope(shield=True):  # other callers wait for this answer too
+                with trio.CancelScope(shield=True):  # the whole batch of callers needs this response
                     mine.answer = await self._ask(mine.keys)
         return mine.answer.get(key)
 
 
 class LeaderHandoverBuffer:
-    """Exchanges held messages with other brokers, while `run` runs.
+    """Buffers NATS messages during a leader change, and transfers them from the old to the new leader.
 
     Arguments:
         ingest: the connection that delivers messages to partitions.
@@ -131,7 +134,7 @@ class LeaderHandoverBuffer:
         self._finishing = trio.Lock()
         self._wakeup = trio.Event()
         self._batchers: dict[tuple[str, str], _RequestBatcher] = {}
-        self.dropped = 0  # the size of all dropped messages
+        self.dropped = 0  # total bytes of held messages that were dropped
 
     def is_alive(self, broker: str) -> bool:
         """Whether a broker is active, so that messages can be exchanged with it."""
@@ -150,17 +153,17 @@ class LeaderHandoverBuffer:
         self._wakeup.set()
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
-        """Wait until the held messages of some partitions were taken or dropped."""
+        """Wait until the held messages of these partitions are fetched by their new leaders, or expire."""
         for held in [self._held[key] for key in keys if key in self._held]:
             await held.taken.wait()
 
     async def wait_all_taken(self) -> None:
-        """Give the new leaders time to ask for all held messages, before this server stops."""
+        """Wait a limited time for the new leaders to fetch all held messages. Called during shutdown."""
         with trio.move_on_after(self.timeouts.handover_start):
             await self.taken(self._held)
 
     async def finish(self, key: PartitionKey) -> None:
-        """End the subscription of a partition that this broker may lead again."""
+        """Close the NATS subscriptions left from this broker's last leadership, when it is re-elected."""
         if key in self._held:
             await self._finish([self._held[key]])
 
@@ -173,7 +176,10 @@ class LeaderHandoverBuffer:
         return held.messages
 
     def add(self, key: PartitionKey, messages: bytes) -> None:
-        """Keep the previous leader's messages for the next one, if this broker has already handed over."""
+        """Pass on messages from the previous leader that arrived after this broker lost leadership too.
+
+        They are prepended to the messages held for the next leader, or dropped if none are held any more.
+        """
         held = self._held.get(key)
         if held is not None:
             held.messages = messages + held.messages
@@ -242,7 +248,7 @@ class LeaderHandoverBuffer:
         return answer.SerializeToString()
 
     async def answer_take(self, payload: bytes) -> bytes:
-        """Send the held messages to a new leader that is subscribed. Raises OperationError."""
+        """Return the held messages to the new leader, which has already subscribed. Raises OperationError."""
         keys = await self._asked(payload)
         answer = internal_pb2.PartitionsLeft()
         await self._finish([self._held[key] for key in keys if key in self._held])
@@ -273,7 +279,7 @@ class LeaderHandoverBuffer:
         return "" if held is None else held.group
 
     async def take(self, predecessor: str, key: PartitionKey) -> bytes:
-        """Return the messages that the old leader has held. Subscribe in its queue group first."""
+        """Fetch the old leader's held messages. The caller must have joined its NATS queue group."""
         while (held := await self._ask_predecessor(predecessor, TAKE, key)) is not None:
             if not held.later:
                 return held.messages

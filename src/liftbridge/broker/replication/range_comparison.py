@@ -101,7 +101,10 @@ class ReplicaRangeComparator:
         return answer.SerializeToString()
 
     def _read(self, log: Log, first: int, following: int, max_bytes: int) -> tuple[bytes, int]:
-        """Return the digests of a range, or of its beginning, and the offset where they end. Blocks."""
+        """Return the message digests of an offset range, and the offset after the last one read.
+
+        Reading stops early once the digests reach `max_bytes`. This does blocking I/O.
+        """
         parts, place, size = [], first, 0
         while place < following and size < max_bytes:
             digests, place, read = log.reader.digests(place, following, RANGE_BYTES)
@@ -172,7 +175,7 @@ class ReplicaRangeComparator:
 
 @dataclass
 class _ReplicaComparisonResults:
-    """The replicas' responses for one range, with the digests that differ from the leader's by offset.
+    """The results of comparing one offset range of the leader's log with the other replicas.
 
     Attributes:
         answers: the digests of the replicas that do not have the same messages as the leader.
@@ -186,7 +189,7 @@ class _ReplicaComparisonResults:
     silent: set[str] = field(default_factory=set)
 
     def add_to(self, differences: list[ReplicaDifference], brokers: list[str], following: int) -> None:
-        """Append the differences below the offset `following`, merging adjacent ones."""
+        """Append the mismatches at offsets below `following` to `differences`, merging adjacent ones."""
         answering = [each for each in brokers if each not in self.silent]
         for offset in sorted(each for each in self.own if each < following):
             groups = self._groups(offset, answering, self.others[offset])
@@ -199,7 +202,7 @@ class _ReplicaComparisonResults:
     def _groups(
         self, offset: int, answering: list[str], differing_digests: Mapping[str, int]
     ) -> tuple[tuple[str, ...], ...]:
-        """Return the replicas that agree at an offset, the largest group first."""
+        """Group the replicas by which message they have at `offset`, the largest group first."""
         groups: defaultdict[int, list[str]] = defaultdict(list)
         groups[self.own[offset]].append(self.leader)
         for broker in answering:

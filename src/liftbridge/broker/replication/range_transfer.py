@@ -1,10 +1,10 @@
 """Transfers ranges of offsets between the replicas of a partition, for the repair of damaged logs.
 
-A replica serves only committed, undamaged offsets, and only while it is in sync and in the leader epoch of
-the request. It also reports which parts of the range are damaged in its own log.
+A replica serves only committed, undamaged offsets, and only if it is in sync and its leader epoch matches
+that of the request. It also reports which parts of the range are damaged in its own log.
 
-A response has about `RESPONSE_BYTES`. A larger batch is split over several responses, and its checksum shows
-whether the fragments belong together.
+Responses are limited to about `RESPONSE_BYTES`. A much larger batch is split over several responses, and the
+batch's checksum verifies that the fragments were reassembled correctly.
 """
 
 from __future__ import annotations
@@ -83,7 +83,9 @@ def asked_replica(
     if not replica.readable or broker not in model.isr:
         raise RangeRequestRefusedError(f"{broker} is not in sync")
     if question.first > committed or question.next < question.first:
-        raise RangeRequestRefusedError(f"{broker} knows only that offsets up to {committed} are committed")
+        raise RangeRequestRefusedError(
+            f"{broker} knows only that offsets up to {committed} are committed, so it cannot serve the range"
+        )
     start = replica.data.log.start_offset
     if replica.leader_start <= question.first < start and model.leader != broker:
         raise RangeRequestRefusedError(f"{broker} has no offsets below {start}")
@@ -148,7 +150,7 @@ async def ask_range(
 
 
 def _check(broker: str, pieces: list[RepairDataChunk], first: int, following: int) -> None:
-    """Raise RangeRequestRefusedError unless the pieces are the beginning of the range."""
+    """Raise RangeRequestRefusedError unless `pieces` form a contiguous prefix of the requested range."""
     place = first
     for piece in pieces:
         if piece.first != place or not place <= piece.next_offset <= following:

@@ -67,8 +67,8 @@ class _PartitionRepairState:
     """The known damage of one partition and the state of its repair task.
 
     Attributes:
-        findings: one per damaged segment, keyed by an offset in that segment.
-        logged: the ranges that were logged.
+        findings: the known damage of each segment, keyed by an offset in that segment.
+        logged: the damaged ranges for which a log message was already written.
         changed: set and replaced after each repair attempt.
         reported: set when new damage is reported.
         scope: the cancel scope of the running repair task.
@@ -82,7 +82,7 @@ class _PartitionRepairState:
     scope: trio.CancelScope | None = None
 
     def at(self, offset: int) -> _SegmentDamage | None:
-        """Return the finding that makes `offset` unreadable, or None."""
+        """Return the known damage that covers `offset`, or None."""
         for place, finding in self.findings.items():
             if place == offset if finding.damage is None else _covers(finding.damage, offset):
                 return finding
@@ -91,7 +91,10 @@ class _PartitionRepairState:
     def replace(
         self, offset: int, examined: Sequence[DamagedLogRange], left: Iterable[DamagedLogRange], *, lost: bool
     ) -> None:
-        """Replace the finding at `offset` with the damage that is `left` after a repair attempt."""
+        """Update the known damage after a repair attempt at `offset`.
+
+        The `examined` ranges are removed, and the ranges that are still damaged (`left`) are added.
+        """
         finder = self.findings.pop(offset).finder
         for place, other in list(self.findings.items()):
             if other.damage is not None and all(_overlap(each, examined) for each in other.damage):
@@ -151,7 +154,7 @@ class DamagedLogRepairer:
     # -- reports -----------------------------------------------------------------------------------------
 
     def opened(self, partition: RepairableReplica, damage: Sequence[DamagedLogRange]) -> None:
-        """Report the damage that opening a log has found."""
+        """Report the damage that was found while opening a log."""
         if damage:
             case = self._case(partition)
             for each in damage:
@@ -202,7 +205,7 @@ class DamagedLogRepairer:
                 case.scope.cancel()
 
     async def wait_idle(self, partition: RepairableReplica) -> None:
-        """Wait until no thread uses the log of a partition."""
+        """Wait until no repair thread is using the partition's log."""
         busy = self._busy.get(partition)
         if busy is not None:
             await busy.wait()
@@ -244,7 +247,7 @@ class DamagedLogRepairer:
                 del self._cases[partition]
 
     async def _repair_all(self, case: _PartitionRepairState) -> bool:
-        """Try to repair every finding once. Returns whether any progress was made."""
+        """Try once to repair each damaged segment. Returns whether any progress was made."""
         settled = False
         for offset in list(case.findings):
             if offset in case.findings:
@@ -278,7 +281,8 @@ class DamagedLogRepairer:
         if fetched.copied or (not alone and any(each.first_offset == each.next_offset for each in damage)):
             left = await self._in_thread(partition, partial(log.maintenance.fill, offset, fetched.copied))
             self._log_repaired(partition, damage, left, fetched)
-        # Damage discovered by the repair itself has not been requested from other replicas yet.
+        # The repair may have uncovered more damage. Other replicas have not been asked for those offsets yet,
+        # so they do not count as lost.
         found_since = [each for each in left if not _overlap(each, damage)]
         lost = not found_since and not fetched.unanswered and fetched.size < MAX_FETCHED_BYTES
         case.replace(offset, damage, left, lost=lost)

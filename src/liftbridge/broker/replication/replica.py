@@ -15,7 +15,8 @@ from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.log import Log
 from liftbridge.proto import internal_pb2
 
-# Sends a request of a kind to a broker, and returns the answer. Raises UnreachableError, ResponseLostError.
+# A function (broker id, request type, payload) that sends a request to another broker and returns the
+# response. It raises UnreachableError or ResponseLostError.
 AskBroker = Callable[[str, str, bytes], Awaitable[bytes]]
 
 logger = logging.getLogger("liftbridge.replication")
@@ -26,13 +27,13 @@ class ReplicaRoleCallbacks(Protocol):
 
     @property
     def acks_wait(self) -> bool:
-        """Whether messages wait for an ack."""
+        """Whether any publisher's acks are pending, that is, not sent yet."""
 
     def advanced(self) -> None:
-        """Handle a possible advance of the high watermark or of the ack limits."""
+        """Called when the high watermark may have advanced, or pending acks may have become sendable."""
 
     def written(self) -> None:
-        """Handle batches that were appended from the leader."""
+        """Called on a follower after it has appended batches that it received from the leader."""
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start a task that is cancelled with the role."""
@@ -56,7 +57,10 @@ class ReplicaLog(Protocol):
 
     @property
     def repaired(self) -> Callable[[int, str], Awaitable[bool]]:
-        """A function that reports (damaged offset, finder) and returns whether the repair succeeded."""
+        """A function that reports damage, waits for the repair and returns whether it succeeded.
+
+        Its arguments are the damaged offset and the name of the component that found it.
+        """
 
     def fail(self, reason: str, cause: PartitionProblemCause = PartitionProblemCause.WRITE_FAILED) -> None:
         """Take the partition offline, because its log is unusable."""
@@ -74,11 +78,11 @@ class RepairableReplica(Protocol):
 
     @property
     def readable(self) -> bool:
-        """Whether the replica leads, or follows in sync."""
+        """Whether the replica is the leader or an in-sync follower."""
 
     @property
     def leader_start(self) -> int:
-        """The start of the leader's log, as far as a follower knows."""
+        """The leader's log start offset, as last reported to this follower."""
 
     def damage_changed(self, text: str) -> None:
         """Set the description of the replica's known damage; empty if there is none."""
@@ -113,7 +117,10 @@ class isolated:  # noqa: N801 (used like a function; a generator takes four time
 
 
 def contain(partition: ReplicaLog, error: Exception) -> bool:
-    """Take a partition offline after an unexpected error. Returns False, doing nothing, for a link error."""
+    """Take a partition offline after an unexpected error, and return True.
+
+    A LinkError is not the partition's fault, so in that case do nothing and return False.
+    """
     if isinstance(error, LinkError):
         return False
     logger.error("%s has failed", partition, exc_info=error)

@@ -66,7 +66,7 @@ logger = logging.getLogger("liftbridge.replication")
 
 
 class _PerLeaderFetcherGroup:
-    """The partitions that this broker follows on one other broker."""
+    """The fetchers of all followed partitions that have the same leader, and the link to that broker."""
 
     def __init__(self) -> None:
         self.fetchers: dict[PartitionKey, ReplicaFetcher] = {}
@@ -74,7 +74,7 @@ class _PerLeaderFetcherGroup:
         self.scope = trio.CancelScope()
 
     def receive_batch(self, key: PartitionKey, data: ReplicationDataMessage, payload: bytes) -> None:
-        """Handle a message that consists of a single batch."""
+        """Pass a replication message that contains a single batch to its partition's fetcher."""
         fetcher = self.fetchers.get(key)
         if fetcher is not None:
             try:
@@ -122,7 +122,7 @@ class PartitionReplicator:
     # -- leading and following
 
     def lead(self, partition: ReplicaLog) -> PartitionFollowerTracker:
-        """Start to lead a partition. Its log must contain the start of the leader epoch."""
+        """Start leading a partition. The new leader epoch must already be recorded in its log."""
         followers = self._led.begin(partition)
         if any(followers.key in follower.early_fetches for follower in self._led.links.values()):
             self.spawn(partial(self._handle_early_fetches, followers.key))
@@ -175,7 +175,10 @@ class PartitionReplicator:
             yield from upstream.fetchers.values()
 
     def on_operation(self, index: int, operation: Operation, outcome: Outcome) -> None:
-        """Pass broker changes on to the leaders. The controller calls this after notifying the partitions."""
+        """Update the broker epochs of locally led partitions after a broker operation in the metadata log.
+
+        The controller calls this after it has notified the partitions of the operation.
+        """
         if isinstance(operation, BrokerOperation):
             self.spawn(self._led.update_brokers)
 
@@ -198,10 +201,11 @@ class PartitionReplicator:
             try:
                 await trio.sleep_forever()
             finally:
-                self._nursery = None  # partitions close later, and need no more tasks
+                # Partitions are closed after the replicator stops. From here on, `spawn` ignores their tasks.
+                self._nursery = None
 
     async def _follow(self, leader: str, upstream: _PerLeaderFetcherGroup) -> None:
-        """Keep the link to another leader as long as this broker follows one of its partitions."""
+        """Maintain a link to the broker `leader` for as long as this broker follows one of its partitions."""
         with upstream.scope:
             await self._peers.follow(leader, partial(self._run_follow_link, upstream))
 
@@ -274,7 +278,7 @@ class PartitionReplicator:
             follower.early_fetches.pop(key, None)
         for key, fetch in fetches:
             self._handle_fetch(follower, key, fetch)
-        if link.turns.waits:  # the follower may have returned credit
+        if link.turns.waits:  # the follower may have granted more flow-control credit
             follower.send_soon()
 
     def _handle_fetch(self, follower: FollowerLink, key: PartitionKey, fetch: FetchPosition) -> None:
@@ -297,7 +301,7 @@ class PartitionReplicator:
             follower.link.send(key, FetchFencedResponse(epoch, fetch.session, FenceReason.NOT_LEADING))
 
     async def _handle_early_fetches(self, key: PartitionKey) -> None:
-        """Handle the fetch positions that arrived before this broker led."""
+        """Handle the fetch positions that followers sent before this broker became the partition's leader."""
         for follower in list(self._led.links.values()):
             fetch = follower.early_fetches.pop(key, None)
             if fetch is not None:
@@ -340,9 +344,8 @@ class PartitionReplicator:
             if followers is None:
                 link.turns.remove(key)
                 continue
-            catching_up = (
-                link.broker not in followers.machine.isr.committed
-            )  # throttled, so it may have to wait
+            # Out-of-sync replicas are throttled, which may mean waiting, so leave them to the link's task.
+            catching_up = link.broker not in followers.machine.isr.committed
             sent = None if catching_up else followers.send_at_once(follower, min(size, READ_BYTES))
             if sent is None:
                 break

@@ -71,11 +71,12 @@ class ReplicationService(BaseServerService):
     def use(
         self, find: Callable[[PartitionKey], RepairableReplica | None], spend: Spend
     ) -> ReplicaRangeComparator:
-        """Start serving other servers' requests to read and compare ranges. Returns the comparison.
+        """Start serving other servers' requests to read and compare ranges. Returns the comparator.
 
         Args:
             find: returns the local replica of a partition, or None.
-            spend: throttles the reads for comparisons; blocks.
+            spend: a rate limiter that is called with the number of bytes read for a comparison, and may
+                block.
         """
         cluster, broker = self._metadata.cluster, self._metadata.controller.broker
         damaged = partial(self.repairer.report, finder="replica")

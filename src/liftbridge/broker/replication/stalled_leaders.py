@@ -17,12 +17,12 @@ from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionKey
 
-# The number of checks within the shorter of the two timeouts.
+# How many times leaders are checked per fetch timeout or leader timeout, whichever is shorter.
 CHECKS_PER_TIMEOUT = 4
 
 
 class StalledLeaderDetector:
-    """Checks leaders while `run` runs.
+    """Detects leaders of followed partitions that have stopped responding or committing messages.
 
     Arguments:
         fetchers: returns the fetchers of all followed partitions.

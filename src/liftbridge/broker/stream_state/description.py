@@ -30,7 +30,7 @@ from liftbridge.protocol.stream_settings import FIELDS
 # Unless they are set explicitly, these settings are derived from the retention settings.
 _DERIVED = frozenset({"cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms"})
 _RETENTION = frozenset({"retention_max_bytes", "retention_max_messages", "retention_max_age_ms"})
-# The overrides for a stream that also apply to its dead letters.
+# If a restore or copy overrides these settings of a stream, they also apply to its dead-letter stream.
 _INHERITED = _RETENTION | {"encryption", "compression", "sync_policy", "min_isr"}
 
 InEffect = Callable[[StreamSettings], StreamSettings]
@@ -75,7 +75,10 @@ def settings_in_effect(description: backup_pb2.Stream) -> StreamSettings:
 def carried_settings(
     description: backup_pb2.Stream, overrides: StreamSettings, in_target: InEffect | None
 ) -> StreamSettings:
-    """Return the explicit settings of a copy. `in_target` is None if the target's defaults are unknown."""
+    """Return the settings to set explicitly on a copy of a stream, so that it behaves like the original.
+
+    `overrides` take precedence. `in_target` is None if the target cluster's defaults are unknown.
+    """
     settings, wanted = (
         settings_of_request(definition_of(description)),
         settings_in_effect(description).given(),
@@ -85,7 +88,8 @@ def carried_settings(
         settings = replace(settings, encryption=True)
     primary = {name: value for name, value in wanted.items() if name not in _DERIVED}
     if in_target is None:
-        # Older servers in the target refuse a newer setting, even one that is switched off.
+        # The target may run an older version that rejects newer settings even when they are off, so omit
+        # those that are off.
         known = {name: value for name, value in primary.items() if value or not FIELDS[name].level}
         return replace(settings, **known | settings.given() | overrides.given())
     rounds = [primary] if _RETENTION & overrides.given().keys() else [primary, wanted]
@@ -118,8 +122,8 @@ def has_server_subject(name: str, subject: str) -> bool:
 def moved_subject(description: backup_pb2.Stream, name: str, namespace: str) -> str | None:
     """Return the subject, in the target's namespace, for the copy of a server-created dead-letter stream.
 
-    Returns None for any other stream. A copy with the same name keeps the subject's last token, by which a
-    restore recognizes it.
+    Returns None for any other stream. The subject ends with a UUID, which a restore uses to recognize the
+    stream, so a copy with the same name keeps that UUID.
     """
     subject = subjects_of(description)[0]
     if not has_server_subject(description.name, subject):

@@ -61,12 +61,15 @@ class StreamStateAccessor(Protocol):
         """Return the queues of a stream. Raises UnreadableStateError."""
 
     async def ask_queues(self, request: queue_state_pb2.StoreRequest) -> queue_state_pb2.StoreAnswer:
-        """Send a request to the store of the queues."""
+        """Send a request to the queue state store in `__cursors`."""
 
     async def erase(
         self, stream: StreamRecord, partition: int, offsets: Sequence[int], *, only_stored: bool = False
     ) -> None:
-        """Erase committed offsets, skipping known erasures and, with `only_stored`, empty offsets."""
+        """Erase the messages at committed offsets, skipping offsets that were already erased.
+
+        With `only_stored`, offsets that have no message are skipped too.
+        """
 
 
 class StreamStateExportPage(NamedTuple):
@@ -99,11 +102,11 @@ class StreamStateHandler(ABC):
     async def read(
         self, stores: StreamStateAccessor, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
-        """Return the page that begins at `after`, which is empty for the first one."""
+        """Return one page of items. `after` is the previous page's token, or empty for the first page."""
 
     @abstractmethod
     def limit(self, item: State, end: int) -> None:
-        """Rewind an item, in place, for a partition that lacks the offsets from `end` on."""
+        """Clamp the positions in an item, in place, to a partition whose next offset is `end`."""
 
     @abstractmethod
     def clear(self, item: State) -> bool:
@@ -123,7 +126,8 @@ class CursorStateHandler(StreamStateHandler):
     async def read(
         self, stores: StreamStateAccessor, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
-        # `after` begins with the number of the partition of `__cursors`, as in older versions.
+        # The page token is a 4-byte partition number of `__cursors`, followed by the last key that was read.
+        # Older versions use the same format.
         cursors = stores.metadata.streams.get(CURSORS_STREAM)
         count, number = 0 if cursors is None else len(cursors.partitions), int.from_bytes(after[:4], "big")
         if number >= count:

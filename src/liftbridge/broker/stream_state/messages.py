@@ -1,4 +1,4 @@
-"""The form of a message in a backup, and when it expires.
+"""Converts messages to their backup format, and computes their expiry times from the TTL header.
 
 Tests: tests/cli/transfer/test_cli_backup.py.
 """

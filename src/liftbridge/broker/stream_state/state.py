@@ -37,7 +37,7 @@ from liftbridge.protocol.stream_settings import SETTINGS, StreamSettings
 if TYPE_CHECKING:
     from liftbridge.core.metadata.model import StreamRecord
 
-# Concurrent writes share disk syncs.
+# How many state items are written concurrently during an import, so that they share disk syncs.
 WRITES_AT_ONCE = 32
 
 ItemKey = tuple[str, int, str]
@@ -77,8 +77,8 @@ async def read_page(stores: StreamStateAccessor, stream: StreamRecord, after: by
         items += page.items
         size += sum(each.ByteSize() for each in page.items)
         problem, after = problem or page.problem, page.after
-        # If consumer state could not be read, skip its remaining kinds. Queues are stored in `__cursors` like
-        # cursors, so reading them would time out too.
+        # After a read failure, skip the remaining kinds of consumer state. Cursors and queues are both stored
+        # in `__cursors`, so reading them would only time out again.
         while not after and (position := position + 1) < len(kinds):
             if not (problem and kinds[position].of_consumers):
                 break
@@ -140,7 +140,8 @@ async def _describe_older(client: lc.Client, name: str, page: StreamExport) -> b
     """Build the description of a stream on a server that is too old to export one."""
     description = backup_pb2.Stream(name=name, definition=page.definition, readonly=page.readonly)
     description.created = (await client.stream(name)).creation_timestamp
-    with suppress(lc.PermissionDeniedError):  # a mirror's login need not have this permission
+    # The credentials that a mirror uses for its source may lack the permission for this call.
+    with suppress(lc.PermissionDeniedError):
         found = (await client.cluster.streams([name])).get(name)
         if found is not None and found.settings is not None:
             settings = stream_settings({each: getattr(found.settings, each) for each in SETTINGS})
@@ -165,7 +166,7 @@ def by_key(items: Iterable[State]) -> dict[ItemKey, State]:
 
 
 def limited(items: Iterable[State], ends: Mapping[int, int]) -> list[State]:
-    """Return the items, rewound for a copy whose partitions end at the offsets in `ends`."""
+    """Return the items with their positions clamped to `ends`, the end offsets of a copy's partitions."""
     result = []
     for item in items:
         if (kind := kind_of(item)) is not None and item.partition in ends:
@@ -192,7 +193,7 @@ def _copy(item: State) -> State:
 
 
 def in_batches(items: Iterable[State], max_bytes: int) -> Iterator[list[State]]:
-    """Group items into batches of at most `max_bytes`. A larger queue is split into several items."""
+    """Group items into batches of at most `max_bytes`, splitting a queue's item if it exceeds that size."""
     batch, size = list[State](), 0
     for whole in items:
         for item in _split(whole, max_bytes):

@@ -49,7 +49,7 @@ def add_connection(parser: argparse.ArgumentParser) -> None:
 
 
 def add_client_action(parser: argparse.ArgumentParser, action: ClientAction) -> None:
-    """Add the connection flags, and make the command call `run` with `action` and `short=True`."""
+    """Add the connection flags, and make the command connect and run `action` on asyncio (see `run`)."""
     add_connection(parser)
     parser.set_defaults(run=lambda options: run(options, action, short=True))
 
@@ -76,7 +76,10 @@ SERVER_HELP = f"gRPC address of a server; may be repeated (default: {DEFAULT_SER
 def add_connection_settings(
     group: argparse._ArgumentGroup, server: str = "--server", text: str = SERVER_HELP
 ) -> None:
-    """Add the flags that a context can store. `server` and `text` are the address flag and its help."""
+    """Add the connection flags that a named context can store.
+
+    `server` is the name of the flag for the server address, and `text` is its help text.
+    """
     group.add_argument(server, dest="server", action="append", metavar="HOST:PORT", help=text)
     group.add_argument(
         "--tls",
@@ -203,7 +206,7 @@ def confirm(options: argparse.Namespace, question: str, done: str) -> int | None
 
 
 def run_confirmed(options: argparse.Namespace, action: ClientAction, question: str | None, done: str) -> int:
-    """Ask the user to confirm `question` unless it is None, and then run `action` with `short=True`."""
+    """Ask the user to confirm `question` unless it is None, then connect and run `action` on asyncio."""
     refusal = None if question is None else confirm(options, question, done)
     return run(options, action, short=True) if refusal is None else refusal
 

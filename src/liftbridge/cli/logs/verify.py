@@ -56,7 +56,7 @@ def verify_all(options: argparse.Namespace, partitions: list[Path]) -> int:
 
 
 def _inspect(partition: Path, live: bool, label: str) -> tuple[LogInspector, list[InspectionFinding], int]:
-    """Read a log, and return the inspector, the findings, and the number of findings that are damage."""
+    """Check a log, and return the inspector, its findings, and how many findings indicate corruption."""
     for _ in range(LIVE_ATTEMPTS if live else 1):
         findings: list[InspectionFinding] = []
         damage = 0

@@ -122,7 +122,7 @@ def _reader_rows(found: lc.MessageHistory) -> Iterator[tuple[str, str]]:
 
 
 def _time(time: int | None, found: lc.MessageHistory) -> str:
-    """Format a time with its delay after the message's timestamp. Return an empty string if it is unknown."""
+    """Format a time and how long after the message's timestamp it is. Return an empty string for None."""
     if time is None:
         return ""
     if found.message is None:

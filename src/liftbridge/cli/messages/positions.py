@@ -96,7 +96,9 @@ def _start(text: str) -> StartPosition | LastNStartPosition:
     if not _NEWEST.fullmatch(text):
         return start_position(text)
     if not int(text):
-        raise ValueError(f"{text!r} is not a position: --new-only begins with the next message")
+        raise ValueError(
+            f"{text!r} is not a position: --new-only begins with the next message, so use that instead"
+        )
     return LastNStartPosition(-int(text))
 
 
@@ -105,7 +107,7 @@ def _comparable(start: object, stop: object) -> bool:
 
 
 def _number(position: object) -> int:
-    """Return an offset unchanged, or a time in nanoseconds."""
+    """Convert a position to an integer: an offset stays as it is, and a time becomes nanoseconds."""
     if isinstance(position, int):
         return position
     from liftbridge.client.values import nanoseconds_of

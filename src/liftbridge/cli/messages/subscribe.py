@@ -278,7 +278,10 @@ class _PartitionReader:
     def live_starts(
         self, starts: Mapping[int, StartPosition], ends: Mapping[int, int]
     ) -> dict[int, StartPosition]:
-        """Return where each partition continues after `print_stored`, omitting those that are finished."""
+        """Return the position from which to follow each partition after its stored messages were printed.
+
+        Partitions that have nothing more to print are omitted.
+        """
         stop = self._stop
         if self._options.reverse or not (stop is None or isinstance(stop, int)):
             return {}
@@ -339,7 +342,7 @@ class _PartitionReader:
         reverse: bool = False,
         finite: bool = False,
     ) -> Batches:
-        """Yield batches from one partition. `finite` means that `stop` is not after the end of the log."""
+        """Yield batches from one partition. With `finite`, all messages up to `stop` already exist."""
         from liftbridge.client.values import nanoseconds_of
 
         floor = nanoseconds_of(stop) if reverse and is_time(stop) else None  # type: ignore[arg-type]

@@ -94,7 +94,10 @@ def _run(options: argparse.Namespace) -> int:
 
 
 def connection_flags(options: argparse.Namespace) -> tuple[str, ...]:
-    """Return the connection flags for the commands that the console shows, with only the first server."""
+    """Return the connection flags to include in the example commands that the web console displays.
+
+    If several servers were given, only the first is included.
+    """
     words = [word for server in (options.server or ())[:1] for word in ("--server", server)]
     for name in _CONNECTION_OPTIONS:
         if getattr(options, name) is not None:

@@ -1,4 +1,4 @@
-"""`liftbridge sim`: runs the protocol cores under simulated faults, without a server, network or disk.
+"""`liftbridge sim`: tests consensus and replication under simulated faults, with no real network or disk.
 
 The same kind, seed and profile reproduce a run exactly, on any machine with the same version. The exit status
 is 0 if no failure was found, 1 if one was found, and 2 if the command line is invalid.

@@ -54,7 +54,7 @@ def _rows(found: StreamReaders) -> Iterable[Sequence[object]]:
 
 
 def show_summary(output: CommandOutput, found: StreamReaders) -> None:
-    """Print a table with the readers of each kind that lag the most."""
+    """Print a table of the most lagging readers, up to `SUMMARY_ROWS` for each kind of reader."""
     readers = summary_of(found)
     shown = [
         reader

@@ -52,7 +52,7 @@ def _argument(setting: StreamSettingSpec) -> dict[str, Any]:
 
 
 def shown_settings(settings: StreamSettings) -> Iterator[tuple[str, str, str]]:
-    """Yield each known setting's flag name, its value, and whether the stream or the server sets it."""
+    """Yield (flag name, value, origin) for each reported setting. The origin is `stream` or `server`."""
     for name in CREATABLE:
         value = getattr(settings, name)
         if value is not None:

@@ -71,7 +71,7 @@ class ClusterBackupMixin(ClusterMixinBase):
         all_state: bool = False,
         timeout: float | None = None,
     ) -> StreamExport:
-        """Fetch a stream's definition and one page of its cursors, which holds a few thousand.
+        """Fetch a stream's definition and one page of its cursors. A page holds a few thousand cursors.
 
         Args:
             after: `StreamExport.last` of the previous page.
@@ -149,9 +149,9 @@ class ClusterBackupMixin(ClusterMixinBase):
 
         Args:
             definition: An encoded `CreateStreamRequest`.
-            restore_id: 16 random bytes that identify this restore. With an id, the new stream
-                replaces one whose restore is unfinished, and `restore_messages` never writes into
-                a later restore's stream.
+            restore_id: 16 random bytes that identify this restore. If given, a stream of the same name left
+                by an unfinished restore is replaced. The id also keeps `restore_messages` from writing into a
+                stream that a later restore has created.
 
         Returns:
             The replication factor, which is lower than requested if the cluster has too few servers.

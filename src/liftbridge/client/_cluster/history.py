@@ -72,7 +72,8 @@ class MessageReader:
     position: int | None
     """The stored offset, or None for a group that has not stored one."""
     passed: bool | None
-    """Whether `position` is at or after the message. The reader may also have started after the message."""
+    """Whether `position` is at or after the message. This does not prove that the reader received the
+    message, because it may have started at a later offset."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -151,7 +152,7 @@ class ClusterMessageHistoryMixin(ClusterStreamReadersMixin):
             cursors=tuple(
                 reader(name, at.position) for name, every in readers.cursors.items() for at in every
             ),
-            # The history does not list subscriptions, so drop the notes that subscriptions are unknown.
+            # The history does not include subscriptions, so omit warnings that they could not be listed.
             incomplete=tuple(
                 each for each in readers.incomplete if not _NOTE_ABOUT_SUBSCRIPTIONS.match(each)
             ),

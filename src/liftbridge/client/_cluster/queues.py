@@ -70,7 +70,7 @@ class _JobCounts:
     purged: int
     dead_letters: int
     paused: bool = field(default=False, kw_only=True)
-    """Whether the partition, or for a whole queue any partition, is paused by `pause_queue`."""
+    """Whether `pause_queue` has paused this partition. For a whole queue, whether any partition is paused."""
     suspects: int = field(default=0, kw_only=True)
     """The number of open jobs that were running when a worker died, and are retried in isolation."""
     lost: int = field(default=0, kw_only=True)

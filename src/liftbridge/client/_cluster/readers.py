@@ -25,7 +25,8 @@ from liftbridge.client._cluster.groups import (
 from liftbridge.client.errors import NotFoundError, PermissionDeniedError, RpcError, UnsupportedError
 from liftbridge.proto import cluster_pb2
 
-# Prefixes of the cursors that belong to groups: their positions and their recorded start offsets.
+# Prefixes of the cursor ids that consumer groups use internally: one for their positions, and one for the
+# number of partitions that have a stored start position.
 _GROUP_CURSOR_PREFIXES = (GROUP_CURSORS, "__group-begun:")
 
 

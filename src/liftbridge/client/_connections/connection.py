@@ -68,7 +68,8 @@ _MAX_CALL_ID = http2.MAX_STREAM_ID - 2
 _LONG_LIVED_METHODS = ("Subscribe", "PublishAsync", "/liftbridge.queue.Queue/Work")
 _SEND_CHUNK_BYTES = 256 * 1024  # bytes that one call writes at a time, so that calls share the connection
 _RECEIVE_BATCH_BYTES = 64 * 1024  # bytes of messages that `GrpcClientCall.receive` returns at a time
-_MAX_INLINE_BYTES = 32 * 1024  # more buffered bytes go to the reading task instead of `on_messages`
+# If more than this is buffered, the messages are left for `receive` instead of passed to `on_messages`.
+_MAX_INLINE_BYTES = 32 * 1024
 _WINDOW_UPDATE_THRESHOLD = 1 << 20  # send a connection WINDOW_UPDATE after receiving this many bytes
 _LENGTH = struct.Struct(">L")
 
@@ -666,7 +667,9 @@ class GrpcClientConnection:
 
     def _handle(self, kind: int, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if self._block is not None and (kind != http2.CONTINUATION or call_id != self._block_call):
-            raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "another frame inside a header block")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.PROTOCOL_ERROR, "received another frame inside a header block"
+            )
         handler = self._handlers.get(kind)
         if handler is not None:
             handler(flags, call_id, payload)
@@ -693,7 +696,9 @@ class GrpcClientConnection:
             raise Http2ConnectionFailure(Http2ErrorCode.PROTOCOL_ERROR, "CONTINUATION without HEADERS")
         self._block += payload
         if len(self._block) > _MAX_HEADER_BLOCK:
-            raise Http2ConnectionFailure(Http2ErrorCode.ENHANCE_YOUR_CALM, "a header block that is too long")
+            raise Http2ConnectionFailure(
+                Http2ErrorCode.ENHANCE_YOUR_CALM, "received a header block that is too long"
+            )
         if flags & http2.END_HEADERS:
             self._on_header_block()
 
@@ -751,7 +756,9 @@ class GrpcClientConnection:
             if name == http2.SETTINGS_MAX_FRAME_SIZE:
                 self._peer_frame_size = min(value, _MAX_FRAME_SIZE)
             elif name == http2.SETTINGS_HEADER_TABLE_SIZE and value < http2.DEFAULT_TABLE_SIZE:
-                self._head = NO_TABLE + self._head.removeprefix(NO_TABLE)  # harmless to repeat
+                # Start every header block with a table size update. Only the first needs it, but repeating it
+                # is harmless.
+                self._head = NO_TABLE + self._head.removeprefix(NO_TABLE)
             elif name == http2.SETTINGS_TAKES_PINGS:
                 self._allows_pings = value == 1
             elif name == http2.SETTINGS_MAX_CONCURRENT_STREAMS:
@@ -766,13 +773,13 @@ class GrpcClientConnection:
 
     def _on_push_promise(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         raise Http2ConnectionFailure(
-            Http2ErrorCode.PROTOCOL_ERROR, "a PUSH_PROMISE frame, although push is disabled"
+            Http2ErrorCode.PROTOCOL_ERROR, "received a PUSH_PROMISE frame, although push is disabled"
         )
 
     def _on_ping(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if len(payload) != 8:
             raise Http2ConnectionFailure(
-                Http2ErrorCode.FRAME_SIZE_ERROR, f"a PING of {len(payload)} bytes, not 8"
+                Http2ErrorCode.FRAME_SIZE_ERROR, f"received a PING of {len(payload)} bytes, not 8"
             )
         if not flags & http2.ACK:
             self._allows_pings = self._allows_pings or payload == http2.LIVE_PING
@@ -781,7 +788,7 @@ class GrpcClientConnection:
     def _on_goaway(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if len(payload) < 8:
             raise Http2ConnectionFailure(
-                Http2ErrorCode.FRAME_SIZE_ERROR, f"a GOAWAY of only {len(payload)} bytes"
+                Http2ErrorCode.FRAME_SIZE_ERROR, f"received a GOAWAY of only {len(payload)} bytes"
             )
         last = _LENGTH.unpack_from(payload)[0] & http2.MAX_STREAM_ID
         text = bytes(payload[8:]).decode("utf-8", "replace") or "no reason given"

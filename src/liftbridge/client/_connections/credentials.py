@@ -36,9 +36,9 @@ logger = logging.getLogger("liftbridge.client")
 
 
 class AuthTokenProvider:
-    """The provider of each call's token.
+    """Supplies the authentication token for each call, from a string, a file or a function.
 
-    Raises OSError for an unreadable file, ValueError for a bad token.
+    The constructor raises OSError if the file is unreadable, and ValueError if the token is malformed.
     """
 
     def __init__(self, source: Token) -> None:
@@ -64,7 +64,7 @@ class AuthTokenProvider:
         return AuthTokenProvider(self._source if isinstance(self._source, (str, Path)) else self._token)
 
     def _cached(self) -> tuple[str, bool] | None:
-        """Return the same pair as `current`, or None if the token function must be called first."""
+        """Return the token and whether it is fresh, or None if the token function must be called first."""
         if isinstance(self._source, str):
             return self._token, True
         if isinstance(self._source, Path):
@@ -92,7 +92,7 @@ class AuthTokenProvider:
         self._refused = self._refused or token == self._token
 
     def _poll_file(self, path: Path) -> bool:
-        """Reread the file if it has changed, and return True. Return False if no poll is due yet."""
+        """Check the token file if a check is due, and reread it if it changed. Returns whether it checked."""
         now = time.monotonic()
         if now < self._next_poll and not self._refused:
             return False

@@ -24,7 +24,8 @@ from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import ClientClosedError
 from liftbridge.client.options import Options
 
-_MAX_RESERVED = 16  # dedicated connections per proxy, before long-lived calls share them
+# Long-lived calls through a proxy each get a dedicated connection, up to this many per proxy address.
+_MAX_RESERVED = 16
 
 
 class ConnectionPool:
@@ -102,7 +103,8 @@ class ConnectionPool:
                 await connection.ready()
                 ready = True
         finally:
-            if not ready:  # also on cancellation, since the connection is not in the pool yet
+            # Close it on cancellation too. It is not in the pool yet, so nothing else would close it.
+            if not ready:
                 connection.close("it sends no HTTP/2 settings")
         if not ready:
             await connection.ready()  # raises the reason for the failure

@@ -55,7 +55,8 @@ class RelayConnectionManager:
                 if address in self._silent:
                     return None
                 await attempt.ended.wait()
-                # After a successful attempt, check again, since other calls may have filled the connection.
+                # If the attempt succeeded, loop again, because other calls may have taken all of the new
+                # connection's slots.
                 if not attempt.connected:
                     return None
             return connection

@@ -217,8 +217,8 @@ class RpcRouter:
 
     async def discover(self) -> None:
         """Fetch the list of servers. Raises RpcError if none responds."""
-        # A request without names would list all streams, so name the cursors stream, whose metadata consumer
-        # groups need anyway.
+        # A request that names no stream would list all of them. Name `__cursors`, because consumer groups
+        # need its metadata anyway.
         await self.metadata([CURSORS])
 
     async def metadata(
@@ -269,7 +269,8 @@ class RpcRouter:
 
     def forget(self, stream: str) -> None:
         """Drop the cached metadata of a stream, because it is stale."""
-        self._numbers_checked_at = -math.inf  # creating the first stream may have enabled sequence numbers
+        # Recheck support for sequence numbers, which a cluster may enable when its first stream is created.
+        self._numbers_checked_at = -math.inf
         self.leaders.forget(stream)
         self._known = Metadata(
             self._known.brokers, {name: info for name, info in self._known.streams.items() if name != stream}
