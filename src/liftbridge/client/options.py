@@ -26,7 +26,7 @@ class Options:
     ack_timeout: float = 5.0
     """How long a publish waits for its ack."""
     retry_timeout: float = 30.0
-    """How long subscriptions reconnect after a failure, and unacknowledged messages are resent."""
+    """How long the client keeps trying to resubscribe after a failure, or to resend an unacked message."""
     retry_pause: float = 0.05
     """The delay before the first retry. It doubles with each retry, up to one second."""
     connect_timeout: float = 5.0

@@ -57,7 +57,8 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
         super().__init__()
         check_numbers(timeout=timeout)
         self._timeout = timeout or math.inf
-        self._executions: dict[object, _TaskiqDeliveryState] = {}  # by asyncio task
+        # The deliveries in progress, keyed by the asyncio task that runs each one.
+        self._executions: dict[object, _TaskiqDeliveryState] = {}
         self._connect = partial(lc.connect, *addresses, **connecting)
         self._queue = partial(
             lc.Client.queue, stream=stream, group=group, lease=lease, max_deliver=max_deliver
@@ -102,7 +103,8 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
     async def listen(self) -> AsyncGenerator[AckableMessage, None]:
         """Yield tasks. The worker stays in the queue until `shutdown`, so that running ones can finish."""
         jobs = await self._exit_stack.enter_async_context(self._queue(self._connected()))
-        self._exit_stack.callback(jobs.stop)  # at shutdown, running tasks are released instead of failed
+        # Stopping first makes a shutdown return running tasks to the queue instead of failing them.
+        self._exit_stack.callback(jobs.stop)
         jobs._intake.timeout = self._timeout
         if not isinstance(self.formatter, _TaskTrackingFormatter):  # type: ignore[has-type]
             self.formatter = _TaskTrackingFormatter(self, self.formatter)  # type: ignore[has-type]
@@ -110,7 +112,8 @@ class LiftbridgeBroker(AsyncBroker):  # type: ignore[misc]
             async for job in jobs:
                 execution = _TaskiqDeliveryState(job, self._timeout, self._executions)
                 message = AckableMessage(data=b"", ack=execution.acknowledge)
-                message.data = _JobPayload(execution)  # the constructor might convert the subclass to bytes
+                # Assigned afterwards, because the constructor might convert `_JobPayload` to plain bytes.
+                message.data = _JobPayload(execution)
                 yield message
         finally:
             jobs.stop()
@@ -179,12 +182,13 @@ class _TaskiqDeliveryState:
         delivery = self.job._delivery
         if delivery.result is None:
             outcomes.log_failure(delivery, error)
-            # If a retry middleware has republished the task, ack the job, or the task would run twice.
+            # If a retry middleware has republished the task, acknowledge this job instead of failing it. A
+            # redelivery would run the task twice.
             self.job._intake.finish(delivery, None if self.requeued else error)
 
 
 class _JobPayload(bytes):
-    """A job's value that also carries its execution, so that the formatter can find it."""
+    """A job's message value, with a reference to its `_TaskiqDeliveryState` for the formatter to use."""
 
     execution: _TaskiqDeliveryState
 

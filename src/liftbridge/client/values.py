@@ -17,8 +17,9 @@ from typing import Any, Literal, NamedTuple
 from liftbridge.proto import api_pb2
 
 _EPOCH = datetime(1970, 1, 1, tzinfo=timezone.utc)
-# The Unix time of the year 2001 in units other than nanoseconds. A `Timestamp` between one and four times
-# such a value (2001 to 2096) was probably given in that unit, since as nanoseconds it would be in early 1970.
+# For detecting a `Timestamp` given in the wrong unit. Each value is the Unix time of the year 2001 in that
+# unit. A timestamp from one to four times that value (the years 2001 to 2096) probably uses that unit,
+# because as nanoseconds it would fall in early 1970.
 _OTHER_UNITS = {"seconds": 10**9, "milliseconds": 10**12, "microseconds": 10**15}
 
 logger = logging.getLogger("liftbridge.client")
@@ -184,7 +185,10 @@ class Broker:
 
 @dataclass(frozen=True, slots=True)
 class EventTimestamps:
-    """The first and the latest time of an event since the server started, or 0 if it never occurred."""
+    """When a partition event, such as a pause, first and last occurred since the server started.
+
+    Both times are 0 if it never occurred.
+    """
 
     first: int
     latest: int

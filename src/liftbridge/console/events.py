@@ -22,7 +22,10 @@ KINDS = {
     ),
     "groups": frozenset(("join-consumer-group", "leave-consumer-group")),
 }
-"""The event kinds in each filter category. The category `servers` selects the observed changes instead."""
+"""The activity stream event types in each category of the events page's filter.
+
+The category `servers` is not listed, because its events come from the console's polls of the cluster.
+"""
 SEARCH_TIMEOUT = 4.0
 """Seconds after which a search returns the events that it has found so far."""
 _OPS = {number: name.lower().replace("_", "-") for name, number in api_pb2.ActivityStreamOp.items()}

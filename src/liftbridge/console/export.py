@@ -30,8 +30,8 @@ from liftbridge.console.tail import ACCESS_CHECK_INTERVAL, send_lines
 
 MAX_MESSAGES = 100_000
 MAX_CHARACTERS = 100_000_000
-"""The size limit of a file, which the browser must hold in memory. The last message may exceed it."""
-_CHUNK_CHARACTERS = 256_000  # a line is sent once it has this many characters
+"""The size limit of an export, which the browser holds in memory. The last message may overshoot it."""
+_CHUNK_CHARACTERS = 256_000  # a chunk of the file is sent to the browser once it has this many characters
 
 
 class ExportResponse:

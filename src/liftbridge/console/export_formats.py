@@ -99,7 +99,11 @@ class CsvFormat:
         return self._line(cells)
 
     def _cells(self, data: bytes) -> tuple[str, str]:
-        """Return two cells: `data` as text (empty if binary), and its base64 if the text differs from it."""
+        """Return a text cell and a base64 cell for `data`.
+
+        The text cell is empty for binary data. The base64 cell is filled only if the text cell does not
+        reproduce `data` exactly.
+        """
         try:
             text = data.decode()
         except UnicodeDecodeError:

@@ -21,7 +21,8 @@ from liftbridge.console.snapshot import ClusterSnapshot
 LEVELS = ("bad", "warn", "note")
 _MAX_NAMED_PARTITIONS = 20
 
-# Problems that affect only some messages of an otherwise working partition, and problems of mirrors.
+# Display texts, by cause, for problems that affect only some messages of a working partition, and for
+# mirroring problems.
 _PARTITION_PROBLEMS = {
     "log_damaged": "damaged messages",
     "replicas_differ": "replicas with different messages",
@@ -122,7 +123,7 @@ def _of_status(status: ClusterStatus) -> Iterator[HealthFinding]:
 
 
 def _explained_by(status: ClusterStatus, away: set[str]) -> int:
-    """Return the number of under-replicated partitions, or 0 unless all are caused by the `away` servers."""
+    """Return the number of under-replicated partitions if the `away` servers explain them all, else 0."""
     lacking = [each for each in status.troubled if _is_under_replicated(each)]
     if away and all(set(each.replicas) - set(each.isr) - set(each.adding) <= away for each in lacking):
         return status.under_replicated

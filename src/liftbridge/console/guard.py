@@ -83,7 +83,8 @@ class AccessControlMiddleware:
             if message["type"] == "http.response.start":
                 headers = [*message.get("headers", ()), *SECURITY_HEADERS]
                 if all(name != b"cache-control" for name, _ in headers):
-                    headers.append((b"cache-control", b"no-cache"))  # revalidate files after an upgrade
+                    # Make browsers revalidate, so that they do not use stale static files after an upgrade.
+                    headers.append((b"cache-control", b"no-cache"))
                 message["headers"] = headers
             await send(message)
 

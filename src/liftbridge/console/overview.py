@@ -14,7 +14,7 @@ from liftbridge.console.streams import row_document
 
 _BUSIEST_STREAMS = 6
 SILENT = "silent"
-"""The problem cause of a server that has stopped reporting its state to the controller."""
+"""The value of a problem's `cause` when a server has stopped reporting its state to the controller."""
 
 
 def finding_document(finding: HealthFinding, connection: Sequence[str]) -> dict[str, object]:

@@ -90,5 +90,5 @@ def _purged(given: ActionArguments) -> Literal["open", "dead", "lost"]:
 
 def _check_was_open(before: lc.JobState, given: ActionArguments) -> None:
     if before is lc.JobState.FINISHED:
-        text = "job {}/{} is neither open nor dead".format(*_job(given))
+        text = "job {}/{} is neither open nor dead, so it is no longer in the queue".format(*_job(given))
         raise ApiError(404, text, "It may have been done, dropped or erased meanwhile.")

@@ -194,7 +194,7 @@ def parse_listen_address(address: str) -> ListenAddress:
     if host in ALL:
         return ListenAddress("", int(port))
     if host == "localhost":
-        host = "127.0.0.1"  # localhost may resolve to both an IPv4 and an IPv6 address
+        host = "127.0.0.1"  # choose IPv4, since localhost may resolve to both IPv4 and IPv6 addresses
     try:
         *_, found = socket.getaddrinfo(host, int(port), type=socket.SOCK_STREAM)[0]
     except OSError as error:

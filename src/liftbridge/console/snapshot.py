@@ -53,7 +53,7 @@ class StreamSummary:
     """The time of the newest message in ns, or 0 if there are no messages."""
     replicas: int
     in_sync: int
-    """The smallest number of in-sync replicas of a partition."""
+    """The size of the smallest ISR among the stream's partitions."""
     lagging: int
     """The number of under-replicated partitions."""
     offline: int

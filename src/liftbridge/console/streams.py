@@ -30,11 +30,13 @@ _ORDERS: dict[str, Callable[[StreamSummary], Any]] = {
 }
 ORDERS = tuple(_ORDERS)
 MAX_PARTITIONS_PER_REQUEST = 500
-"""The maximum number of partitions in one `OldestMessageTimeCache` request. A larger stream is sent alone."""
+"""The maximum number of partitions that `OldestMessageTimeCache` queries in one request.
+
+A stream with more partitions than this gets a request of its own.
+"""
 _COLUMNS = [field for field in FIELDS if field.page]
-_READERS_INTERVAL_FACTOR = (
-    10  # the readers page polls at this multiple of the time that its last request took
-)
+# The page that lists a stream's readers waits this multiple of its last request's duration between polls.
+_READERS_INTERVAL_FACTOR = 10
 
 
 def row_document(row: StreamSummary) -> dict[str, object]:

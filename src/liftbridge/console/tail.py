@@ -199,7 +199,10 @@ class LiveTailHttpResponse:
 
 
 async def send_lines(receive: Receive, send: Send, *works: Callable[[], Awaitable[None]]) -> None:
-    """Run `works`, which send JSON lines, until one of them returns or the browser disconnects."""
+    """Start a JSON lines response, and run the `works` functions concurrently to write its body.
+
+    The response ends when one of them returns or the browser disconnects.
+    """
 
     async def run(work: Callable[[], Awaitable[None]]) -> None:
         await work()

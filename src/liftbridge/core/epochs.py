@@ -36,9 +36,9 @@ def epochs_of(segments: Iterable[Epochs], start_offset: int) -> Epochs:
 def end_of_epoch(epochs: Sequence[tuple[int, int]], epoch: int, next_offset: int) -> tuple[int, int]:
     """Return the largest epoch that is not above `epoch`, and the offset at which it ends.
 
-    An epoch ends where the next one begins, and the last one at `next_offset`. A follower repeats the query
-    with the result until both logs agree (KIP-279). If all epochs are above `epoch`, the result is -1 and the
-    first offset.
+    An epoch ends where the next one begins, and the last one ends at `next_offset`. Followers use this to
+    find where their log diverges from the leader's, repeating the query until both agree (KIP-279). If all
+    epochs are above `epoch`, the result is -1 and the log's first offset.
     """
     at = bisect_right(epochs, epoch, key=lambda entry: entry[0])
     if at == 0:

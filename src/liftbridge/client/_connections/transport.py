@@ -67,7 +67,10 @@ class SocketTransport:
         self._failure: BaseException | None = None
 
     async def start_tls(self, context: ssl.SSLContext, host: str) -> None:
-        """Do the handshake, whose last bytes go out with the first write. Raises OSError."""
+        """Perform the TLS handshake. Raises OSError.
+
+        The client's final handshake message stays buffered, and is sent with the first write.
+        """
         self.tls = context.wrap_bio(self._incoming, self._outgoing, server_hostname=host)
         while True:
             with suppress(ssl.SSLWantReadError):
@@ -92,7 +95,9 @@ class SocketTransport:
 
     def close(self) -> None:
         with suppress(OSError):
-            self.socket.shutdown(socket.SHUT_WR)  # a forked child may still hold the descriptor open
+            # Shut down explicitly: `close` alone sends no FIN while a forked child still holds the
+            # descriptor.
+            self.socket.shutdown(socket.SHUT_WR)
         self.socket.close()
 
     def _end(self, failure: BaseException | None = None) -> None:

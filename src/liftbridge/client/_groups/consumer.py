@@ -62,8 +62,8 @@ logger = logging.getLogger("liftbridge.client")
 
 _POLL_FRACTION = 0.4  # the poll interval as a fraction of the consumer timeout
 _RETRY_DELAY = 2.0
-# The cursor value that makes a group start at the oldest message, as `ResetGroup` stores it. The value -1
-# means that no position is stored.
+# A special cursor value that means "start at the oldest message". The `ResetGroup` RPC stores it too. It
+# differs from -1, which means that no position is stored.
 FROM_OLDEST = -2
 # Limits concurrent subscribes and cursor calls. Thousands at once would queue up until they time out.
 _MAX_CONCURRENT_PARTITIONS = 64
@@ -121,7 +121,10 @@ class _AssignedPartition:
 
 
 _PartitionBatch = tuple[_AssignedPartition, list[Message], int]
-"""A partition, a batch of its messages, and the last offset that a filter skipped after them, or -1."""
+"""A tuple of (partition, batch of messages, end offset).
+
+The end offset is the last offset that a filter skipped after the batch, or -1 if it skipped none.
+"""
 
 
 class Consumer:
@@ -219,7 +222,8 @@ class Consumer:
             owned = self._batch_partition
             while owned is not None and not owned.revoked and self._batch:
                 message = self._batch.pop()
-                # After a rejoin, the server redelivers messages that this member has handled meanwhile.
+                # Skip messages that this member has already handled. The server may redeliver them after a
+                # rejoin.
                 if message.offset > owned.position.handled:
                     self._current = owned, message.offset
                     return message if spans is None else spans.begin(message)
@@ -269,13 +273,14 @@ class Consumer:
     def _note_handled(self) -> None:
         if self._current is not None:
             owned, offset = self._current
-            if offset > owned.position.stored:  # otherwise another member has advanced the cursor since
+            # Skip the update if another member has already moved the group's cursor to this offset or beyond.
+            if offset > owned.position.stored:
                 owned.position.handled = offset
             self._current = None
             self._message_handled.wake()
 
     def _note_filtered(self) -> None:
-        """Advance the position past the messages that the filter skipped after the finished batch."""
+        """Mark the filtered-out offsets that follow the finished batch as handled."""
         owned, end, self._batch_end = self._batch_partition, self._batch_end, -1
         if owned is not None and not owned.revoked:
             position = owned.position
@@ -322,7 +327,7 @@ class Consumer:
         self._closed = True
         # The message in progress when the block exited does not count as handled.
         self._current = None
-        # A consumer with the same id has replaced this one, so do not store positions or leave the group.
+        # If a consumer with the same id has replaced this one, do not store positions or leave the group.
         if isinstance(self._failure, ConsumerFencedError):
             self._receiver.close()
             self._sender.close()
@@ -356,8 +361,11 @@ class Consumer:
                 await heartbeats.stop()
 
     async def _find_unread_streams(self) -> None:
-        """Find the streams in which the group has no position, before the first heartbeat stores one."""
-        with suppress(LiftbridgeError):  # reading the partitions reports the error
+        """Record the streams for which the group has no stored cursor yet.
+
+        This must run before the first heartbeat, which makes the coordinator store the start position.
+        """
+        with suppress(LiftbridgeError):  # a lasting error is reported later, when the partitions are read
             for stream in self._membership.streams:
                 if await self._fetch_cursor(self._cursor_id, stream, 0) == -1:
                     self._unread_streams.add(stream)
@@ -401,7 +409,9 @@ class Consumer:
             else:
                 heartbeats.note_heartbeat()
                 self._apply_assignment(assigned, tasks)
-            if pause:  # with no pause, the group has changed, and `begun` waits for the next poll
+            # A pause of 0 means that the group has changed and must be polled again, so `begun` keeps
+            # waiting.
+            if pause:
                 self._polled.set()
             with anyio.move_on_after(max(pause, 0.01)):
                 await self._poll_now.wait()
@@ -522,9 +532,9 @@ class Consumer:
     async def _read_after(self, owned: _AssignedPartition, last: int) -> int | None:
         """Read a partition from the offset after `last`, and return None at its end.
 
-        If reading must restart at an earlier offset, this returns the new value for `last` instead.
-        That happens if the previous owner stored a position before this subscription's start, or if the
-        log was truncated.
+        If reading must restart at an earlier offset, return the new value for `last` instead. This happens if
+        the log was truncated, or if the partition's previous owner stored a cursor that is lower than the
+        offset at which this subscription started.
         """
         opened_after = last
         member = GroupMember(self.group, self.id, self._membership.epoch)
@@ -544,8 +554,9 @@ class Consumer:
                 if before == -1 and last != -1 and last + 1 < messages.begin:
                     return last
             if last == -1 and messages.begin >= 0:
-                # Store the group's start, so that the next owner does not resolve "new" to a later offset.
-                # Only older servers need this; current ones store the start before they assign a partition.
+                # Store the resolved start offset as the cursor. Otherwise the partition's next owner would
+                # resolve "new" again, to a later offset, and skip messages. Only older servers need this;
+                # current ones store the start position before they assign a partition.
                 owned.position.handled = messages.begin - 1 if messages.begin else FROM_OLDEST
                 await self._store(owned)
                 last = messages.begin - 1

@@ -40,7 +40,7 @@ class StreamCreationTimeLookup:
         request = self._next
         request.names.add(stream)
         async with self._lock:
-            # If the requesting task is cancelled, the next waiter repeats the request.
+            # The first task to get the lock sends the shared request. If it is cancelled, the next one does.
             if request.found is None and request.error is None:
                 if self._next is request:
                     self._next = _SharedMetadataRequest()

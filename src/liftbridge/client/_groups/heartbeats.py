@@ -67,7 +67,7 @@ class HeartbeatThread:
         return time.monotonic() - self._heartbeat_at
 
     def note_heartbeat(self) -> None:
-        """Record a successful heartbeat of the event loop."""
+        """Record that a heartbeat sent from the event loop has succeeded."""
         self._loop_heartbeat_at = self._heartbeat_at = time.monotonic()
 
     async def tick_forever(self) -> None:

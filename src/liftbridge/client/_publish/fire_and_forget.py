@@ -22,7 +22,8 @@ import anyio
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.client.errors import PermissionDeniedError, RpcError
 
-_MAX_RETAINED_BYTES = 4 << 20  # upper bound on the sent bytes that a server has not read yet
+# Enough to cover all messages that were sent but that the server has not read yet.
+_MAX_RETAINED_BYTES = 4 << 20
 _MIN_RENEWAL_INTERVAL = 10.0  # seconds
 _MIN_WARNING_INTERVAL = 10.0
 
@@ -51,7 +52,7 @@ class FireAndForgetTracker:
         self.unconfirmed = 0
 
     def call_broke(self, cause: str) -> None:
-        """Warn that the messages of a call that ended without confirmation may be lost."""
+        """Log a warning that recently sent messages may be lost, because their call did not end cleanly."""
         if self.unconfirmed:
             logger.warning(
                 "publisher of stream %r: the call broke, so some of the last %d messages without acks may be "

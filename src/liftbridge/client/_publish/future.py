@@ -51,7 +51,8 @@ class PublishFuture:
         self.seen = False
         self._ack: Ack | None = None
         self._error: LiftbridgeError | None = None
-        self._event: anyio.Event | None | bool = None  # True once there is a result
+        # The event that waiters block on; replaced by True once the future has a result.
+        self._event: anyio.Event | None | bool = None
 
     @property
     def done(self) -> bool:

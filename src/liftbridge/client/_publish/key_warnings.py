@@ -28,7 +28,7 @@ class UnpartitionedKeyWarner:
         self._next_check: dict[str, float] = {}
 
     def note(self, stream: str) -> None:
-        """Schedule a check, if one is due, after a keyed message has defaulted to partition 0."""
+        """Note that a keyed message defaulted to partition 0, and check the partition count if due."""
         tasks = self._router.tasks
         if (now := tasks.now()) >= self._next_check.get(stream, -math.inf):
             tasks.check_loop()

@@ -1,7 +1,7 @@
 """A publisher's PublishAsync calls to partition leaders, one for each server.
 
-These calls are only an optimization, so the end of one never fails a message. The publisher resends the
-unacknowledged messages through any server, and its other calls continue.
+Sending directly to a leader is only an optimization, so a message never fails just because such a call ends.
+The publisher resends the unacknowledged messages through any server, and its other calls continue.
 
 Invariant: the `leave` callback runs for every call that ends. The exception is a failure of the publisher's
 main call, which ends all leader calls and requeues their messages.
@@ -46,7 +46,7 @@ class LeaderPublishCallPool:
         return call.is_idle is not None
 
     def begin(self, tasks: anyio.abc.TaskGroup) -> None:
-        """Run future calls in `tasks`. The calls of the previous task group have already ended."""
+        """Set the task group in which new calls run. All calls of the previous task group have ended."""
         self._tasks = tasks
         self._calls.clear()
 
@@ -54,7 +54,7 @@ class LeaderPublishCallPool:
         """Send encoded messages to a leader, opening its call if necessary."""
         try:
             call = self._calls.get(leader) or await self._open(leader)
-            # The queues may have moved away from this leader while the publisher was waiting.
+            # While the call was being opened, the send queues may have switched to another server.
             if any(queue.leader is leader for queue in self._queues.values()):
                 await call.send(data)
         except RpcError:

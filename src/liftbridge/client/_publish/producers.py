@@ -42,7 +42,11 @@ class ProducerSequenceCounter:
         self.used = -math.inf
 
     def next_fields(self) -> Callable[[float], bytes]:
-        """Assign the next number to a single message. Return a function that encodes it for each attempt."""
+        """Reserve the next sequence number for one message.
+
+        Return a function that takes the current time and encodes the sequence number fields for a send
+        attempt.
+        """
         number, first = self.next, math.inf
         self.next += 1
 
@@ -98,9 +102,9 @@ class ProducerPool:
 class PartitionSendQueue:
     """A publisher's send queue for one partition, which keeps messages in sequence number order.
 
-    The queue stops when a message has to be resent. It resumes only when the last sent message has a
-    response, so that responses to the old attempt cannot be mistaken for responses to the new one. It also
-    stops before it switches servers, so that no message overtakes another.
+    When a message has to be resent, the queue stops sending until its last sent message has a response.
+    Otherwise responses to the old attempt could be mistaken for responses to the new one. It stops in the
+    same way before it switches servers, so that messages are not reordered.
 
     Attributes:
         leader: The leader connection that its messages use, or None for the connection to any server.

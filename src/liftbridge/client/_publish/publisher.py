@@ -143,7 +143,7 @@ class Publisher:
         self._settled = ReusableEvent()  # woken when messages get their results
         self._refused: list[PublishFuture] = []  # messages in flight that must be resent
         self._refusal = ReusableEvent()
-        self._last_refusal = ""  # the reason for the latest resend since the last ack
+        self._last_refusal = ""  # why the server last rejected a message; cleared by the next ack
         self._safe_bytes = _SAFE_MESSAGE_BYTES
         self._largest_acked = 0
         self._responded_at = -math.inf  # when the main call last received a response
@@ -157,10 +157,10 @@ class Publisher:
         # When to recheck whether the cluster supports sequence numbers, which an upgrade may enable.
         self._next_numbers_check = math.inf if numbered or policy is AckPolicy.NONE else 0.0
         self._queues: dict[int, PartitionSendQueue] = {}  # by partition; used only with sequence numbers
-        self._held = 0  # messages that stopped queues hold back
-        self._moving: set[int] = set()  # partitions whose queues have stopped to switch servers
+        self._held = 0  # the number of messages waiting in stopped send queues
+        self._moving: set[int] = set()  # partitions whose send queues are stopped for a change of server
         self._leaders = LeaderPublishCallPool(self._queues, self._receive, self._on_leader_call_ended)
-        self._broken_calls = 0  # counted only behind a proxy
+        self._broken_calls = 0  # calls that ended with an error on a connection that may pass through a proxy
         self._closed = False
         self._open = False  # a call is open
         self._ending = False  # `flush` has requested a clean end of the call
@@ -241,7 +241,8 @@ class Publisher:
             if self._policy is not AckPolicy.NONE or not self._open:
                 break
             await self._end_call()
-            # Rejected messages are resent, and may already be on the next call.
+            # Messages that the server rejected may have been resent on a new call, which must then be flushed
+            # too.
             if not self.outstanding and not self._fire_and_forget.unconfirmed:
                 break
         failed, self._failed = self._failed, []
@@ -423,7 +424,9 @@ class Publisher:
         no_acks = self._policy is AckPolicy.NONE
         while True:
             if self._renewing and not no_acks:
-                await anyio.sleep_forever()  # the call ends once all messages have a response
+                # Send nothing more with the expired token; `_end_for_renewal` ends the call once all sent
+                # messages have a response.
+                await anyio.sleep_forever()
             while self._renewing or not unsent:
                 if self._ending or self._renewing:
                     await call.send(b"", last=True)
@@ -450,7 +453,8 @@ class Publisher:
         if not await self._router.takes_numbers():
             self._next_numbers_check = anyio.current_time() + _NUMBERS_POLL_INTERVAL
             return
-        # Wait for unnumbered messages first, because resending them is not safe.
+        # Let the messages without sequence numbers finish first, because resending them could store
+        # duplicates.
         while self._in_flight:
             await self._settled.wait()
         self._numbered = True
@@ -522,8 +526,8 @@ class Publisher:
     def _route(self, future: PublishFuture) -> PartitionSendQueue:
         """Return the send queue of a message's partition.
 
-        If the queue should use another server, it switches now, or stops until its sent messages
-        have responses.
+        If the partition's messages should now go to a different server, the queue is redirected. If it is
+        still waiting for responses from the old server, it is stopped until they arrive.
         """
         queue = self._queue_of(future)
         leader = self._router.leaders.connection(self._stream, future.partition)
@@ -565,7 +569,7 @@ class Publisher:
         fields = None
         if self._numbered:
             queue = self._queue_of(future)
-            queue.leader = None  # so that the end of a leader's call does not resend this message
+            queue.leader = None  # otherwise `_on_leader_call_ended` could resend this message as well
             fields = partial(queue.fields, future)
         try:
             ack = await publish_one(
@@ -595,7 +599,7 @@ class Publisher:
                 response = decode(raw)
                 ack = response.ack
                 future = self._in_flight.get(response.correlationId or ack.correlationId)
-                if future is None:  # a late response, or one for which no future is waiting
+                if future is None:  # a late response, a quota delay notice, or a fire-and-forget rejection
                     if response.HasField("delay"):
                         self._delays.note(response.delay, self._in_flight)
                     elif self._policy is AckPolicy.NONE and response.HasField("asyncError"):
@@ -631,7 +635,8 @@ class Publisher:
         refusal = kind(status, error.message, reason=error.reasonCode)
         resend = self._fire_and_forget.refused(correlation_id, refusal, renewing=self._renewing)
         if resend is not None:
-            # `_send` closes the call cleanly, so that the server responds to everything that was sent.
+            # This flag makes `_send` half-close the call, so that the server still reports the rejections of
+            # all messages sent so far.
             self._renewing = True
             self._in_flight[correlation_id] = resend
             self._refused.append(resend)
@@ -710,7 +715,7 @@ class Publisher:
                 self._unsent.extendleft(reversed(resend))
             self._work.set()
             self._settled.wake()  # `_send_alone` may be waiting until nothing is in flight
-            await anyio.sleep(pause)  # allow time for the responses
+            await anyio.sleep(pause)  # give the server time to respond to the resent messages
 
     def _has_refused(self) -> bool:
         if self._numbered:
@@ -743,7 +748,9 @@ class Publisher:
             else:
                 self._on_overdue(connection, now)
                 self._settled.wake()
-            self._end_for_renewal(call)  # the last pending response may have come on a leader's call
+            # If the token has expired, the main call may now be ready to end: the last outstanding response
+            # may have arrived on a call to a partition leader.
+            self._end_for_renewal(call)
 
     def _on_overdue(self, connection: GrpcClientConnection, now: float) -> None:
         """Handle the messages whose acks are overdue. Raises RpcError to end the call on `connection`."""

@@ -19,7 +19,7 @@ from liftbridge.client._publish.future import PublishFuture
 from liftbridge.proto import api_pb2
 
 REPORT_DELAYS = {"liftbridge-delays": "1"}
-_WARNING_QUIET_PERIOD = 60.0  # a delay is logged only if there was none for this long
+_WARNING_QUIET_PERIOD = 60.0  # a quota delay is logged only after this many seconds without any
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -49,7 +49,7 @@ class QuotaDelayTracker:
                 break
 
     async def wait(self, answered: Callable[[], Awaitable[object]]) -> None:
-        """Wait for `answered`, giving up once the ack timeout passes without a delay notice."""
+        """Await `answered()` for at most the ack timeout, which restarts with each quota delay notice."""
         since = anyio.current_time()
         while (left := max(since, self._notified_at) + self._ack_timeout - anyio.current_time()) > 0:
             with anyio.move_on_after(left):

@@ -134,7 +134,10 @@ async def publish_one(
 
 
 def _retire_if_silent(connection: GrpcClientConnection | None, failure: RpcError, began: float) -> bool:
-    """Retire a connection that received nothing during a timed-out attempt, and return whether it did."""
+    """Stop using a connection if the attempt timed out and nothing at all was received on it.
+
+    Return whether the connection was retired.
+    """
     if connection is None or failure.code is not StatusCode.DEADLINE_EXCEEDED:
         return False
     silent = connection.is_silent_since(began)

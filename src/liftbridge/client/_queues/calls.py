@@ -40,7 +40,7 @@ logger = logging.getLogger("liftbridge.client")
 
 SERVICE = "/liftbridge.queue.Queue/"
 _RETRYABLE_STATUSES = (*TRANSIENT, StatusCode.INTERNAL, StatusCode.ABORTED)
-_STABLE_UPTIME = 1.0  # seconds of uptime after which a call is reopened without backoff
+_STABLE_UPTIME = 1.0  # a call that stayed open for this many seconds is reopened without backoff
 _OUTAGE_WARNING_DELAY = 10.0  # seconds without an open call before a warning; longer than an election
 
 
@@ -161,7 +161,7 @@ class ReconnectingWorkerCall:
                     while messages := await call.receive():
                         self._on_messages(messages)
                 except RpcError as error:
-                    fault = error  # raising here would wrap it in an exception group
+                    fault = error  # raised below, because the task group would wrap it in an exception group
                 tasks.cancel_scope.cancel()
             if fault is not None:
                 raise fault

@@ -1,8 +1,9 @@
 """Flow control for a worker: how many jobs it requests, and from which partitions.
 
-Short jobs must be prefetched into a buffer, the reserve, or the worker mostly waits for the network. Slow
-jobs must not be prefetched, because idle workers could be running them. A worker therefore prefetches about
-50 ms of work, and releases the excess if its jobs turn out to be slower.
+Short jobs must be prefetched into a buffer (the reserve), or the worker would spend most of its time waiting
+for the network. Slow jobs must not be prefetched, because they would sit in the buffer while other workers
+are idle. A worker therefore prefetches about 50 ms of work, and returns the excess to the queue if its jobs
+turn out to be slower.
 
 Credit is the number of jobs that a partition leader may send. It is divided among the partitions that have
 jobs, round-robin if there is not enough for all. An empty partition keeps its unused credit (its `offer`), so
@@ -16,12 +17,16 @@ from collections import deque
 
 from liftbridge.client._queues.holdings import PartitionJobTracker
 
-_EMPTY_PARTITION_TIMEOUT = 0.02  # seconds beyond the round trip before a partition counts as empty
+# A partition counts as empty if it sends no requested job within this many seconds, plus an allowance for
+# network latency.
+_EMPTY_PARTITION_TIMEOUT = 0.02
 _PREFETCH_SECONDS = 0.05  # seconds of work to prefetch
 _STALL_SECONDS = 0.2  # seconds that excess prefetched jobs may wait before they are released
 _RESERVE_TOLERANCE = 4  # prefetched jobs are released only above this multiple of the prefetch target
 _MAX_RESERVE_BYTES = 16 << 20
-_MAX_STARTED = 8_000  # per partition; limits the job results to resend after a reconnect
+# The maximum number of started jobs per partition, which bounds the results that must be resent after a
+# reconnect.
+_MAX_STARTED = 8_000
 
 
 class CreditAllocator:
@@ -61,7 +66,8 @@ class CreditAllocator:
 
         Args:
             waiting: The number of tasks that are waiting for a job.
-            starving: Whether they have waited longer than `patience`. All partitions then get credit.
+            starving: Whether those tasks have waited longer than `patience`. If so, a job is requested from
+                every partition.
         """
         usable = [each for each in self.partitions if now < each.valid_until]
         reserved = sum([len(each.reserve) for each in usable])

@@ -5,9 +5,9 @@ the partition leader finally confirms. Requests are built from this state, so af
 resends everything unconfirmed.
 
 Invariants:
-- Prefetched jobs are started only before `valid_until`, because the leader may then give them to other
-  workers. After that time they are not released either: the leader may have redelivered the same jobs to this
-  worker, and a release would apply to the new delivery.
+- Prefetched jobs are started only before `valid_until`, because after that time the leader may give them to
+  other workers. The worker does not release such expired jobs either: the leader may have redelivered them to
+  this worker, and the release would then apply to the new delivery.
 - `started` contains each job from its start until its result is confirmed, or it is released or lost.
 """
 
@@ -21,7 +21,7 @@ from itertools import repeat
 from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.proto import queue_pb2
 
-_MAX_CREDIT = 10_000  # the protocol's limit for the credit
+_MAX_CREDIT = 10_000  # the most unfinished jobs that a worker may request from one partition leader
 _MAX_FAILURES_PER_REQUEST = 200  # keeps a request below about 200 KB
 _MAX_REASON_BYTES = 1000
 
@@ -104,10 +104,10 @@ class PartitionJobTracker:
     def __str__(self) -> str:
         return f"partition {self.partition} of stream {self.stream!r}"
 
-    # Actions of the worker.
+    # Methods that the worker calls.
 
     def start(self, now: float) -> JobDelivery:
-        """Start the first job of the reserve."""
+        """Remove the oldest prefetched job from the buffer, and mark it as started."""
         job = self.reserve.popleft()
         job.began = now
         self.started[job.offset] = job  # this may replace an earlier, failed delivery of the same job
@@ -155,11 +155,14 @@ class PartitionJobTracker:
 
     @property
     def expects_jobs(self) -> bool:
-        """Whether the leader may still be sending jobs, which would run before older ones released now."""
+        """Whether more jobs may still arrive from the leader.
+
+        Releasing prefetched jobs at such a time would let the newer jobs run before them.
+        """
         return bool(self.offer or self._withdrawn)
 
     def extend(self) -> None:
-        """Request a response from the leader, which extends `valid_until` for the prefetched jobs."""
+        """Schedule a request that renews this worker's hold on its prefetched jobs (`valid_until`)."""
         self._extend = True
         self.mark_dirty()
 
@@ -251,6 +254,6 @@ class PartitionJobTracker:
         for job in (*lost, *(job for job in self._released if job.offset in offsets)):
             job.lost = True
         self.running -= sum(job.result is None for job in lost)
-        self.mark_dirty()  # the credit has changed
+        self.mark_dirty()  # the next request must report that this worker now holds fewer jobs
         self.settling.wake()
         return lost

@@ -46,8 +46,10 @@ from liftbridge.proto import queue_pb2
 
 logger = logging.getLogger("liftbridge.client")
 
-_SHORT_JOB_SECONDS = 0.0005  # jobs shorter than this do not wait for their start notice to be written
-_NOTICE_BATCH_SECONDS = 0.002  # seconds that short jobs may run before their notices are sent
+# Jobs shorter than this may start before the leader has been notified of their start.
+_SHORT_JOB_SECONDS = 0.0005
+# The longest that the start notifications of short jobs are held back for batching.
+_NOTICE_BATCH_SECONDS = 0.002
 _LEADER_POLL_INTERVAL = 0.5  # seconds between polls for a new leader while the current one is silent
 _STARTUP_WAIT = 1.0  # seconds to wait for the other leaders once one has responded
 _LEFT_WITHOUT_RESULT = "the worker left its `queue` block without giving the job a result"
@@ -125,7 +127,7 @@ class WorkerJobFetcher:
                     finally:
                         await leases.stop()
 
-    # Operations of the application.
+    # Methods called on behalf of the application.
 
     async def take(self) -> JobDelivery | None:
         """Start and return the next job, or None after `stop`. Raises the error that ended the worker."""
@@ -160,7 +162,9 @@ class WorkerJobFetcher:
         """Set a job's result, and wait until the leader has stored it. Raises the errors that `Job` lists."""
         self._router.tasks.check_loop()
         if job.result is JobResult.RELEASE:
-            raise ClientClosedError(f"{job} was given back when its worker ended: finish it inside the block")
+            raise ClientClosedError(
+                f"{job} was given back when its worker ended: finish it inside the block of `client.queue`"
+            )
         if job.result is not None and job.result is not result:
             raise ValueError(f"{job} has the result {job.result.value!r} already")
         job.holdings.finish(job, result, reason, after_ms)
@@ -193,7 +197,10 @@ class WorkerJobFetcher:
             job.holdings.finish(job, JobResult.RELEASE)
 
     def abandon(self, error: BaseException | None, *, is_shutdown: bool) -> None:
-        """Fail the jobs without a result when the block exits, or release them if this is a shutdown."""
+        """Handle the jobs that are still unfinished when the `opened` block exits.
+
+        A graceful shutdown returns them to the queue. In all other cases they fail.
+        """
         if isinstance(error, GeneratorExit):  # the block is inside a generator that was closed early
             error = None
         if is_shutdown or (error is None and self.stopped):
@@ -218,7 +225,7 @@ class WorkerJobFetcher:
             if holdings.reserve and now < holdings.valid_until:
                 ready.rotate(-1)
                 return holdings.start(now)
-            ready.popleft()  # the partition's next response adds it again
+            ready.popleft()  # the partition is put back into `ready` when its leader sends more jobs
         return None
 
     async def _wait(self, now: float) -> None:
@@ -234,7 +241,7 @@ class WorkerJobFetcher:
                 with anyio.move_on_after(self.credit.patience):
                     await woken.wait()
                 if not woken.is_set():
-                    self._rebalance_credit()  # the partitions with credit may be empty, so try the others
+                    self._rebalance_credit()  # no job arrived, so request jobs from the other partitions too
             if not woken.is_set():
                 await woken.wait()
         except BaseException:
@@ -253,7 +260,7 @@ class WorkerJobFetcher:
             self._sleepers.popleft().set()
 
     async def _announce(self, job: JobDelivery) -> bool:
-        """Wait until a job's start notice is written to the socket.
+        """Notify the leader that a job is starting, and wait until that request is written to the socket.
 
         If the write fails or the job may no longer be run, release the job and return False.
         """
@@ -288,7 +295,7 @@ class WorkerJobFetcher:
                 logger.warning("%s", _lost_job_text(job))
         if arrived := len(response.jobs):
             self.credit.size = size / arrived
-        elif was_usable:  # only responses without jobs measure the round trip
+        elif was_usable:  # measure the round-trip time only on responses that carry no jobs
             self.credit.note_round_trip(now - holdings.heard_at)
         if holdings.reserve:
             if holdings not in self._ready:
@@ -377,7 +384,7 @@ class WorkerJobFetcher:
                     call.restart()
 
     async def _wait_for_leaders(self) -> None:
-        """Wait until the leaders have accepted the worker, but start without those that are unavailable."""
+        """Wait until the partition leaders have accepted the worker. After a timeout, one is enough."""
         calls = self._calls.values()
         # With `start="new"`, the caller relies on getting every later message, so wait longer.
         for_all = self._options.timeout if self.opening.new_only else _STARTUP_WAIT

@@ -29,7 +29,7 @@ class HandlerInterruptException(BaseException):
 
 
 class JobHandlerInterrupter:
-    """A context manager that lets other threads interrupt handler calls in the thread that entered it."""
+    """A context manager that makes this thread's job handlers interruptible from other threads."""
 
     def __init__(self) -> None:
         self._lock = threading.Lock()
@@ -51,7 +51,7 @@ class JobHandlerInterrupter:
 
     def __exit__(self, *_: object) -> None:
         if _SIGNAL and signal.getsignal(_SIGNAL) == self._on_signal:
-            # Ignoring the signal discards a pending one, which would otherwise end the process.
+            # Setting SIG_IGN first discards any pending signal, which would kill the process under SIG_DFL.
             signal.signal(_SIGNAL, signal.SIG_IGN)
             signal.signal(_SIGNAL, signal.SIG_DFL)
 

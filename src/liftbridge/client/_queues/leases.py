@@ -35,7 +35,7 @@ _MAX_EXTEND_TIMEOUT = 6.0
 
 
 def poll_interval(opening: queue_pb2.Open) -> float:
-    """Return the seconds between checks whether a lease needs extending."""
+    """Return how often, in seconds, the watchdog thread checks for leases that need extending."""
     return min(0.25, opening.lease_ms / 16_000)
 
 
@@ -69,7 +69,8 @@ class LeaseRenewalThread:
             if self._neglected():
                 try:
                     anyio.run(self._take_over, backend="asyncio")
-                except (OSError, ValueError) as error:  # the token file is being replaced
+                except (OSError, ValueError) as error:
+                    # For example, the authentication token file is unreadable while it is being replaced.
                     logger.info("no lease could be extended: %s", error)
 
     def _neglected(self) -> list[ReconnectingWorkerCall]:

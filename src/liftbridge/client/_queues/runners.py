@@ -70,7 +70,8 @@ class JobHandlerRunner(ABC):
                 return False
             log_failure(job, error)
         self._intake.finish(job, error)
-        # A task that was cancelled from outside stays marked as cancelled, so it must be replaced.
+        # A BaseException may be a cancellation from outside. The task would stay marked as cancelled, so its
+        # runner must be replaced.
         return error is None or isinstance(error, Exception)
 
 

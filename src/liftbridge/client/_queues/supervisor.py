@@ -29,7 +29,7 @@ logger = logging.getLogger("liftbridge.client")
 # A handler that blocks in nested `finally` clauses must be interrupted several times. These are the seconds
 # to wait after each repeated interruption.
 _FURTHER_INTERRUPTIONS = (0.1, 0.1, 0.1)
-_MAX_STUCK = 100  # unstoppable handlers that are tolerated, in addition to the concurrency
+_MAX_STUCK = 100  # the worker fails if more than `concurrency` plus this many handlers cannot be stopped
 
 
 class JobHandlerSupervisor:
@@ -98,7 +98,10 @@ class JobHandlerSupervisor:
         self._ending.set()
 
     async def _supervise(self) -> None:
-        """Keep one runner going, replacing it as needed. Cancellation means that the grace period is over."""
+        """Start a runner, and replace it whenever it ends or its job times out.
+
+        This task is cancelled when the shutdown grace period expires.
+        """
         while not self._ending.is_set():
             runner = self._start_runner()
             try:

@@ -57,7 +57,7 @@ def _differences(info: StreamInfo, partitions: int, replication_factor: int) -> 
     if len(info.partitions) != partitions:
         yield f"it has partitions: {len(info.partitions)}, not {partitions}"
     replicas = min((len(partition.replicas) for partition in info.partitions.values()), default=0)
-    if replicas < replication_factor:  # an operator may have added replicas
+    if replicas < replication_factor:  # extra replicas are fine, since an operator may have added them
         yield f"replicas: {replicas}, not {replication_factor}"
 
 

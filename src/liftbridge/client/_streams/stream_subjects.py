@@ -42,7 +42,10 @@ def several_subjects(request: api_pb2.CreateStreamRequest) -> Iterator[None]:
 
 @contextmanager
 def edit_of_subjects(request: cluster_pb2.EditStreamRequest) -> Iterator[None]:
-    """Raise UnsupportedError if the server rejects an edit as empty because it ignored the subjects."""
+    """Raise UnsupportedError if the server does not support editing subjects.
+
+    Such a server ignores the subject fields, and rejects the request because it has nothing to change.
+    """
     try:
         yield
     except InvalidArgumentError as error:

@@ -102,7 +102,7 @@ class AllPartitionsSubscription(Subscription):
                 return messages
 
     async def _take(self) -> list[bytes]:
-        # Do not await after `popleft`: a cancellation would lose messages.
+        # Checkpoint before dequeuing a batch, because a cancellation afterwards would lose its messages.
         await anyio.lowlevel.checkpoint()
         while not self._queue:
             if self._ended:
@@ -146,7 +146,8 @@ class AllPartitionsSubscription(Subscription):
 
     async def _read(self, wanted: SubscriptionSpec) -> None:
         """Read a partition to its end."""
-        # `asked` reuses the metadata that was just fetched, instead of refetching it for each partition.
+        # With `asked=True`, the subscription uses the cached metadata instead of refetching it for each
+        # partition.
         subscription = Subscription(self._router, wanted, self._options, self._note_gap, asked=True)
         try:
             async with subscription:

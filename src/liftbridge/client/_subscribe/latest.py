@@ -3,8 +3,8 @@
 Publishers choose partitions freely, so a key may be in any of them. Each partition is read backwards with the
 filter, until a message matches or the messages are older than the best match so far.
 
-The request sets `newestOnly`, so the server waits until its stored messages are committed, and returns
-nothing for a deleted key. Servers without filter support ignore that field.
+The request sets the field `newestOnly`. The server then waits until the messages already in its log are
+committed, and returns nothing for a deleted key. Servers without filter support ignore that field.
 
 Invariant: if a partition cannot be searched, the call fails. It never returns an older message instead.
 """
@@ -67,7 +67,8 @@ class LatestMessageSearch:
         seconds = self._options.timeout
         async with Subscription(self._router, wanted, self._options) as messages:
             while True:
-                # Servers report their position while they skip, so a long search does not time out.
+                # The timeout applies to each progress report, not to the whole search. Servers send such
+                # reports while they skip messages that do not match.
                 with anyio.move_on_after(seconds) as silence:
                     progress = await messages.progress()
                 if silence.cancelled_caught:

@@ -76,7 +76,7 @@ if TYPE_CHECKING:
     from liftbridge.client._tracing.spans import SubscriberSpanTracker
 
 _MAX_LEADER_ATTEMPTS = 5
-_STABLE_UPTIME = 5.0  # seconds of uptime after which a failure starts a new retry period
+_STABLE_UPTIME = 5.0  # if a call fails after this many seconds, the retry timeout and backoff start afresh
 RESUBSCRIBE_STATUSES = (
     *TRANSIENT,
     StatusCode.INTERNAL,
@@ -165,9 +165,8 @@ class Subscription:
         self._options = options
         self._on_gap = on_gap
         self._time_slice = TimeSliceTimer()
-        self._spans: SubscriberSpanTracker | None = (
-            None  # None without tracing, or if a wrapper creates the spans
-        )
+        # None if tracing is off, or if a wrapper such as the synchronous client creates the spans.
+        self._spans: SubscriberSpanTracker | None = None
         self._name = f"partition {wanted.partition} of stream {wanted.stream!r}"
         self._request = api_pb2.SubscribeRequest()
         self._call: GrpcClientCall | None = None
@@ -176,10 +175,13 @@ class Subscription:
         self._last: int | None = None  # the last offset that was received or filtered out
         self._filter = wanted.filter or None
         self._confirmed = False  # the server of the current call applies the filter
-        self._reached = Progress(wanted.partition, [], -1, 0)  # read position when filtering
-        self._gap_follows = False  # an empty message has announced a gap or position notice
+        # The read position, including filtered-out messages.
+        self._reached = Progress(wanted.partition, [], -1, 0)
+        # The previous gRPC message was empty, so the next one reports a gap or the server's read position.
+        self._gap_follows = False
         self._gap_end = 0  # the end of the last reported gap, so that none is reported twice
-        self._lost: RpcError | None = None  # the failure that requires resubscribing, until that succeeds
+        # The error that ended the last call; cleared once resubscribing succeeds.
+        self._lost: RpcError | None = None
         self._skip_backoff = False  # whether to resubscribe without an initial backoff
         self._retries: RetryBudget | None = None
         self._live_since = 0.0
@@ -295,7 +297,8 @@ class Subscription:
     async def _receive(self, *, positions: bool = False) -> list[bytes]:
         """Return the next encoded messages, or an empty list at the end.
 
-        With `positions`, an empty list is also returned when a filter has only advanced `_reached`.
+        If `positions` is true, an empty list is also returned when the filter skipped all new messages, so
+        that only the read position (`_reached`) advanced.
         """
         while True:
             # Checkpoint first, because a cancellation after `receive` would lose its messages.
@@ -424,7 +427,7 @@ class Subscription:
         relative = wanted.stop == "latest" or (wanted.start in ("new", "latest") and not wanted.reverse)
         newest = await self._newest() if relative else None
         if wanted.stop == "latest" and newest == -1:
-            self._ended = True  # the partition is empty, which the server would report as an error
+            self._ended = True  # nothing to read; the server would reject this subscription with an error
         self._set_start(request, newest)
         self._set_stop(request, newest)
         return request
@@ -432,7 +435,7 @@ class Subscription:
     async def _newest(self) -> int | None:
         """Return the partition's newest offset, or None if the server must resolve the position."""
         wanted, options = self._wanted, self._options
-        if not self._metadata_is_fresh:  # otherwise the caller has just refreshed the metadata
+        if not self._metadata_is_fresh:
             self._router.forget(wanted.stream)
         info = await self._router.partition(wanted.stream, wanted.partition)
         if info.paused:
@@ -610,7 +613,8 @@ class Subscription:
         if isinstance(error, NotFoundError):
             raise StreamDeletedError(error.code, f"stream {wanted.stream!r} was deleted") from error
         if isinstance(error, InvalidArgumentError):
-            # The range from the resume offset to the stop position is empty.
+            # The server rejects a subscription whose range is empty, which here means that nothing is left to
+            # read.
             if self._request.stopPosition == api_pb2.STOP_TIMESTAMP:
                 return
             info = await self._router.partition(wanted.stream, wanted.partition)
@@ -637,7 +641,7 @@ class Subscription:
 def _is_pause(error: RpcError) -> bool:
     """Return whether a subscription ended because its partition was paused.
 
-    Some released servers use the same status when leadership moves, and only the reason differs.
+    Some older servers also return FAILED_PRECONDITION after a leader change, so the reason is checked too.
     """
     return error.code is StatusCode.FAILED_PRECONDITION and error.reason != Reason.NOT_LEADER
 

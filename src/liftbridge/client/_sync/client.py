@@ -99,7 +99,7 @@ def _blocking(
 def _wrapping(
     method: Callable[Concatenate[A, P], T], wrap: Callable[[BackgroundEventLoop, T], R], returns: str
 ) -> Callable[Concatenate[_SyncWrapper[A], P], R]:
-    """Create a method that calls a plain method in the event loop and wraps the returned object."""
+    """Create a method that runs the non-async `method` in the loop's thread and wraps its result."""
 
     def call(self: _SyncWrapper[A], /, *args: P.args, **kwargs: P.kwargs) -> R:
         return wrap(self._loop, self._loop.call(method, self._original, *args, **kwargs))

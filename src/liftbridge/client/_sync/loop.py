@@ -143,12 +143,12 @@ class BlockingContextAdapter(Generic[T]):
             await _cancel(task)
             raise
         if not entered.done():
-            await task  # raises the error from entering
+            await task  # re-raises the exception from the context manager's `__aenter__`
         return entered.result()
 
 
 class _AsyncContextManagerRunner(Generic[T]):
-    """The task of a `BlockingContextAdapter`.
+    """The task that enters and exits the async context manager of a `BlockingContextAdapter`.
 
     It must not refer to the `BackgroundEventLoop`, which could then never be garbage collected.
     """
@@ -183,7 +183,7 @@ class _AsyncContextManagerRunner(Generic[T]):
 
 
 class _WithBlockFailedError(Exception):
-    """The exception that exits an async context manager when the caller's `with` block has failed.
+    """The exception passed to `__aexit__` when the caller's synchronous `with` block has failed.
 
     The original exception is not used, because a KeyboardInterrupt would stop the event loop.
     """
@@ -206,7 +206,7 @@ class _SubmittedCall(Generic[T]):
         return await self._function()  # called inside the task, so that argument errors reach the future
 
     def cancel(self) -> None:
-        """Cancel the coroutine. The future is completed once it has finished."""
+        """Cancel the coroutine. `future` completes only after the coroutine has finished."""
         if self._task is None:  # the caller was interrupted before the call started
             self.future.cancel()
         else:
@@ -246,7 +246,9 @@ class _LoopThread:
         self._started = False
 
     def start(self, kept: _KeptTasks) -> None:
-        """Register a `BackgroundEventLoop` by its tasks, and start the thread if necessary.
+        """Register a `BackgroundEventLoop` as a user of this thread, and start the thread if necessary.
+
+        `kept` is the user's set of tasks, which also identifies it.
 
         Under gevent or eventlet, starting the thread may switch to other greenlets.
         """
@@ -263,7 +265,8 @@ class _LoopThread:
             self.calls.discard(call)
             raise ClientClosedError("the client is closed")
         try:
-            # Use empty context variables: if the caller runs Trio, its own would make sniffio detect Trio.
+            # Use an empty context. If the caller runs under Trio, inheriting its context variables would make
+            # sniffio report Trio inside this asyncio loop.
             self._loop.call_soon_threadsafe(self._begin, call, context=Context())
         except RuntimeError:  # the loop is closed
             self.calls.discard(call)
@@ -276,7 +279,7 @@ class _LoopThread:
             call.begin()
 
     def cancel(self, call: _SubmittedCall[Any]) -> None:
-        """Cancel a call, which may have ended."""
+        """Cancel a call. This does nothing if the call has already ended."""
         with contextlib.suppress(RuntimeError):
             self._loop.call_soon_threadsafe(call.cancel)
 
@@ -366,7 +369,7 @@ def _shared_worker() -> _LoopThread:
     while (worker := _shared.get(thread)) is not None and worker.process == os.getpid():
         if not worker.ends:
             return worker
-        worker.wait()  # two loops cannot run at the same time
+        worker.wait()  # let the old loop finish stopping, since an OS thread can run only one
         if _shared.get(thread) is worker:
             del _shared[thread]
     worker = _shared[thread] = _LoopThread()

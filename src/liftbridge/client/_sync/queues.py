@@ -134,7 +134,7 @@ def work(
 
 
 class _CallerThreadExecutor:
-    """An executor of runners in the thread that called `work`. Their supervisor runs in the event loop."""
+    """Runs job handlers in the thread that called `work`, while the event loop supervises them."""
 
     def __init__(self, loop: BackgroundEventLoop, intake: WorkerJobFetcher) -> None:
         self._loop = loop

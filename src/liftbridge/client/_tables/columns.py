@@ -102,8 +102,9 @@ def columns_of(
 ) -> list[TableColumnSpec]:
     """Return the columns of a table. `document` is the type of the JSON values, if they are parsed.
 
-    JSON fields that are not in `chosen` are appended as skipped columns. Raises ValueError if a chosen column
-    does not exist.
+    `chosen` names the requested columns, or is None for all. If it includes a JSON field, the other JSON
+    fields are appended as placeholders of kind "skipped", which produce no output. Raises ValueError if a
+    chosen column does not exist.
     """
     before = [
         TableColumnSpec("int32", "partition", "partition"),

@@ -19,7 +19,7 @@ _EXACT_IN_FLOAT = 1 << 53
 
 
 class JsonTypeInferrer:
-    """The types and integer range seen so far at one path in the JSON values."""
+    """Infers the column type of one JSON field from the types and the integer range of its values."""
 
     def __init__(self, depth: int = 0) -> None:
         self._depth = depth

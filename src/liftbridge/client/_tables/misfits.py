@@ -1,4 +1,4 @@
-"""Misfits, the values that do not fit their column's type, and advice on how to keep them."""
+"""Reports of values that become null because they do not match their column's type ("misfits")."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from liftbridge.client._tables.compiled import ArrowBatchBuilder
 
 NO_OBJECT = "(no JSON object)"
 OTHER_FIELDS = "(other fields)"
-_MAX_SCHEMA_LENGTH = 1000  # characters in a warning
+_MAX_SCHEMA_LENGTH = 1000  # a schema with more characters than this is not printed in a warning
 
 
 @dataclass(frozen=True)
@@ -45,7 +45,7 @@ class ColumnTypeMismatch:
 def misfits_of(
     rows: ArrowBatchBuilder, columns: Sequence[TableColumnSpec], *, inferred: bool
 ) -> list[ColumnTypeMismatch]:
-    """Return the values that a scan has found so far not to fit their columns.
+    """Return the type mismatches that a scan has found so far, one for each affected column.
 
     JSON fields without a column are included only if the schema was inferred.
     """

@@ -133,7 +133,7 @@ class _ServerTableSource:
             self.ranges[number] = range(first, last + 1)
 
     async def _committed(self, number: int) -> int:
-        """Wait briefly until the stored messages are committed, then return the last committed offset."""
+        """Return a partition's last committed offset, after briefly waiting for pending commits."""
         stream, timeout = self.query.stream, self.options.timeout
         info = await leader_info(self.router, stream, number, timeout)
         stored, retries = (
@@ -269,7 +269,8 @@ class _PartitionReader:
     def _request(self) -> api_pb2.SubscribeRequest:
         """Build the request for the rest of the range.
 
-        The search for the first message must not use filters, or it would read until a message matches.
+        A reader that only looks for the first offset of the range sends no filter. With one, the server would
+        keep scanning until a message matched.
         """
         source, span = self.source, self.span
         request = api_pb2.SubscribeRequest(
@@ -316,7 +317,7 @@ class _PartitionReader:
             except InvalidArgumentError as error:
                 if error.reason != Reason.EMPTY_RANGE:
                     raise
-                # The log starts after the end of the range.
+                # All remaining offsets of the range have been removed from the log, so report them as a gap.
                 if (gone := span.skip_to(span.last + 1)) and self.deliver is not None:
                     await self.deliver(gone)
                 return
@@ -357,11 +358,12 @@ class _PartitionReader:
             if self._done:
                 return
             try:
-                # Each chunk costs a task and thread switch, so use large chunks while data arrives quickly.
+                # Handing a chunk to the reader costs a task switch and a thread switch. While data arrives
+                # quickly, wait for a large chunk.
                 received += await _receive(call, _CHUNK_BYTES if used >= _CHUNK_BYTES // 8 else 1)
             except RpcError as error:
-                # This status marks the regular end of a subscription, unless it comes from a reset,
-                # which has no trailers.
+                # Servers end a subscription normally with RESOURCE_EXHAUSTED. An HTTP/2 stream reset can
+                # produce the same status, but has no trailers.
                 if error.code is not StatusCode.RESOURCE_EXHAUSTED or not call.trailing:
                     raise
                 span.skip_to(span.last + 1)  # the last messages have expired, or compaction has removed them

@@ -37,7 +37,7 @@ BATCH_BYTES = 8 << 20
 BATCH_SECONDS = 0.25
 """The maximum time spent on a batch, even an empty one. DuckDB notices Ctrl-C only between batches."""
 LOOKAHEAD_BYTES = 64 << 20
-"""The most bytes that a new table reads after its sample, to find the type of an all-null column."""
+"""If a column is null in all sampled rows, up to this many more bytes are read to infer its type."""
 _PARTITION_SAMPLE_ROWS = 100
 _EXIT_TIMEOUT = 2.0
 
@@ -115,7 +115,7 @@ class Table:
 
     @property
     def misfits(self) -> dict[str, int]:
-        """The number of values, by column, that queries have read as null because they did not fit.
+        """The number of values in each column that queries read as null because of a type mismatch.
 
         "(no JSON object)" counts the messages that are not JSON objects, whose fields are all null. "(other
         fields)" counts the fields that have no column because the first 1,000 rows lack them.
@@ -157,7 +157,10 @@ class Table:
         return ArrowBatchBuilder(columns, None, BATCH_BYTES)
 
     def _filtered(self, rows: ArrowBatchBuilder, chunk: MessageChunk) -> ArrowBatchBuilder:
-        """Set the filter of `rows` for a chunk's partition, since files and older servers do not filter."""
+        """Configure `rows` with the query's filter for the chunk's partition, and return it.
+
+        The filter is applied here because file sources and older servers return all messages.
+        """
         if self._query.filter:
             rows.set_filter(self._rules(chunk.partition if self._source.partition_count > 1 else None))
         return rows
@@ -196,9 +199,9 @@ class Table:
     def _read_ahead(
         self, shape: JsonTypeInferrer, check: Callable[[], None], budget: float, is_needed: Callable[[], bool]
     ) -> bool:
-        """Widen `shape` with the values that do not fit it, and return whether a type has changed.
+        """Scan the source and widen the inferred types in `shape` as needed. Return whether any changed.
 
-        Native code checks each chunk first, so that Python parses only the chunks with such a value.
+        Native code checks each chunk first, so Python parses only the chunks that contain a type mismatch.
         """
         document = first = shape.column()
         columns = self._json_columns()
@@ -254,7 +257,10 @@ class Table:
                 self.on_misfit(misfit)
 
     def _count_misfits(self, rows: ArrowBatchBuilder) -> None:
-        """Record the misfits of a finished scan. All scans read the same rows, so keep the highest count."""
+        """Record and log the type mismatches that a finished scan found.
+
+        All scans read the same rows, so each column keeps the highest count instead of the sum.
+        """
         for misfit in self._misfits_in(rows):
             with self._lock:
                 if misfit.count <= self._misfits.get(misfit.name, 0):

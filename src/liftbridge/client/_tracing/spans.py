@@ -260,9 +260,11 @@ def _without_ended(given: context.Context) -> context.Context:
 
 
 def _outside_process_spans(given: context.Context) -> context.Context:
-    """Return the context outside all `process` spans, since those are unrelated to the next message.
+    """Return the context that was current before any of the enclosing `process` spans began.
 
-    Ended spans are unlinked on the way, so that interleaving readers do not build an ever longer chain.
+    Those spans belong to other messages, so they must not become the parent of the next message's span. Ended
+    spans are removed from the chain of contexts, which would otherwise grow without limit when several
+    readers take turns.
     """
     while (processing := _processing_in(given)) is not None:
         given = processing.outer = _without_ended(processing.outer)

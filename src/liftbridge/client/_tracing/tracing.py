@@ -29,7 +29,8 @@ Publish = TypeVar("Publish", bound=Callable[..., Coroutine[Any, Any, Ack | None]
 def spans_of(options: Options | None = None) -> SpanFactory | None:
     """Return the span factory, or None if the program has no tracer or `options` disable tracing."""
     api = sys.modules.get("opentelemetry.trace")
-    # The attribute is also missing while another thread is still importing OpenTelemetry.
+    # `get_tracer_provider` is missing if OpenTelemetry is not imported, or if another thread is still
+    # importing it.
     if not hasattr(api, "get_tracer_provider") or (options is not None and not options.tracing):
         return None
     assert api is not None

@@ -57,7 +57,7 @@ class BackgroundTaskGroup:
 
     async def __aexit__(self, *_: object) -> None:
         assert self._group is not None
-        if self._closed.is_set():  # the group ended with its event loop, so skip `check_loop`
+        if self._closed.is_set():  # the task group already ended when its event loop shut down
             return
         self.check_loop()
         self._group.cancel_scope.cancel()
@@ -123,10 +123,10 @@ class ScopedTask:
 
 
 class DetachedTask:
-    """A task outside all cancel scopes, which on asyncio is cancelled with `Task.cancel`.
+    """A task that runs outside all cancel scopes. On asyncio, it is cancelled with `Task.cancel`.
 
     An anyio cancel scope cancels every `await` inside it, even in `finally` blocks, whereas code written for
-    asyncio expects a single CancelledError. `work` must raise nothing except that cancellation.
+    asyncio expects a single CancelledError. The function `work` must not raise any other exception.
     """
 
     def __init__(self, work: Callable[[], Coroutine[Any, Any, None]], on_end: Callable[[], None]) -> None:
@@ -171,7 +171,7 @@ def protected(work: Callable[..., Coroutine[Any, Any, Any]]) -> Callable[..., Co
     Every task of the client needs this, because tasks do not inherit the protection.
     """
     if sniffio.current_async_library() != "trio":
-        return work  # asyncio raises KeyboardInterrupt in the event loop
+        return work  # only Trio needs this protection
     import trio
 
     @trio.lowlevel.enable_ki_protection
@@ -200,11 +200,11 @@ def current_clock() -> Callable[[], float]:
 
 
 async def call_when_readable(watched: socket.socket, callback: Callable[[], None]) -> None:
-    """Call `callback` whenever a socket is readable, until cancelled. It may be called outside a task.
+    """Call `callback`, possibly outside any task, whenever a socket is readable, until cancelled.
 
-    On asyncio, a reader callback is cheaper than anyio, which registers the socket and wakes a
-    task for each wait. Other loops fall back to anyio: the default loop on Windows has no reader callbacks,
-    and under trio-asyncio a callback cannot access the event loop.
+    On asyncio this uses `loop.add_reader`, which is cheaper than anyio's `wait_readable`: that registers the
+    socket and wakes a task for each wait. Other loops use anyio, because the default loop on Windows has no
+    `add_reader`, and under trio-asyncio a callback cannot access the event loop.
     """
     loop: Any = _running_loop()
     if type(loop).__module__.partition(".")[0] in ("asyncio", "uvloop"):

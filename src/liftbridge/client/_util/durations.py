@@ -20,7 +20,10 @@ logger = logging.getLogger("liftbridge.client")
 
 
 def milliseconds_of(name: str, duration: object) -> int:
-    """Convert a `timedelta`, rounding up because 0 would mean no limit. Raises TypeError for other types."""
+    """Convert a `timedelta` to milliseconds. Raises TypeError for other types.
+
+    The result is rounded up, because a setting of 0 means "no limit".
+    """
     if not isinstance(duration, timedelta):
         seconds = duration if isinstance(duration, (int, float)) else "..."
         raise TypeError(f"{name} must be a timedelta, not {duration!r}: write timedelta(seconds={seconds})")
@@ -37,7 +40,7 @@ def setting_milliseconds(setting: StreamSettingSpec, duration: object) -> int:
     if not isinstance(duration, SupportsIndex):
         return milliseconds_of(setting.name, duration)
     number = operator.index(duration)
-    if number <= 0:  # in any unit, such a value either means no limit or is invalid
+    if number <= 0:  # the unit does not matter here: the value either means "no limit" or is invalid
         return number
     if number * MILLISECOND < setting.shortest:
         raise ValueError(f"{_meaning(setting.name, number)}, too short to be intended; {_advice(number)}")

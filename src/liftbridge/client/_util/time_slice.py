@@ -12,15 +12,15 @@ from time import perf_counter
 import anyio.lowlevel
 
 _SLICE_SECONDS = 0.002
-# asyncio needs two event loop iterations to notice an expired timeout, and several to serve a task that
-# waits for the network. A loop that has overrun its slice by this many seconds therefore yields more often,
-# which costs little compared with the time that it has blocked.
+# asyncio needs two event loop iterations to notice an expired timeout, and several to serve a task that waits
+# for the network. If a message loop overruns its time slice by `_BLOCKED_THRESHOLD` seconds, it therefore
+# yields `_CHECKPOINTS_AFTER_BLOCKING` times in a row. That costs little compared with the overrun.
 _BLOCKED_THRESHOLD = 0.01
 _CHECKPOINTS_AFTER_BLOCKING = 10
 
 
 class TimeSliceTimer:
-    """The time that a loop over messages may run before it must yield to other tasks."""
+    """A timer that tells a loop over messages when to yield to other tasks."""
 
     __slots__ = ("_end",)
 

@@ -33,7 +33,7 @@ Share = Mapping[str, tuple[int, ...]]
 
 @dataclass
 class RebalanceBudget:
-    """The work limit for one group rebalance. `left` is the number of member checks that remain."""
+    """The work limit for one group rebalance. `left` is how many more times a member may be examined."""
 
     left: int
 
@@ -111,7 +111,8 @@ class _AssignmentBuilder:
         moved = True
         while moved:
             moved = False
-            # Move one partition per stream and pass, so that a member gives up partitions of all streams.
+            # Each pass moves at most one partition of each stream, so that an overloaded member gives up
+            # partitions evenly across its streams.
             for held in self._held.values():
                 if len(held) > 1:
                     if self._budget.left <= 0:
@@ -166,7 +167,8 @@ class _AssignmentBuilder:
             even = self._total[most] <= self._total[least]
             self._move(held, most, least)
             if even:
-                # Keep both members' total partition counts by moving back a partition of another stream.
+                # Move a partition of another stream in the opposite direction, so that both members' totals
+                # stay unchanged.
                 back = max(
                     (name for name in streams if name != stream),
                     key=lambda name: len(self._held[name][least]) - len(self._held[name][most]),

@@ -1,8 +1,8 @@
 """Plans how to spread replicas evenly over the brokers.
 
-The plan depends on the state alone, so every broker computes the same one. Each step is the best one at that
-point. So the beginning of a plan is useful by itself, and a controller continues where the previous one
-stopped by planning again.
+The plan depends only on the cluster metadata, so every broker computes the same one. The algorithm is greedy,
+so a partly executed plan is already an improvement, and a new controller continues its predecessor's work
+simply by planning again.
 
 The goals, in this order:
 
@@ -12,10 +12,10 @@ The goals, in this order:
 4. The partitions of one stream are spread over the brokers.
 5. Brokers are the preferred leader of equally many partitions. This moves no data.
 
-A broker that is down or drained gets no replicas, and keeps those that it has until it is removed. A
-partition with a replica on a broker that is down is moved only to remove a broker. Moving its other replicas
-would not restore the lost copy, and might never finish. A partition without a leader has no source to copy
-from.
+A broker that is down or drained gets no new replicas, and keeps its existing ones until it is removed. If a
+partition has a replica on a broker that is down, the partition is moved only in order to remove a broker:
+moving its other replicas would not restore the lost copy, and might never finish. A partition without a
+leader is not moved, because there is no replica to copy from.
 
 Invariants:
 - A step improves one goal and worsens no goal of higher priority, so the plan ends.
@@ -57,8 +57,11 @@ class ReplicaPlanner:
         self._numbers: dict[PartitionKey, int] = {}  # each partition's index, filled on first use
         self._stream_of: list[int] = []
         self._replicas: list[tuple[str, ...]] = []
-        self._fixed: set[int] = set()  # partitions that move only to remove a broker
-        self._lost: dict[int, list[str]] = {}  # per moving partition, the dead brokers to replace
+        # Partitions that are not rebalanced, except to move them off a broker that is being removed.
+        self._fixed: set[int] = set()
+        # For each partition that is being reassigned, the dead brokers that must be replaced in its target
+        # replicas.
+        self._lost: dict[int, list[str]] = {}
         self._leaderless: set[int] = set()
         self._held: Counter[str] = Counter()
         self._gains: dict[tuple[str, str], int] = {}
@@ -113,7 +116,7 @@ class ReplicaPlanner:
     # -- one partition
 
     def _place_for(self, index: int, instead: str) -> str:
-        """Return the best broker to take over the replica of the broker `instead`, or "" if there is none."""
+        """Return the best new broker for the partition's replica on broker `instead`, or "" if none fits."""
         replicas, stream = self._replicas[index], self._stream_of[index]
         racks = {self._racks.get(broker) for broker in replicas if broker != instead}
         return min(
@@ -136,13 +139,14 @@ class ReplicaPlanner:
         return self._racks[new] not in others or self._racks[old] in others
 
     def _movable(self, stream: int, old: str, new: str) -> int | None:
-        """Return a partition of a stream whose replica can move from one broker to another."""
+        """Return a partition of `stream` whose replica on broker `old` can move to `new`, or None."""
         return next((index for index in self._on[old][stream] if self._may_move(index, old, new)), None)
 
     def replace(self, where: PartitionKey, broker: str) -> tuple[str, ...]:
         """Move a broker's replica to the best other broker, if any. Return the partition's replicas."""
         index = self._number(where)
-        if broker not in self._replicas[index]:  # the replica is already leaving this broker
+        # The replica on `broker` is already being moved away, so relocate the first planned replica instead.
+        if broker not in self._replicas[index]:
             broker = self._replicas[index][0]
         if place := self._place_for(index, broker):
             self._put(index, self._replaced(index, broker, place))
@@ -198,7 +202,10 @@ class ReplicaPlanner:
                 yield step
 
     def _move_to_new_rack(self, index: int) -> Step | None:
-        """Move one replica to an unused rack, from the fullest broker of a rack that has several."""
+        """If several replicas of a partition share a rack, move one of them to a rack that has none.
+
+        The replica on the most loaded broker is tried first.
+        """
         replicas = self._replicas[index]
         racks = Counter(self._racks.get(broker) for broker in replicas)
         twice = [broker for broker in replicas if racks[self._racks.get(broker)] > 1]
@@ -221,11 +228,11 @@ class ReplicaPlanner:
         return None
 
     def _best_to_move(self, old: str, new: str) -> int | None:
-        """Choose the partition whose move from broker `old` to `new` best spreads its stream, if any.
+        """Choose a partition to move from broker `old` to `new`, or return None if none can move.
 
-        A stream's gain is how many more of its replicas `old` has than `new`. To avoid scanning all streams
-        for every move, streams are tried round robin, and the search stops at the first stream whose gain is
-        at least that of the previous move.
+        The best choice is from the stream with the highest gain, which is the stream's replica count on `old`
+        minus its count on `new`. To avoid scanning all streams for every move, they are tried round robin,
+        and the search stops at the first one whose gain is at least that of the previous move.
         """
         found: tuple[int, int, int] | None = None
         for stream in self._on[old]:
@@ -264,7 +271,10 @@ class ReplicaPlanner:
         return None
 
     def _swap_candidate(self, stream: int, old: str, new: str) -> int | None:
-        """Return a partition of another stream that can move to `new` without unbalancing its stream."""
+        """Return a partition outside `stream` that can move from broker `old` to `new`, or None.
+
+        The move must not make the spread of that partition's own stream less even.
+        """
         for other in self._on[old]:
             if other != stream and self._count(old, other) > self._count(new, other):
                 index = self._movable(other, old, new)
@@ -304,8 +314,8 @@ class ReplicaPlanner:
     def _path(self, preferred: Mapping[str, int], passes: Mapping[tuple[str, str], object]) -> list[str]:
         """Find a chain of brokers from one with too many preferred leaderships to one with too few.
 
-        Each broker in the chain is the preferred leader of a partition of which the next one has a replica.
-        The result is empty if there is no such chain.
+        Each broker in the chain can pass one preferred leadership to the next, because the next broker has a
+        replica of that partition. The result is empty if there is no such chain.
         """
         for first in sorted(self.open, key=lambda each: (-preferred[each], each)):
             before = {first: ""}

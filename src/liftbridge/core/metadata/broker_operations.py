@@ -1,8 +1,8 @@
 """Operations on brokers: registration, fencing and unfencing, removal, and operators' maintenance flags.
 
-Applying such an operation also changes all partitions of the broker. These changes are therefore atomic, and
-no partition can be missed. The controller may suggest new leaders, because it knows more than the state, such
-as which replica has synced most. A suggestion that violates a rule is ignored.
+One operation updates both the broker and all its partitions, so the change is atomic and no partition can be
+missed. The controller may include suggested leaders, because it has information that is not in the metadata,
+such as which replica has synced the most data. A suggested leader that is not eligible is ignored.
 """
 
 from __future__ import annotations
@@ -38,13 +38,14 @@ class RegisterBrokerOperation:
     removed, unless `returns` is set.
 
     Attributes:
-        incarnation: UUID of this run. The operation has no effect if this run is already registered.
+        incarnation: a UUID that is new each time the broker starts. The operation has no effect if this
+            incarnation is already registered.
         addresses: where other brokers and clients reach the broker.
         rack: "" for none.
         feature_level: the highest feature level that the broker supports.
-        ended: how its last run ended. A replica that may have lost committed messages cannot lead before it
-            has caught up. An unclean shutdown loses no committed messages of streams that fsync before they
-            commit.
+        ended: how the broker last shut down. A replica that may have lost committed messages cannot lead
+            until it has caught up. Streams that fsync before they commit lose no committed messages in an
+            unclean shutdown.
         node_id: its Raft node id; a wiped disk gets a new one.
         lost: (stream UUID, partition id) of the replicas that cannot be read.
         returns: whether a removed broker may register again, as a new Raft node with empty storage.
@@ -159,15 +160,16 @@ class UnregisterBrokerOperation:
 
 @dataclass(frozen=True, slots=True)
 class WithdrawReplicasOperation:
-    """The operation that takes replicas of a broker out of leadership and ISR until they have caught up.
+    """The operation that removes some of a broker's replicas from leadership and the ISR until they catch up.
 
     It raises the same errors as `FenceBrokerOperation`. Partitions that do not exist are skipped.
 
     Attributes:
         replicas: (stream UUID, partition id) of each replica.
         lost: whether the replicas may lack committed messages.
-        leader_epochs: one per replica, if the controller proposes the operation. A replica is skipped if its
-            partition has another leader epoch. Empty if the broker proposes it.
+        leader_epochs: the expected leader epoch for each entry of `replicas`. An entry is skipped if its
+            partition's epoch differs. Only the controller sets this; it is empty if the broker itself
+            proposes the operation.
         suggested: new leaders, which are used if they are eligible.
     """
 

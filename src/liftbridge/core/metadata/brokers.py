@@ -5,9 +5,10 @@ depends on time, such as sessions and heartbeats. The controller observes those,
 into operations.
 
 Invariants:
-- A broker epoch is the index of a registration, so it increases with every run of any broker.
-- An operation that names an earlier run of a broker changes nothing.
-- A removed broker cannot return under its id. The registry remembers the latest removed ids.
+- A broker epoch is the Raft index of the broker's registration, so it increases with every restart.
+- An operation that carries an outdated broker epoch changes nothing.
+- A removed broker cannot register again under its id, unless it comes back with empty storage. The registry
+  remembers the most recently removed ids for this check.
 - A broker's maintenance flag stays set until an operator clears it, even if the broker restarts.
 """
 
