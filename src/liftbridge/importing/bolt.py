@@ -51,7 +51,7 @@ class BoltFile:
         self._page_size, self._root = _newest_meta(data)
 
     def items(self, bucket: bytes) -> Iterator[tuple[bytes, bytes]]:
-        """Yield the keys and values of a bucket in order. Raises BoltError, even for a missing bucket."""
+        """Yield a bucket's keys and values in order. Raises BoltError if it is damaged or does not exist."""
         elements = self._walk(self._page(self._root))
         value = next((value for flags, key, value in elements if key == bucket and flags & _IS_BUCKET), None)
         if value is None:
@@ -76,7 +76,7 @@ class BoltFile:
             if not waiting:
                 return
             page = self._page(waiting.pop())
-        raise BoltError("its tree has more pages than the file")
+        raise BoltError("the BoltDB database is inconsistent: its tree has more pages than the file")
 
     def _page(self, number: int) -> _BoltPage:
         start = number * self._page_size
@@ -124,7 +124,7 @@ def _newest_meta(data: memoryview) -> tuple[int, int]:
     found = [first, *(_meta(data, size) for size in sizes)]
     usable = [each for each in found if each is not None]
     if not usable:
-        raise BoltError("it has no valid meta page")
+        raise BoltError("the file is not a readable BoltDB database: it has no valid meta page")
     _, page_size, root = max(usable)
     return page_size, root
 

@@ -138,7 +138,7 @@ class DataDirectoryImporter:
             if source == target or source in target.parents or target in source.parents:
                 raise DataImportError(
                     f"{self._target} and {path} overlap; name a new directory with --data-dir, outside "
-                    "of the original's"
+                    "of the original's data directory"
                 )
         if not target.is_dir() or (target / IMPORT_FILE).exists():
             return

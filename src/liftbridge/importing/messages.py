@@ -66,7 +66,7 @@ class PartitionImporter:
 
     @property
     def altered(self) -> int:
-        """The number of names that were changed because they were not valid text."""
+        """The number of subjects and header names that were changed because they were not valid text."""
         return self._messages.altered
 
     def run(self, first: int = 0, count: int = 0) -> Iterator[int]:
@@ -130,7 +130,10 @@ class PartitionImporter:
             return size
 
     def _copy_window(self, segment: GoServerSegmentFile, position: int, data: bytes) -> tuple[int, str]:
-        """Copy the complete messages at the start of `data`. Return their size and any problem, or ""."""
+        """Copy the complete messages at the start of `data`.
+
+        Returns the number of bytes consumed, and a description of the damage that stopped the copy, or "".
+        """
         log, builder, at = self._log, self._builder, 0
         while True:
             count = self._messages.count

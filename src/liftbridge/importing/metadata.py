@@ -135,7 +135,7 @@ def _placement(partition: original.OriginalPartition, own: OldAndNewServerIds) -
 
 
 def _others(replicas: Iterable[str], own: OldAndNewServerIds) -> list[str]:
-    """Return the other servers that can rejoin under their old ids."""
+    """Return the replicas' server ids, except this server's own and those that are not valid ids here."""
     return [each for each in replicas if each not in (own.id, own.before) and is_usable(each)]
 
 

@@ -7,9 +7,9 @@
 An entry is a MessagePack map with the keys Index, Term, Type and Data, among others. Entries of type 0 are
 operations on the metadata.
 
-The log does not say which entries are committed. The server with the newest last entry can be elected, and
-then all of its entries are committed. Given several logs, the caller must therefore use the one with the
-greatest `last`.
+The log does not record which entries are committed. However, the server with the most up-to-date log could
+win an election, which would commit all of its entries. Given the logs of several servers, the caller must
+therefore use the one with the greatest `GoServerRaftState.last`.
 """
 
 from __future__ import annotations

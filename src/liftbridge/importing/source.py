@@ -1,6 +1,6 @@
 """A data directory of the original server, opened for reading only.
 
-    liftbridge                             the server id, as in our file of that name
+    liftbridge                             the server id, in the same format as this server uses
     raft/                                  metadata (raft_files.py)
     streams/<name>/<partition>/
       <first offset, 20 digits>.log        messages (native/log/original.pxi)
@@ -66,7 +66,10 @@ class GoServerDataDirectory:
 
     @classmethod
     def open(cls, path: Path) -> GoServerDataDirectory:
-        """Open a directory. Raises DataImportError, also while its server runs, and OSError."""
+        """Open and lock a data directory of the original (Go) Liftbridge server.
+
+        Raises DataImportError if the directory is invalid or a server is running on it, and OSError.
+        """
         raft = path / RAFT_DIRECTORY
         try:
             lock = os.open(raft / LOG_FILE, os.O_RDONLY | os.O_CLOEXEC)
@@ -92,7 +95,7 @@ class GoServerDataDirectory:
         os.close(self._lock)
 
     def stream_names(self) -> set[str]:
-        """Return the names of the streams that have files. A name with slashes is cut at the first one."""
+        """Return the names of the stream directories. For a stream named `a/b`, only `a` is returned."""
         directory = self.path / "streams"
         return {each.name for each in directory.iterdir()} if directory.is_dir() else set()
 

@@ -37,8 +37,8 @@ class PartitionImportProgress:
 class ImportProgress:
     """The stored progress of an import that has not finished.
 
-    `origin` identifies the directories of the original and their content. `node_id` is the Raft node of the
-    new server. `partitions` has stream UUID and partition id as keys, joined by a slash.
+    `origin` is a fingerprint of the source directories. `node_id` is the new server's Raft node id.
+    `partitions` is keyed by `<stream UUID>/<partition id>`.
     """
 
     path: Path

@@ -41,6 +41,7 @@ class ValueDecryptor:
         wrapped = value[1 : 1 + _WRAPPED_KEY_BYTES]
         cipher = self._ciphers.get(wrapped) or self._unwrap(wrapped)
         if cipher is None:
+            # The caller prefixes this text with the offset and file of the message.
             raise DataImportError(
                 f"its value is encrypted, and {MASTER_KEY_VARIABLE} has another key or none; set it to the "
                 "key of the original server, and run the command again"
@@ -49,6 +50,7 @@ class ValueDecryptor:
         try:
             return cipher.decrypt(value[nonce : nonce + _NONCE_BYTES], value[nonce + _NONCE_BYTES :], None)
         except InvalidTag:
+            # The caller prefixes this text with the offset and file of the message.
             raise DataImportError("its encrypted value is damaged; import a copy of the directory") from None
 
     def opens(self, value: bytes) -> bool:
@@ -74,7 +76,11 @@ def is_sealed(value: bytes) -> bool:
 
 
 def seems_encrypted(value: bytes) -> bool:
-    """Return whether a value is probably encrypted, because its wrapped key is not valid UTF-8."""
+    """Return whether a value is probably encrypted.
+
+    It must have the layout of an encrypted value, and binary data instead of UTF-8 text where the key would
+    be.
+    """
     if not is_sealed(value):
         return False
     try:

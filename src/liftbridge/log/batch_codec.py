@@ -146,7 +146,10 @@ class BatchCodec:
         `encode` did not produce this body for these fields.
         """
         if not 0 <= raw_length <= MAX_RAW_LENGTH:
-            raise ValueError(f"its records would have {raw_length} bytes; the limit is {MAX_RAW_LENGTH}")
+            raise ValueError(
+                "the batch header declares an invalid size: "
+                f"its records would have {raw_length} bytes; the limit is {MAX_RAW_LENGTH}"
+            )
         stored: bytes | memoryview = memoryview(body)
         if attributes & ENCRYPTED:
             place = (base_offset, epoch, attributes, count, last_delta, base_timestamp, max_timestamp)
@@ -160,13 +163,17 @@ class BatchCodec:
         decompress = _DECOMPRESSORS[codec]
         records = bytes(stored) if decompress is None else decompress(stored, raw_length)
         if len(records) != raw_length:
-            raise ValueError(f"its records have {len(records)} bytes, and its header declares {raw_length}")
+            raise ValueError(
+                "the decoded batch has the wrong size: "
+                f"its records have {len(records)} bytes, and its header declares {raw_length}"
+            )
         return records
 
     def _decrypted(self, body: bytes | memoryview, associated: bytes) -> bytes:
         from cryptography.exceptions import InvalidTag
 
         if self._cipher is None:
+            # The batch is encrypted, but the segment file has no encryption key to decrypt it with.
             raise ValueError("it is encrypted, and its segment has no data key")
         if len(body) < NONCE_BYTES + TAG_BYTES:
             raise ValueError(

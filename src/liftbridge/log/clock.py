@@ -40,7 +40,10 @@ class ClockSkewPeriod:
 
 @dataclass(frozen=True)
 class ClockSkewHistory:
-    """All known clock errors, oldest first. The clock has not jumped since it read `since`."""
+    """The known periods in which the system clock was wrong, oldest first.
+
+    `since` is the clock's reading just after its most recent jump.
+    """
 
     since: int = 0
     errors: tuple[ClockSkewPeriod, ...] = ()
@@ -58,7 +61,10 @@ class ClockSkewHistory:
         return ClockSkewHistory(last + by, tuple(errors))
 
     def smallest_since(self, time_ns: int) -> int:
-        """Return the smallest timestamp that a record stored at or after the corrected `time_ns` can have."""
+        """Return a lower bound on the timestamps of records that were stored at or after `time_ns`.
+
+        The bound is lower than `time_ns` if the clock was slow when some of those records were stored.
+        """
         smallest = time_ns
         for each in self.errors:
             if each.behind > 0 and time_ns - each.behind <= each.last:
@@ -67,7 +73,7 @@ class ClockSkewHistory:
 
 
 def _merge_errors(one: ClockSkewPeriod, other: ClockSkewPeriod) -> ClockSkewPeriod:
-    """Merge two errors so that no record appears older than it would under either one."""
+    """Merge two periods of clock skew into one that covers both and assumes the slower clock."""
     return ClockSkewPeriod(
         min(one.first, other.first),
         max(one.last, other.last),
@@ -89,7 +95,7 @@ class TimestampCorrector:
         set_clock_errors(ClockSkewPeriodTable(_triples(each for each in history.errors if each.certain)))
 
     def corrected(self, time_ns: int) -> int:
-        """Return the latest real time that a stored timestamp can stand for."""
+        """Correct a stored timestamp for clock skew. If it is ambiguous, return the latest possible time."""
         return self._errors.stored(time_ns, _NEVER)
 
 

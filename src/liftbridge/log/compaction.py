@@ -353,7 +353,10 @@ class CompactionRun:
         keys: CompactionKeyMap,
         now_ns: int,
     ) -> LogSegment:
-        """Write and sync the file `cleaned`. Returns its segment, which has the final path already."""
+        """Write the compacted segment to the temporary file `cleaned`, and sync it.
+
+        The returned segment already refers to `path`, the name that the file will get.
+        """
         base_offset, end_offset = group[0].sealed.base_offset, group[-1].sealed.next_offset
         codec, key_slots = self.log.codecs.fresh()
         fd = os.open(cleaned, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, FILE_MODE)

@@ -13,8 +13,8 @@ The file `compaction` in the log's directory, little-endian:
             run left for a later one
   end  u32  CRC-32C of everything before
 
-Invariant: the file may be lost. Then everything is dirty and every tombstone is new, so the next
-run has more work.
+Invariant: losing the file is safe. The next run then compacts the whole log again, and the retention period
+of every tombstone starts over.
 """
 
 from __future__ import annotations
@@ -49,7 +49,10 @@ class CompactionCheckpoint:
 
 @dataclass(frozen=True)
 class CompactionState:
-    """The clean offset of a log, and the checkpoints still needed to age tombstones, oldest first."""
+    """How far a log has been compacted (`offset`), and checkpoints of earlier runs, oldest first.
+
+    The checkpoints are used to determine when tombstones are old enough to be removed.
+    """
 
     offset: int = 0
     points: tuple[CompactionCheckpoint, ...] = ()
@@ -64,7 +67,10 @@ class CompactionState:
         return any(point.tombstones and point.offset <= below for point in self.points)
 
     def after(self, point: CompactionCheckpoint, since_ns: int) -> CompactionState:
-        """Return the state after a run that removed the tombstones of the part compacted by `since_ns`."""
+        """Return the state after a compaction run, with the run's checkpoint `point` added.
+
+        Checkpoints from `since_ns` or earlier are dropped, because the run has removed their tombstones.
+        """
         below = self.tombstones_below(since_ns)
         points = [each for each in self.points if each.offset > below]
         if len(points) >= MAX_POINTS:

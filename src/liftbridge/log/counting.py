@@ -1,8 +1,8 @@
 """Counts the messages in a range of a log without reading most of them.
 
-The summary of a segment has the number of its records. If every offset has a record, nothing has to be read.
-Compaction and expiry leave gaps, and then the part of the segment in the range is read. After `MAX_BYTES`,
-the rest is estimated from the summary.
+Each segment's summary stores its record count, so a segment without offset gaps need not be read. If
+compaction or expiry has left gaps, the part of the segment within the range is read. Once `MAX_BYTES` have
+been read, the remaining counts are estimated from the summaries.
 """
 
 from __future__ import annotations

@@ -357,7 +357,11 @@ class ControllerDecisionMaker:
         return None
 
     def _admit(self, record: RegisteredBroker) -> AdmitBrokerOperation | UnfenceBrokerOperation:
-        """Return the operation that unfences a broker, deferring elections if replica logs need comparing."""
+        """Return the operation that unfences a broker.
+
+        If the broker shares a partition with other brokers, prefer `AdmitBrokerOperation`, which leaves
+        elections until the controller has compared the replicas' logs.
+        """
         shares = any(
             record.id in partition.replicas and len(partition.replicas) > 1
             for _, partition in self._partitions()
@@ -494,7 +498,7 @@ class ControllerDecisionMaker:
         return list(changes.values())
 
     def _is_completed(self, where: PartitionKey, now: float) -> bool:
-        """Whether a proposal about the leader of a partition is completed or may be repeated."""
+        """Whether a partition's proposed leader change has taken effect, is obsolete, or may be retried."""
         proposed = self._leader_proposals[where]
         stream = self._state.stream_by_id(where[0])
         if stream is None or where[1] >= len(stream.partitions):

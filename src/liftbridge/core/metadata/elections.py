@@ -143,7 +143,11 @@ def offline(partition: PartitionRecord, index: int, guarantees: DurabilitySettin
 
 
 def running(partition: PartitionRecord, index: int, guarantees: DurabilitySettings) -> PartitionRecord:
-    """Return the partition unpaused, and without a leader if its replicas' logs must be compared first."""
+    """Return the partition in its resumed state.
+
+    If a replica's broker restarted during the pause, the leader is removed, so that the controller compares
+    the replicas' logs before it elects a new one.
+    """
     partition = partition._replace(paused=False)
     if not partition.compares_on_resume:
         return partition
@@ -215,8 +219,8 @@ def restarted(
 ) -> PartitionRecord:
     """Return the partition after a replica has restarted with all its data; the same object if unchanged.
 
-    The replica loses its leadership but stays in the ISR, so no message is committed until this replica has
-    it. If all replicas go down and one of them never returns, the others thus have every committed message.
+    If the replica was the leader, another one is elected. It stays in the ISR, so nothing is committed
+    without it, and it can still lead without data loss if the other replicas fail permanently.
     """
     if partition.leader != broker:
         return partition

@@ -179,7 +179,7 @@ def first_release_with(level: int) -> str:
 
 
 def disabled_features(in_effect: int, usable: int) -> list[str]:
-    """Describe, for operators, the features that need a higher level than `in_effect` or `usable`."""
+    """Return descriptions of the features that the cluster's feature level does not allow yet."""
     guarantees = [text for level, text in _GUARANTEES.items() if level > in_effect]
     return guarantees + [text for level, text in _FEATURES.items() if level > usable]
 

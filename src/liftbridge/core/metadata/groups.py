@@ -44,7 +44,7 @@ MAX_GROUPS = 10_000
 # the snapshot size (a few MB), and the time to apply one operation (0.2 s in the worst case).
 MAX_SUBSCRIPTIONS = 50_000
 MAX_ASSIGNED = 250_000
-# The number of members that a rebalance may examine for one operation, which takes about 0.1 s.
+# The work limit of one consumer group rebalance, in members examined. Using all of it takes about 0.1 s.
 BALANCING = 400_000
 
 
@@ -333,7 +333,7 @@ def _wanted(group: ConsumerGroupRecord) -> dict[str, None]:
 
 def _joined(group: ConsumerGroupRecord, operation: JoinGroupOperation, index: int) -> ConsumerGroupRecord:
     others = dict(group.members)
-    before = others.pop(operation.consumer_id, None)  # the new member inherits this one's partitions
+    before = others.pop(operation.consumer_id, None)  # a replaced member passes on its partitions
     share = {stream: () if before is None else before.share.get(stream, ()) for stream in operation.streams}
     member = GroupMemberRecord(operation.consumer_id, index, share, operation.instance)
     return replace(group, members={**others, operation.consumer_id: member})

@@ -181,9 +181,9 @@ class MirrorSyncState:
     Attributes:
         subjects: the source's subjects when last copied. Changes to them are applied to the mirror.
         own: the names of the settings that the mirror overrides instead of copying them.
-        state_ns: the consumer state is at least as recent as this time. 0 if it was never copied.
-        all_state: whether the source exports all kinds of state. Older versions export only cursors.
-        dead_letters: whether the mirror `<name>.dead` has the dead letters of this one.
+        state_ns: the time up to which the source's consumer state has been copied; 0 if it never was.
+        all_state: whether the source exports all consumer state. Older versions export only cursors.
+        dead_letters: whether this stream's dead letters are mirrored too, in the stream `<name>.dead`.
         erasures: by partition, how many erasures of the source were applied. Trailing zeros are omitted.
     """
 
@@ -273,7 +273,10 @@ class StreamRecord:
 
     @property
     def zero_subjects(self) -> tuple[str, ...]:
-        """The `<subject>.0` subjects that partition 0 also records, for NATS's `partition()` mapping."""
+        """The extra subjects `<subject>.0` that partition 0 listens on if `nats_zero_suffix` is set.
+
+        NATS's `partition()` subject mapping adds a suffix for every partition, including partition 0.
+        """
         if not self.settings.nats_zero_suffix or len(self.partitions) == 1:
             return ()
         subjects = self.subjects

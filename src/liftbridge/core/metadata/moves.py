@@ -159,7 +159,7 @@ def next_moves(
     balancing: bool,
     own: Mapping[str, int],
 ) -> Operation | None:
-    """Return the next operation, or None if there is nothing to do until the current moves complete.
+    """Return the next operation of a broker removal or rebalance, or None if there is nothing to do now.
 
     First, brokers that are being removed and have no replicas are unregistered, one after the other. Then the
     internal streams get missing replicas, and replicas leave the other brokers that are being removed.
@@ -326,7 +326,7 @@ def _move_and_reassignment(
 
 
 def _dispensable(state: ClusterState, partition: PartitionRecord) -> list[str]:
-    """Return the brokers that can lose their replica, the least needed first."""
+    """Return the brokers whose replica of the partition may be dropped, the best one to drop first."""
     target, registry = partition.target, state.registry
     complete = [each for each in (*partition.isr, *partition.elr) if each in target]
     kept = partition.leader if partition.leader in target else next(iter(complete), "")

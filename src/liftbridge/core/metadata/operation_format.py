@@ -15,7 +15,7 @@ LAYOUT_VERSION = 1
 
 
 class OperationError(ValueError):
-    """The bytes are not a valid metadata operation, or one that this version does not know."""
+    """The bytes are not a valid metadata operation, or the operation is unknown to this version."""
 
 
 def envelope(kind: internal_pb2.OperationKind, body: Message) -> bytes:

@@ -26,8 +26,8 @@ class LeaderChangeBacklog:
 
     Attributes:
         leaderless: the partitions without a leader.
-        unwanted: the partitions whose leader should change, because it is draining or marked, or because a
-            reassignment is ready to remove its replica.
+        unwanted: the partitions whose leader should change, because its broker is stopping, is being drained
+            or removed by an operator, or is about to lose its replica in a reassignment.
         displaced: the partitions whose leader is not the preferred one, which is the first replica.
     """
 

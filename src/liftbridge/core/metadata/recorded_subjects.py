@@ -43,7 +43,7 @@ class RecordedSubjectSet:
 
 
 def partition_counts(stream: StreamRecord) -> dict[str, int]:
-    """Map each base subject of a stream to the number of partitions that record it or `<subject>.<N>`."""
+    """Map each subject of a stream to its partition count. Partition N listens on `<subject>.<N>`."""
     return dict.fromkeys(stream.subjects, len(stream.partitions)) | dict.fromkeys(stream.zero_subjects, 1)
 
 

@@ -11,7 +11,7 @@ Invariants:
   epoch decides this, and it is always in the ISR.
 - A reassignment ends when all added replicas are in sync. A leader that is removed while it is active first
   hands over its leadership (`controller_decisions.py`), so that publishers notice nothing.
-- A paused partition runs until its reassignment ends.
+- A paused partition that is being reassigned is temporarily resumed until the reassignment ends.
 """
 
 from __future__ import annotations
@@ -181,7 +181,7 @@ class PartitionChangeSet:
         return ClusterOperationResult(tuple(results), broker)
 
     def _is_compared_on_resume(self, partition: PartitionRecord) -> bool:
-        """Whether a paused partition must now be flagged for a log comparison on resume."""
+        """Whether a partition is paused, has several replicas, and has `compares_on_resume` still unset."""
         return partition.paused and len(partition.replicas) > 1 and not partition.compares_on_resume
 
     def _touched(self, operation: BrokerOperation) -> Iterator[tuple[StreamRecord, PartitionRecord]]:

@@ -30,7 +30,10 @@ class DataDirectoryRevision:
         self._issued: set[int] = set()  # the revisions that this process has issued
 
     def compare(self, revision: int) -> None:
-        """Set `newer` if another server remembers a `revision` that this copy of the directory never had."""
+        """Check a `revision` of this directory that another server remembers.
+
+        If this directory never had that revision, it is an outdated copy, and `newer` is set.
+        """
         if revision > self._inherited and revision not in self._issued:
             self.newer = max(self.newer, revision)
 

@@ -100,7 +100,7 @@ Outcome: TypeAlias = StreamRecord | ConsumerGroupRecord | ClusterOperationResult
 
 
 class SnapshotError(ValueError):
-    """The bytes are not a valid metadata snapshot, or one that this version does not know."""
+    """The bytes are not a valid metadata snapshot, or the snapshot is too new for this version."""
 
 
 class ClusterState:
@@ -111,7 +111,7 @@ class ClusterState:
         self._streams: dict[str, StreamRecord] = {}
         self._by_id: dict[uuid.UUID, StreamRecord] = {}
         self._deleted: dict[uuid.UUID, None] = {}  # an ordered set, the oldest first
-        self._deletions: dict[str, int] = {}  # Raft index of each deleted name's deletion, newest last
+        self._deletions: dict[str, int] = {}  # stream name -> Raft index of its deletion, newest last
         self._changed: dict[uuid.UUID, int] = {}  # index of each stream's last change, the newest last
         self._in_sync: Counter[str] = Counter()
         self._hosted: Counter[str] = Counter()
@@ -119,7 +119,8 @@ class ClusterState:
         self._groups = ConsumerGroupTable()
         self._brokers = BrokerRegistry()
         self._feature_level = 0
-        self._inherited_level = 0  # level usable without `FinishUpgradeOperation`; see `usable_level`
+        # The feature level that may be used even if the last rolling upgrade has not been finalized.
+        self._inherited_level = 0
         self._upgraded_index = 0
         self._balancing = False
 

@@ -82,7 +82,10 @@ def changed(index: int, stream: StreamRecord, operation: StreamOperation) -> Str
 
 
 def _with_own_settings(mirror: MirrorRecord | None, operation: EditStreamOperation) -> MirrorRecord | None:
-    """Mark edited settings as overriding the mirror's source, and reset settings as copied from it again."""
+    """Update the set of settings that a mirror overrides instead of copying them from its source.
+
+    Settings that the edit sets are added, and settings that it resets are removed.
+    """
     if mirror is None or mirror.followed is None:
         return mirror
     own = mirror.followed.own.union(operation.settings.given()).difference(operation.reset)

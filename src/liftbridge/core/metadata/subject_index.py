@@ -88,7 +88,7 @@ class SubjectIndex:
 
 
 def _later_partitions(node: _SubjectTrieNode, last: str) -> Iterator[tuple[str, int]]:
-    """Yield the partitions of a node's streams whose suffix `.<N>` matches the subject token `last`."""
+    """Yield (stream, N) for each partition N > 0 at this trie node whose suffix matches the token `last`."""
     number = partition_of_token(last)
     for stream, count in node.streams.items():
         if last in ("*", ">"):

@@ -40,7 +40,7 @@ def forget_lost(queue: QueueStateMachine) -> int:
 
 
 def count_below(queue: QueueStateMachine, offset: int) -> int:
-    """Count the open jobs below `offset`. A span of delayed jobs counts only if it lies entirely below."""
+    """Count the open jobs below `offset`, leaving out any range of delayed jobs that extends past it."""
     state, jobs = queue.state, queue.state.jobs
     below = sum(each < offset and each not in jobs.dying for each in (*jobs.plain, *jobs.tracked))
     return below + sum(span.count for span in state.spans if span.end <= offset)
@@ -64,7 +64,10 @@ def seek(queue: QueueStateMachine, offset: int, *, dropped: int, absent: int) ->
 
 
 def state_of(queue: QueueStateMachine, offset: int) -> pb.JobState:
-    """Return the state of a job outside the delayed spans. It is FINISHED once its dead letter is stored."""
+    """Return the state of a job. A job whose dead letter is already stored is reported as FINISHED.
+
+    The result is not valid for delayed jobs that are stored only as an offset range (`spans.py`).
+    """
     jobs = queue.state.jobs
     if not queue.was_read(offset):
         return pb.WAITING
@@ -79,7 +82,10 @@ def state_of(queue: QueueStateMachine, offset: int) -> pb.JobState:
 
 
 def make_due(queue: QueueStateMachine, offset: int) -> None:
-    """Make a delayed job ready now, even if it is unread. A job awaiting its dead letter starts over."""
+    """Make a job deliverable now, even if it is delayed or has not been read from the log yet.
+
+    A job that is about to be dead-lettered is reset to a new job.
+    """
     state, jobs = queue.state, queue.state.jobs
     if not queue.was_read(offset):
         state.ahead.add(offset)
@@ -92,7 +98,7 @@ def make_due(queue: QueueStateMachine, offset: int) -> None:
 
 
 def drop(queue: QueueStateMachine, offset: int) -> None:
-    """Drop an open job, even if it is still unread."""
+    """Drop one unfinished job. If it has not been read from the log yet, it will be skipped."""
     if queue.was_read(offset):
         queue.revoke({offset})
     else:

@@ -6,7 +6,7 @@ worker requests, reads the range returned by `wanted` and hands it to `offer`, s
 step it sends responses to the calls in `news`.
 
 Invariants:
-- A job's dead letter is stored only after the stored state marks the job as dying.
+- A job's dead letter is written only after the stored queue state marks the job for dead-lettering.
 - Delayed jobs do not count towards `max_open`.
 - A delayed job is delivered only after its removal from its span (`spans.py`) has been stored.
 
@@ -30,7 +30,7 @@ from liftbridge.core.queues.state import ClockReading, QueueState, WorkerCallSta
 # Deliveries stop while this many job results are not yet stored, since workers keep each result until then.
 MAX_UNCONFIRMED = 20_000
 RECENTLY_DEAD = 256
-# Reading stops while this many delayed jobs are held in memory outside spans, at about 400 bytes each.
+# Reading stops while this many delayed jobs are tracked individually in memory, at about 400 bytes each.
 MAX_DELAYED = 1_000_000
 # Jobs to be redelivered are fetched in one read if their offsets are at most this far apart.
 MAX_READ_GAP = 64
@@ -39,7 +39,10 @@ _held = attrgetter("held")
 
 
 class JobAssignment(NamedTuple):
-    """The jobs that one read assigns to one worker. `deliveries` is the field of `WorkResponse`."""
+    """The jobs assigned to one worker from one log read.
+
+    `deliveries` has each job's delivery attempt number, or is empty if all are first deliveries.
+    """
 
     call: WorkerCallState
     offsets: Sequence[int]
@@ -49,7 +52,8 @@ class JobAssignment(NamedTuple):
 class QueueStateMachine(JobLeaseTracker):
     """The state machine of a work queue in one partition.
 
-    The caller keeps `use_spans` current: it is true if all servers can read spans of delayed jobs.
+    The caller sets `use_spans` to whether delayed jobs may be stored as offset ranges (`spans.py`), which
+    requires that all servers support that format.
     """
 
     def __init__(self, state: QueueState, max_open: int, end: int, now: ClockReading) -> None:
@@ -57,19 +61,23 @@ class QueueStateMachine(JobLeaseTracker):
         self.use_spans = True
         self._read_factor = 1  # multiplies the read size; grows while reads find nothing to deliver
         self._begin = self._purged = 0
-        self._awaited_write = 0  # deliveries wait until this write has completed
+        self._awaited_write = 0  # no job is delivered until the state write with this number completes
 
     # -- delivering --------------------------------------------------------------------------------------
 
     @property
     def vacancies(self) -> int:
-        """The number of additional jobs that may be opened."""
+        """How many more jobs may be read from the log before the limit on open or delayed jobs is reached."""
         delayed = len(self._jobs.delayed)
         return max(0, min(self.max_open - len(self._jobs) + delayed, MAX_DELAYED - delayed))
 
     @property
     def congestion(self) -> float:
-        """How close held, dying or delayed jobs are to their limits. At 1 or more, no new jobs are read."""
+        """The fraction in use of the tighter job limit. At 1 or more, no new jobs are read from the log.
+
+        One limit applies to jobs that workers hold or that await their dead letter, the other to delayed
+        jobs.
+        """
         jobs = self._jobs
         stuck = len(jobs) - len(jobs.delayed) - len(jobs.ready) - len(jobs.deferred)
         fullest = max(stuck / self.max_open, len(jobs.delayed) / MAX_DELAYED)
@@ -136,7 +144,10 @@ class QueueStateMachine(JobLeaseTracker):
         return self._assign(chosen, redelivery=False)
 
     def _offer_suspects(self, first: int, following: int, offsets: list[int]) -> list[JobAssignment] | None:
-        """Assign the jobs suspected of crashing workers to an isolated worker. None if none was read."""
+        """Assign jobs that are suspected of crashing workers to an isolated worker.
+
+        Returns None if the range that was read has no suspect that an isolated worker can take now.
+        """
         batch = self.isolation.next_batch(self.written) if self._delivers else None
         if batch is None or not (asked := between(batch[1], first, following)):
             return None
@@ -158,7 +169,7 @@ class QueueStateMachine(JobLeaseTracker):
         until: int,
         now: ClockReading,
     ) -> None:
-        """Move jobs from a freshly read span into memory. See `DelayedJobRangeIndex.take`."""
+        """Load the jobs due by `until` from a span (a range of delayed jobs) that was just read again."""
         taken, missing = self.state.spans.take(span, following, dues, until)
         self._count_removed(missing, lost=missing if self._purged <= span.first < self._begin else 0)
         due_now = {offset for offset, due in taken.items() if due <= now.wall}
@@ -167,15 +178,15 @@ class QueueStateMachine(JobLeaseTracker):
         self._jobs.make_ready(due_now)
         for offset in taken.keys() - due_now:
             self._jobs.delay(offset, taken[offset])
-        # Deliver nothing until the span's change is stored. Otherwise a new leader could find a delivered job
-        # still in its span, treat it as finished when the worker reports it, and later deliver it again.
+        # Deliver nothing until the removal of these jobs from the span is stored. Otherwise, after a
+        # failover, the new leader would still find them in the span and deliver them a second time.
         self._awaited_write = self.begun + 1
         self.changed = self.urgent = True
 
     def _open_new_jobs(
         self, following: int, offsets: list[int], dues: Mapping[int, int | str], room: int, now: ClockReading
     ) -> list[int]:
-        """Open jobs for newly read messages until `room` of them are due, and return the due ones."""
+        """Turn newly read messages into jobs until `room` of them are deliverable, and return those."""
         jobs, state, vacancies = self._jobs, self.state, self.vacancies
         if dues or state.ahead:
             chosen: list[int] = []
@@ -207,7 +218,10 @@ class QueueStateMachine(JobLeaseTracker):
         return chosen
 
     def advance(self, following: int, read: int) -> int:
-        """Move the read position to `following` after `read` messages. Return how many jobs were skipped."""
+        """Advance the read position to `following`, and return how many jobs were passed over unread.
+
+        `read` is the number of messages that were actually read on the way.
+        """
         state = self.state
         skipped = following - state.next - read
         if skipped:
@@ -248,7 +262,9 @@ class QueueStateMachine(JobLeaseTracker):
     # -- removed messages --------------------------------------------------------------------------------
 
     def trim(self, begin: int, purged: int = 0) -> None:
-        """Drop the jobs before the log start `begin`, unless a worker holds them or a dead letter has a copy.
+        """Drop the waiting jobs whose messages were removed from the log, which now starts at `begin`.
+
+        Jobs that were retried from a dead letter are kept, because the dead letter has a copy of the message.
 
         Messages below `purged` were removed by an operator. Jobs from there on count as lost to retention.
         """
@@ -268,7 +284,9 @@ class QueueStateMachine(JobLeaseTracker):
             self._count_removed(count, lost=count)
 
     def check_log(self, epochs: Iterable[tuple[int, int]], next_offset: int) -> bool:
-        """Rewind the queue if the log has lost messages that it had read, since their offsets will be reused.
+        """Rewind the queue if messages that it had already read were lost from the end of the log.
+
+        New messages will reuse those offsets, and must not be skipped.
 
         Call this right after loading, with `Log.epochs`. Returns whether the queue was rewound.
         """
@@ -283,11 +301,13 @@ class QueueStateMachine(JobLeaseTracker):
         count = len(lost)
         for span in [each for each in state.spans if each.end > kept]:
             state.spans.remove(span)
-            left = max(0, min(span.count, kept - span.first))  # an upper bound until the span is read again
+            # At most this many delayed jobs remain. The count is corrected when the range is read again.
+            left = max(0, min(span.count, kept - span.first))
             if left:
                 state.spans.add(replace(span, end=kept, count=left))
             count += span.count - left
-        if state.copied_end is None:  # not a loss in a restored or mirrored stream, which never had them
+        # A restored or mirrored stream never received these messages, so they do not count as removed there.
+        if state.copied_end is None:
             self._count_removed(count, lost=0)
         state.next, state.ahead = min(kept, state.next), {each for each in state.ahead if each < kept}
         self._reused_from, self.changed = kept, True
@@ -324,11 +344,11 @@ class QueueStateMachine(JobLeaseTracker):
         return sorted(offset for offset, write in self._jobs.dying.items() if write <= self.written)
 
     def since(self, offsets: Iterable[int]) -> int:
-        """Return the lowest offset at which a dead letter for one of these jobs may already be stored."""
+        """Return the dead-letter stream offset from which to search for existing copies of these jobs."""
         return min(self._jobs.tracked[offset].since for offset in offsets)
 
     def use_dead_stream(self, stream_id: bytes) -> None:
-        """Set the dead-letter stream. If it replaces an earlier one, the dead jobs in that one are gone."""
+        """Set the dead-letter stream's UUID. If it has changed, forget the old stream's dead jobs."""
         letters = self.state.letters
         if stream_id == letters.stream_id:
             return
@@ -341,7 +361,11 @@ class QueueStateMachine(JobLeaseTracker):
         self.changed = True
 
     def buried(self, stored: Sequence[int], removed: Sequence[int], until: int) -> None:
-        """Close dying jobs: `stored` ones have dead letters below `until`, `removed` ones have no message."""
+        """Finish jobs that were waiting for their dead letters to be written.
+
+        `stored` lists the jobs whose dead letters were written, at offsets below `until`. `removed` lists the
+        jobs that get no dead letter, because their messages are no longer in the log.
+        """
         letters = self.state.letters
         for offset in (*stored, *removed):
             del self._jobs.dying[offset]
@@ -358,7 +382,9 @@ class QueueStateMachine(JobLeaseTracker):
         self._dead_changed = self.changed = True
 
     def revive(self, found: Mapping[int, int]) -> int:
-        """Reopen dead jobs, and return how many. No dead letter may be stored concurrently.
+        """Put dead-lettered jobs back into the queue, and return how many.
+
+        The caller must not write dead letters at the same time.
 
         `found` maps job offsets to dead-letter offsets. The caller then passes the latter to
         `skip_letters` or `settle_letters`.
@@ -373,14 +399,17 @@ class QueueStateMachine(JobLeaseTracker):
         return len(revived)
 
     def skip_letters(self, following: int) -> None:
-        """Record that the dead letters below an offset no longer represent dead jobs."""
+        """Mark all dead letters below the offset `following` as handled: their jobs are no longer dead."""
         letters = self.state.letters
         letters.first = following
         letters.settled = {offset for offset in letters.settled if offset >= following}
         self._dead_changed = self.changed = True
 
     def settle_letters(self, offsets: Iterable[int], dropped: int = 0) -> None:
-        """Record that the jobs of these dead letters were retried or dropped. `dropped` counts the latter."""
+        """Mark the dead letters at `offsets` as handled, because their jobs were retried or dropped.
+
+        `dropped` is the number of those jobs that were dropped.
+        """
         self.state.letters.settled.update(offsets)
         self._counts.dead = max(0, self._counts.dead - dropped)
         self.skip_letters(self.state.letters.first if self._counts.dead else self.state.letters.until)
@@ -393,7 +422,7 @@ class QueueStateMachine(JobLeaseTracker):
 
 
 def _nearby(offsets: list[int]) -> tuple[int, int]:
-    """Return one range to read: the first offset, and later ones until a gap exceeds `MAX_READ_GAP`."""
+    """Return an offset range that covers the sorted `offsets` up to the first gap above `MAX_READ_GAP`."""
     last = offsets[0]
     for offset in offsets[1:]:
         if offset - last > MAX_READ_GAP:

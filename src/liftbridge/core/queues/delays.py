@@ -34,7 +34,9 @@ class LongestJobDelayTracker:
         for pair in sorted((*self.pairs, *pairs), reverse=True):
             if pair[1] > (kept[-1][1] if kept else wall):
                 kept.append(pair)
-        while len(kept) > _MAX_LONGEST:  # merge neighbours, which overstates the delay of the second
+        # Limit the list's length by merging adjacent pairs. Each merge keeps the longer delay and the later
+        # due time, so `longest` may overestimate but never underestimates.
+        while len(kept) > _MAX_LONGEST:
             merged = [(one[0], other[1]) for one, other in zip(kept[::2], kept[1::2], strict=False)]
             kept = merged + kept[2 * len(merged) :]
         self.pairs = kept

@@ -28,9 +28,10 @@ from liftbridge.util.quantities import SECOND
 
 # When a worker crashes, its jobs are retried in this many separate batches to find the one that caused it.
 BATCHES = 4
-# The timeout of each trial phase after a job's first crash. Each further crash multiplies it by four.
+# The timeout for each phase of isolating a suspect job: draining the worker, then running the job. It applies
+# after the job's first crash, and is multiplied by four for each further crash.
 TRIAL_TIME = 30 * SECOND
-# How long a poll from another partition reserves a worker.
+# How long a worker gets no jobs from this partition after another partition has asked to isolate it.
 RESERVATION_TIME = 3 * SECOND
 
 
@@ -61,7 +62,9 @@ class WorkerIsolationPeriod:
 
 
 class PoisonJobIsolator:
-    """The isolation trials of a queue in one partition. All times are monotonic.
+    """Finds jobs that crash workers, by running suspect jobs in "trials" on otherwise idle workers.
+
+    There is one instance per queue and partition. All times are monotonic.
 
     `changed` is called for a worker whenever the result of `excludes` may have changed. The caller sets
     `partition` and `partitions` to this partition's number and the stream's partition count.
@@ -71,16 +74,16 @@ class PoisonJobIsolator:
         self.partition, self.partitions = 0, 1
         self.trials: dict[WorkerState, WorkerIsolationPeriod] = {}
         self._state, self._jobs, self._changed = state, state.jobs, changed
-        # For each other partition, the workers that it has reserved for its trials, and until when.
+        # For each other partition: the workers that it is isolating, and when that request expires.
         self._reserved: dict[int, tuple[set[str], int]] = {}
-        for worker in state.workers.values():  # continue the trials of the previous leader
+        for worker in state.workers.values():  # keep isolating workers that already run suspect jobs
             tracked = {offset: self._jobs.tracked.get(offset) for offset in worker.started}
             if suspects := {offset: job for offset, job in tracked.items() if job and job.crashes}:
                 deadline = now + max(map(_time_limit, suspects.values()))
                 self.trials[worker] = WorkerIsolationPeriod(worker, deadline, begun=True, batch=set(suspects))
 
     def excludes(self, worker: WorkerState) -> bool:
-        """Return whether a worker must not get ordinary jobs."""
+        """Return whether a worker is set aside for testing suspect jobs, and so gets no ordinary jobs."""
         return worker in self.trials or any(worker.id in names for names, _ in self._reserved.values())
 
     def had_nothing_else(self, worker: WorkerState) -> bool:
@@ -95,7 +98,10 @@ class PoisonJobIsolator:
     # -- trials ------------------------------------------------------------------------------------------
 
     def advance(self, available: Collection[WorkerState], now: int) -> None:
-        """End finished trials, begin new batches, and start trials on more `available` workers."""
+        """Advance the trials, in which isolated workers run the jobs suspected of crashing workers.
+
+        Ends finished trials, begins new batches of suspects, and starts trials on more `available` workers.
+        """
         suspects = [] if self._state.paused else self._jobs.suspects
         first = self._jobs.tracked[suspects[0]] if suspects else None
         for trial in list(self.trials.values()):
@@ -115,7 +121,8 @@ class PoisonJobIsolator:
         worker = trial.worker
         is_present = worker.call is not None and worker.active
         if trial.is_running:
-            # Keep the trial of a disconnected worker. If it has died, the trial shows which jobs it ran.
+            # Do not time out the trial of a disconnected worker. If the worker has crashed, the trial is the
+            # evidence that it was running only the suspect jobs.
             if is_present and now > trial.deadline:
                 self.end(worker)
         elif first is None or not is_present:
@@ -131,7 +138,10 @@ class PoisonJobIsolator:
                 trial.batch, trial.size, trial.deadline = set(), first.batch, now + _time_limit(first)
 
     def next_batch(self, written: int) -> tuple[WorkerIsolationPeriod, list[int]] | None:
-        """Return a trial with room for suspect jobs, and those jobs. `written` is the last stored write."""
+        """Choose suspect jobs for an isolated worker that has room, and return its trial and those jobs.
+
+        `written` is the number of the last completed write of the queue state.
+        """
         for worker, trial in self.trials.items():
             count = min(trial.size - len(trial.batch), worker.room if worker.is_known(written) else 0)
             chosen = []
@@ -146,18 +156,24 @@ class PoisonJobIsolator:
     # -- other partitions --------------------------------------------------------------------------------
 
     def poll(self) -> dict[str, bool]:
-        """Return the poll for the other partitions: for each worker in a trial, whether it has begun."""
+        """Map the id of each worker being isolated here to whether it has begun to get suspect jobs.
+
+        The caller sends this to the other partitions' leaders, so that they give those workers no jobs.
+        """
         return {worker.id: trial.begun for worker, trial in self.trials.items()}
 
     def note_answers(self, polled: Collection[str], busy: Collection[str]) -> None:
-        """Apply the responses of all other partitions to a poll. `busy` workers may hold jobs there."""
+        """Record which of the `polled` workers may still hold jobs in other partitions (`busy`)."""
         for worker, trial in self.trials.items():
             if worker.id in polled:
                 trial.quiet = worker.id not in busy
                 trial.isolated &= trial.quiet
 
     def answer(self, partition: int, polled: dict[str, bool], now: int) -> list[str]:
-        """Reserve the `polled` workers for another partition's trials, and return those busy here."""
+        """Stop giving jobs to the `polled` workers, which another partition wants to isolate.
+
+        Returns the ids of those that may still hold jobs in this partition.
+        """
         before, _ = self._reserved.pop(partition, (set(), 0))
         if polled:
             self._reserved[partition] = set(polled), now + RESERVATION_TIME
@@ -173,7 +189,7 @@ class PoisonJobIsolator:
         ]
 
     def expire(self, now: int) -> None:
-        """End the reservations that were not renewed."""
+        """Release the workers that another partition had reserved for isolation but no longer asks for."""
         for partition, (names, until) in list(self._reserved.items()):
             if now > until:
                 del self._reserved[partition]

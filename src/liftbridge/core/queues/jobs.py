@@ -18,7 +18,8 @@ from collections.abc import Collection
 from dataclasses import dataclass
 from itertools import takewhile
 
-# Neighbouring offsets share a page. Page numbers wrap around, which bounds the number of keys per queue.
+# Job details are stored in pages, one record for each range of this many offsets. Page numbers wrap around
+# at `PAGES`, which limits the number of records per queue.
 PAGE_OFFSETS = 32
 PAGES = 4096
 NO_LETTER = -1
@@ -37,9 +38,10 @@ class TrackedJob:
             original message is removed.
         reason: why the job has failed for good. It may quote the job, so it is never stored in the queue's
             state, where an erasure could not remove it.
-        since: the lowest offset at which the job's dead letter may already be stored.
-        crashes: how many workers have died with the job since its last result. Above 0, it is a suspect.
-        batch: how many suspects may run together, including this one.
+        since: the offset in the dead-letter stream from which to search for an existing copy of the job.
+        crashes: how many workers have died while running the job since its last result. If any have, the job
+            is suspected of crashing them (`isolation.py`).
+        batch: the maximum number of suspect jobs, including this one, that may run together on one worker.
         releases: how often a worker has returned the job after starting it.
     """
 
@@ -54,7 +56,7 @@ class TrackedJob:
 
 
 def page_of(offset: int) -> int:
-    """Return the number of the page that stores a tracked job."""
+    """Return the number of the page (stored record) that holds the details of the job at `offset`."""
     return offset // PAGE_OFFSETS % PAGES
 
 
@@ -62,10 +64,11 @@ class OpenJobTable:
     """The open jobs of a queue in one partition, indexed by what they are waiting for.
 
     Attributes:
-        ready, suspects: the offsets of the jobs that are due, in ascending order.
-        deferred: the jobs sent to the back, each with the offset up to which other jobs go first.
-        dying: the jobs that will become dead letters, each with the number of the write that records this.
-        pages: the offsets of the tracked jobs on each page.
+        ready: the offsets of the ordinary jobs that can be delivered now, in ascending order.
+        suspects: like `ready`, for the jobs that are suspected of crashing workers.
+        deferred: maps each job sent to the back of the queue to the read position at which it becomes ready.
+        dying: maps each job awaiting its dead letter to the number of the state write that marks it as such.
+        pages: the offsets of the tracked jobs, grouped by the stored record ("page") that holds them.
         changed_pages: the pages that the next write has to store.
     """
 
@@ -93,7 +96,7 @@ class OpenJobTable:
         return 0 if job is None else job.failures
 
     def change(self, offset: int) -> TrackedJob:
-        """Return a job for the caller to modify, and mark its page as changed. The job becomes tracked."""
+        """Return a job's `TrackedJob` for modification, creating it if needed, and mark it for storing."""
         page = page_of(offset)
         self.changed_pages.add(page)
         job = self.tracked.get(offset)
@@ -123,7 +126,10 @@ class OpenJobTable:
         _insert(self.ready, offsets)
 
     def undefer(self, position: float) -> None:
-        """Make deferred jobs ready once the read position has reached the offset that they wait for."""
+        """Make ready the jobs that were sent to the back of the queue and whose turn has come.
+
+        `position` is the queue's read position in the log.
+        """
         due = list(takewhile(lambda offset: self.deferred[offset] <= position, self.deferred))
         for offset in due:
             del self.deferred[offset]
@@ -136,7 +142,7 @@ class OpenJobTable:
         heapq.heappush(self._timers, (due, offset))
 
     def withdraw(self, offsets: set[int]) -> None:
-        """Remove jobs from the lists in which they wait."""
+        """Remove jobs from the ready, suspect, deferred and delayed lists. The jobs stay open."""
         _remove(self.ready, offsets)
         _remove(self.suspects, offsets)
         for offset in self.deferred.keys() & offsets:
@@ -151,7 +157,7 @@ class OpenJobTable:
         return self._timers[0][0] if self._timers else None
 
     def wake(self, wall: int) -> None:
-        """Make the delayed jobs ready whose due time has come."""
+        """Move the delayed jobs that are due at the time `wall` to the ready list."""
         woken = []
         while self._timers and self._timers[0][0] <= wall:
             due, offset = heapq.heappop(self._timers)

@@ -10,7 +10,7 @@ Invariants:
 - A result is confirmed only after it is stored. A job whose `done` is confirmed is never reopened.
 - A worker gets jobs only while the stored state marks it as active.
 - Reserved jobs are taken back only when the worker may no longer start them, and do not count as delivered.
-- The death of a worker counts as a failed delivery only if the job is the only one that it can have run.
+- A worker's death counts as a failed delivery of a job only if the worker cannot have been running any other.
 
 Tests: tests/core/queues/test_queue_core.py, tests/sim/test_sim_cluster.py.
 """
@@ -33,7 +33,7 @@ MAX_WORKERS = 2000
 MAX_REASON_BYTES = 1000
 # The queue state is written once this many job results are pending, even if no worker waits for confirmation.
 MAX_UNHURRIED = 500
-# How long jobs that retention has removed are reported as lost.
+# The count of jobs lost to retention is reset this long after the most recent loss.
 LOST_REPORT_TIME = 86_400_000 * MILLISECOND
 # A longer gap between two ticks means that the server was frozen, which must not count against worker leases.
 FREEZE_THRESHOLD = 1500 * MILLISECOND
@@ -66,18 +66,17 @@ class JobLeaseTracker:
         self._workers_changed = self._dead_changed = False
         self._inherited = sum(worker.inherited for worker in self._workers.values())
         self._available: dict[WorkerState, None] = {}  # workers with room, least recently served first
-        self._unconfirmed: dict[
-            WorkerCallState, int
-        ] = {}  # the request sequences that the next write will confirm
-        self._confirming: dict[
-            WorkerCallState, int
-        ] = {}  # the sequences that the write in progress will confirm
+        # For each call, the sequence number of the last request that the next state write will confirm.
+        self._unconfirmed: dict[WorkerCallState, int] = {}
+        # For each call, the sequence number of the last request that the write in progress will confirm.
+        self._confirming: dict[WorkerCallState, int] = {}
         self._results = self._results_writing = 0
         self._ticked = now
         # Ready jobs that were given back or never delivered, so sending them does not count as a redelivery.
         self._released: set[int] = set()
         self._reused_from: int | None = None
-        self._jobs.deferred = dict.fromkeys(self._jobs.deferred, end)  # their queue positions are not stored
+        # The queue positions of deferred jobs are not stored, so put them all after the current log end.
+        self._jobs.deferred = dict.fromkeys(self._jobs.deferred, end)
 
     # -- workers -----------------------------------------------------------------------------------------
 
@@ -97,11 +96,15 @@ class JobLeaseTracker:
         return call
 
     def extend(self, request: pb.ExtendRequest, now: ClockReading) -> set[int]:
-        """Extend a lease outside the worker's call, and return the listed jobs that it no longer holds."""
+        """Handle an `Extend` request, which renews a worker's lease independently of its `Work` call.
+
+        Returns the jobs that the request lists as running but that the worker no longer holds.
+        """
         worker = self._worker(request.worker, request.lease_ms, now)
         if worker.call is None:
             return self._claim(worker, request.working)
-        # This request may be older than results that arrived on the `Work` call, so it must not reclaim jobs.
+        # The worker also has an open `Work` call, on which newer results may have overtaken this request.
+        # The request's list of running jobs may thus be stale, so do not assign those jobs to the worker.
         working = {each.offset for each in request.working}
         self._start(worker, working & worker.reserve)
         return {offset for offset in working - worker.started if not self._is_done(offset)}
@@ -149,7 +152,7 @@ class JobLeaseTracker:
             self._note_room(call.worker)
 
     def leave(self, call: WorkerCallState, now: ClockReading) -> None:
-        """Remove a worker that is leaving cleanly. The next write confirms all its requests."""
+        """Remove a worker that is shutting down cleanly. The next state write confirms its requests."""
         worker = call.worker
         if worker.call is call:
             self.disconnect(call)
@@ -158,7 +161,10 @@ class JobLeaseTracker:
             self.urgent = True
 
     def tick(self, now: ClockReading) -> None:
-        """Expire reserves, leases and delays. Call this a few times per second while there are workers."""
+        """Take back the jobs of workers that have timed out, and make due delayed jobs ready.
+
+        Call this a few times per second while there are workers.
+        """
         frozen, self._ticked = now.steady - self._ticked.steady, now
         for worker in list(self._workers.values()):
             if frozen > FREEZE_THRESHOLD:
@@ -194,7 +200,8 @@ class JobLeaseTracker:
                 raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, text)
             worker = self._workers[name] = WorkerState(name, lease_ms, now.steady, now.steady)
             self._workers_changed = self.changed = True
-        elif lease_ms > worker.lease_ms:  # shortening the lease would expire a reserve too early
+        # Never shorten a lease: the worker may still start prefetched jobs based on the longer one.
+        elif lease_ms > worker.lease_ms:
             worker.lease_ms = lease_ms
             self._workers_changed = self.changed = True
         worker.heard = now.steady
@@ -207,7 +214,7 @@ class JobLeaseTracker:
             self.disconnect(call)
 
     def _end_reserve(self, worker: WorkerState, keep: set[int]) -> None:
-        """Take back all jobs of a worker except `keep`, without counting a delivery."""
+        """Take back all of a worker's jobs except `keep`, without counting them as failed deliveries."""
         self._give_back(worker, (worker.reserve | worker.started) - keep)
         self._inherited -= worker.inherited
         worker.inherited = False
@@ -253,7 +260,10 @@ class JobLeaseTracker:
     # -- results -----------------------------------------------------------------------------------------
 
     def _own(self, call: WorkerCallState, offsets: Iterable[int]) -> set[int]:
-        """Return the `offsets` that the worker holds. Other unfinished jobs are reported as lost."""
+        """Return those of `offsets` that the calling worker holds.
+
+        If any of the others are unfinished, the next response tells the worker that it no longer holds them.
+        """
         own = set(offsets)
         if foreign := own - call.worker.started - call.worker.reserve:
             call.lost.update(offset for offset in foreign if not self._is_done(offset))
@@ -261,11 +271,14 @@ class JobLeaseTracker:
         return own
 
     def was_read(self, offset: int) -> bool:
-        """Return whether the queue has read an offset, so that its job is open, finished or in a span."""
+        """Return whether the queue has already read the message at `offset` from the log."""
         return offset < self.state.next or offset in self.state.ahead
 
     def _is_done(self, offset: int) -> bool:
-        """Return whether a job is finished for good. One that may be a dead letter could still be retried."""
+        """Return whether a job is permanently finished.
+
+        False for a job that may have been dead-lettered, because an operator could still retry it.
+        """
         letters = self.state.letters
         may_be_dead = offset < letters.unknown_below or offset in letters.recent
         return self.was_read(offset) and offset not in self._jobs and not may_be_dead
@@ -346,7 +359,10 @@ class JobLeaseTracker:
         self.changed = self.urgent = True
 
     def _claim(self, worker: WorkerState, working: Iterable[pb.Started]) -> set[int]:
-        """Reassign to a worker the jobs that it reports as running, and return those that it cannot have."""
+        """Give a worker back the jobs that it reports as running, for example after a reconnect.
+
+        Returns the unfinished jobs that cannot be given back, such as those that another worker now holds.
+        """
         deliveries = {each.offset: each.delivery for each in working}
         self._start(worker, worker.reserve & deliveries.keys())
         asked = {offset for offset in deliveries.keys() - worker.started if not self._is_done(offset)}
@@ -366,11 +382,13 @@ class JobLeaseTracker:
         jobs.withdraw(won)
         for offset in won:
             if offset in jobs.tracked and jobs.tracked[offset].crashes:
-                # This delivery was already counted, and its worker did not die after all.
+                # The worker was presumed dead but is still running the job. Undo the recorded crash, and
+                # bypass `_start`, which would count the delivery a second time.
                 worker.started.add(offset)
                 jobs.change(offset).crashes -= 1
             if jobs.failures(offset) == deliveries[offset] > 0:
-                worker.started.add(offset)  # this delivery was already counted, and did not fail after all
+                # The delivery was recorded as failed but is still running. Do not count it a second time.
+                worker.started.add(offset)
             if jobs.failures(offset) != (failures := max(0, deliveries[offset] - 1)):
                 jobs.change(offset).failures = failures
         self._start(worker, won - worker.started)

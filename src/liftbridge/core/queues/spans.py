@@ -19,7 +19,8 @@ from liftbridge.util.quantities import SECOND
 
 # A span lies within one aligned block of this many offsets, which limits the cost of reading it again.
 BLOCK_OFFSETS = 1024
-# The spans in this many consecutive offsets share one stored record, a "part". Part numbers wrap at `PARTS`.
+# All spans (ranges of delayed jobs) within this many offsets are stored together in one record, called a
+# part. Part numbers wrap around at `PARTS`.
 PART_OFFSETS = 64 * BLOCK_OFFSETS
 PARTS = 4096
 # Jobs are taken out of their span this long before they are due.
@@ -46,7 +47,7 @@ class DelayedJobOffsetRange:
 
 
 class DelayedJobRangeIndex:
-    """All spans of delayed jobs of a queue in one partition.
+    """An index of a queue's spans in one partition. A span is an offset range with delayed jobs.
 
     Attributes:
         count: the number of jobs in all spans.
@@ -91,13 +92,16 @@ class DelayedJobRangeIndex:
             self._growing = None
 
     def offer(self, offset: int, due: int, wall: int, *, wanted: bool) -> bool:
-        """Add a newly read job to a span if `wanted` and it is not due soon. Returns whether it was added.
+        """Try to store a newly read delayed job in a span (an offset range), and return whether it was.
+
+        The job is refused if `wanted` is false or if it is due soon.
 
         Every delayed job must be offered, in offset order.
         """
         span = self._growing
         if not wanted or due <= wall + LEAD_TIME:
-            # Close the span. If it grew past this job, rereading its range would wrongly include the job.
+            # This job is not added to the span, so stop extending the span. Otherwise its offset range would
+            # come to cover this job, which would then be loaded again when the range is reread.
             if span is not None and due > span.after:
                 self._growing = None
             return False

@@ -73,15 +73,15 @@ class WorkerState:
     """The leader's record of a worker, which may outlive the worker's calls.
 
     Attributes:
-        heard: the monotonic time of its last sign of life, from which its lease is measured.
-        asked: the monotonic time of its last request on a call, from which its reserve is measured.
-        active: whether it may start reserved jobs, from this leader or an earlier one.
-        inherited: whether it may still hold a reserve from an earlier leader.
-        known_from: the number of the write that records it as active.
-        flagged: jobs that were sent with `deliveries`. The worker reports their start at once, whereas it may
-            briefly delay that report for other jobs, in case they finish quickly.
-        lost_reserve: whether it went silent with unflagged jobs in its reserve, and may have started one.
-        reserve: the jobs that it has received but not started.
+        reserve: its prefetched jobs, which it has received but not started.
+        heard: the monotonic time of its last request of any kind. Its lease runs from this time.
+        asked: the monotonic time of its last request on a `Work` call. `reserve_ms` runs from this time.
+        active: whether it may still start prefetched jobs, including those sent by an earlier leader.
+        inherited: whether it may still hold prefetched jobs from an earlier leader.
+        known_from: the number of the queue state write that records it as active.
+        flagged: prefetched jobs that were sent as redeliveries. The worker reports their start at once,
+            whereas it may briefly delay that report for other jobs, in case they finish quickly.
+        lost_reserve: whether it timed out with prefetched jobs that it may have started without reporting it.
     """
 
     id: str
@@ -99,7 +99,10 @@ class WorkerState:
 
     @property
     def reserve_ms(self) -> int:
-        """How long after a request the worker may start reserved jobs. The leader waits a third longer."""
+        """For how long after its last request the worker may start the jobs that it has prefetched.
+
+        The leader waits a third longer before it takes those jobs back.
+        """
         return min(MAX_RESERVE_MS, self.lease_ms * 3 // 4)
 
     @property
@@ -113,7 +116,10 @@ class WorkerState:
         return 0 if self.call is None or self.call.blocked else max(0, self.call.credit - self.held)
 
     def is_known(self, written: int) -> bool:
-        """Whether the state writes up to number `written` record the worker as active, so it may get jobs."""
+        """Whether the worker's active status is already stored, which it must be before it gets jobs.
+
+        `written` is the number of the last completed write of the queue state.
+        """
         return self.active and self.known_from <= written
 
 

@@ -27,10 +27,11 @@ from liftbridge.core.queues.state import (
 from liftbridge.proto import queue_state_pb2 as pb
 
 HEAD, WORKERS, DEAD, PAGE, SPAN = "head", "workers", "dead", "page", "span"
-# The feature level required for spans, paused queues and settled dead letters, which earlier servers
-# would ignore.
+# The feature level required to store ranges of delayed jobs, the paused flag, and individually retried or
+# dropped dead letters. Older servers would ignore these fields.
 FORMAT_LEVEL = 5
-# Stored instead of a job's failure reason, which may quote the job.
+# The placeholder that is stored for a job's failure reason. The real reason may contain message content,
+# which must stay out of the queue state because erasing the message would not remove it there.
 UNKNOWN_REASON = "the reason is unknown: the leader changed before the dead letter was stored"
 
 

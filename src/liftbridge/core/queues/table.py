@@ -3,8 +3,9 @@
 The leader of that partition decides each request and appends the resulting records in one step, and responds
 when they are committed. The order of the log is therefore the order of the decisions.
 
-The leader of a stream's partition opens a queue with a fence: its leader epoch and a random run id. From then
-on only that run can write, so an earlier leader cannot confirm anything that the new one has not loaded.
+When the leader of a stream's partition loads a queue, it stores a fencing token: its leader epoch and a
+random run id. From then on, writes with any other token are refused, so a deposed leader cannot confirm job
+results that the new leader does not know about.
 
 Invariants:
 - The epoch of a queue never decreases. Epochs are indexes in the metadata log, so this holds even for a later
@@ -125,7 +126,8 @@ class QueueStateTable:
             return Answer(), self.removal(asked.name)
         if asked.number <= fence.number:
             return Answer(), []
-        if asked.number > fence.number + 1:  # an unclean election has lost a write
+        # A gap in the write numbers means that an earlier write was lost in an unclean election.
+        if asked.number > fence.number + 1:
             return Answer(outcome=Answer.FENCED), []
         fence.number = asked.number
         stored = self._parts(asked.name)

@@ -18,8 +18,8 @@ from liftbridge.core.queues.table import FENCE, Request
 from liftbridge.proto import backup_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 
-# A queue rewinds if its log has a newer leader epoch than it has seen. The epochs of a copied stream are
-# unrelated to the original's, so an exported queue gets the highest possible epoch.
+# When a queue is loaded, it rereads all messages whose leader epoch is above its stored `log_epoch`. The
+# epochs of a copied stream are unrelated to the original's, so an export disables that check with this value.
 _ANY_EPOCH = 2**64 - 1
 
 
@@ -29,7 +29,7 @@ def read_request(name: pb.Name, stream_id: bytes) -> Request:
 
 
 def is_copy(parts: Mapping[str, bytes]) -> bool:
-    """Return whether the parts belong to a copied queue that no leader has loaded yet."""
+    """Return whether this stored state was restored or mirrored, and no leader has loaded it since."""
     return FENCE in parts and not pb.Fence.FromString(parts[FENCE]).run
 
 
@@ -66,7 +66,7 @@ def limit(queue: backup_pb2.Queue, end: int) -> None:
 
 
 def copy_request(fence: pb.Fence, queue: backup_pb2.Queue, dead_stream_id: bytes) -> Request:
-    """Build the request that stores an exported queue. A queue without parts is removed instead."""
+    """Build the request that stores an exported queue, or deletes the stored one if the export is empty."""
     kind = Request.COPY_MORE if queue.continues else Request.COPY
     request = Request(kind=kind, fence=fence, parts=queue.parts)
     request.fence.partitions = queue.partitions

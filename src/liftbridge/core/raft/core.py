@@ -99,7 +99,10 @@ class RaftStateMachine:
         self._snapshot = snapshot
         self._hard = stored.hard_state
         if self._hard.term < self.log.last_term:
-            raise InvariantError(f"the disk has term {self._hard.term} and an entry of {self.log.last_term}")
+            raise InvariantError(
+                "the stored Raft term is lower than the term of the last log entry: "
+                f"the disk has term {self._hard.term} and an entry of {self.log.last_term}"
+            )
         # The state last handed to the caller for writing, and the state confirmed to be on disk.
         self._hard_handed = self._hard_persisted = self._hard
         self._entries_handed = self.log.last_index
@@ -169,7 +172,7 @@ class RaftStateMachine:
 
     @property
     def snapshot(self) -> RaftStateSnapshot | None:
-        """The newest snapshot that followers can get."""
+        """The newest snapshot that is available for sending to followers."""
         return self._snapshot
 
     # -- inputs ----------------------------------------------------------------------------------------
@@ -189,7 +192,7 @@ class RaftStateMachine:
                 self._campaign(pre=True)
 
     def campaign(self) -> None:
-        """Start an election at once. For single voters and tests."""
+        """Start an election without waiting for the timeout. Used by single-voter clusters and by tests."""
         if self._lead is None and self._may_campaign:
             self._campaign(pre=True)
 
@@ -249,8 +252,7 @@ class RaftStateMachine:
         return self._change_members(lambda lead: lead.without(node))
 
     def transfer(self, node: NodeId) -> bool:
-        """Transfer the leadership to a voter as soon as it is up to date. Returns whether the transfer has
-        begun.
+        """Start transferring the leadership to the voter `node`, and return whether that was possible.
 
         Proposals are refused until the voter leads, or an election timeout has passed.
         """
@@ -278,7 +280,10 @@ class RaftStateMachine:
         if index < self.log.base_index:
             return
         if index > self._applied or self.log.term_at(index) != term:
-            raise InvariantError(f"a snapshot of entry {index} of term {term}, which is not an applied entry")
+            raise InvariantError(
+                "cannot compact the Raft log with "
+                f"a snapshot of entry {index} of term {term}, which is not an applied entry"
+            )
         self._snapshot = snapshot
         self.log.forget(snapshot.meta.index - self.options.retained_entries)
 
@@ -606,7 +611,7 @@ class RaftStateMachine:
         self._messages.append(message)
 
     def answer_read(self, context: object, index: int) -> None:
-        """Allow a read after `index` is applied."""
+        """Tell the caller that the linearizable read `context` may proceed once `index` is applied."""
         self._reads.append((context, index))
 
     def _change_members(self, change: Change) -> int | MembershipRefusal:

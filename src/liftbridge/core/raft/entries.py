@@ -1,4 +1,4 @@
-"""The log of a node in memory: the entries after a base, and the members that follow from them.
+"""The in-memory part of a node's Raft log, and the cluster membership that its entries define.
 
 The base is the entry before the first one in memory. A snapshot covers it. The newest `MEMBERS` entry decides
 who the members are, even if it is not committed. If it is truncated, the previous one applies again.
@@ -52,7 +52,7 @@ class InMemoryRaftLog:
 
     @property
     def members_index(self) -> int:
-        """The index of the newest membership entry, or of the base if there is none."""
+        """The index of the newest membership entry, or `base_index` if there is none in memory."""
         return self._members[-1][0]
 
     @property
@@ -83,7 +83,10 @@ class InMemoryRaftLog:
         return self.base_index + 1 + at
 
     def hint_at(self, index: int) -> tuple[int, int]:
-        """Return (first index, term) for the term of entry `index`, with `index` capped at the log's end."""
+        """Return the conflict hint for a rejected append: the start index and number of the entry's term.
+
+        An `index` beyond the end of the log is treated as the last index.
+        """
         index = min(index, self.last_index)
         term = self.term_at(index)
         return (0, 0) if term is None else (self.first_of_term_at(index), term)

@@ -1,4 +1,4 @@
-"""The error for a state that the protocol excludes.
+"""The exception for a violated Raft invariant.
 
 It is an exception and not an assertion, because it must be raised even if Python runs without assertions. A
 node that continued could lose what it has acknowledged.

@@ -90,7 +90,7 @@ class RaftLeaderState:
 
     @property
     def established(self) -> bool:
-        """Whether an entry of its term is committed."""
+        """Whether this leader has committed an entry of its own term."""
         return self._log.commit >= self.start
 
     def begin(self) -> None:
@@ -135,7 +135,7 @@ class RaftLeaderState:
             if self._log.term_at(progress.next - 1) is None:
                 self._send(node, progress)
             else:
-                # Send no entries, which would otherwise be resent to an unreachable node at every heartbeat.
+                # Probe with an empty append, to avoid resending entries to a dead node at every heartbeat.
                 self._send_append(node, progress, progress.next - 1, ())
             return
         self._send_commit(node, progress)
@@ -274,7 +274,10 @@ class RaftLeaderState:
 
     def _matched(self, progress: RaftFollowerProgress, node: NodeId, index: int) -> bool:
         if index > self._log.last_index:
-            raise InvariantError(f"{node} has entry {index} of a log that ends at {self._log.last_index}")
+            raise InvariantError(
+                "a follower acknowledged an entry that the leader does not have: node "
+                f"{node} has entry {index} of a log that ends at {self._log.last_index}"
+            )
         advanced = progress.matched(index)
         if advanced:
             progress.known = self._core.sequence
@@ -284,7 +287,8 @@ class RaftLeaderState:
         """Ask a follower to acknowledge entries again, because its reply was lost."""
         last = progress.in_flight[0][1]
         if self._log.term_at(last) is None:
-            progress.replicate(self._core.sequence + 1)  # sends a snapshot
+            # The entry has been compacted. Restarting from the match index makes `_send` send a snapshot.
+            progress.replicate(self._core.sequence + 1)
         else:
             self._send_append(node, progress, last, ())
 
@@ -366,7 +370,7 @@ class RaftLeaderState:
         return RaftMembership(members.voters, members.learners | {node})
 
     def with_voter(self, node: NodeId) -> RaftMembership | MembershipRefusal:
-        """Return the members with a learner made a voter."""
+        """Return the membership with the learner `node` promoted to voter, or the reason for a refusal."""
         members = self._log.members
         if node in members.voters:
             return MembershipRefusal.SAME
@@ -377,7 +381,7 @@ class RaftLeaderState:
         return RaftMembership(members.voters | {node}, members.learners - {node})
 
     def demoted(self, node: NodeId) -> RaftMembership | MembershipRefusal:
-        """Return the members with a voter made a learner."""
+        """Return the membership with the voter `node` demoted to learner, or the reason for a refusal."""
         members = self._log.members
         if node not in members.voters:
             return MembershipRefusal.SAME
@@ -386,7 +390,7 @@ class RaftLeaderState:
         return RaftMembership(members.voters - {node}, members.learners | {node})
 
     def without(self, node: NodeId) -> RaftMembership | MembershipRefusal:
-        """Return the members without one of them."""
+        """Return the membership with `node` removed, or the reason for a refusal."""
         members = self._log.members
         if node not in members.all:
             return MembershipRefusal.SAME
@@ -416,7 +420,10 @@ class RaftLeaderState:
     # -- transfer and reads ----------------------------------------------------------------------------
 
     def transfer(self, node: NodeId) -> bool:
-        """Start a leadership transfer, which completes when the voter is up to date. Return if it started."""
+        """Start transferring the leadership to the voter `node`, and return whether that was possible.
+
+        The transfer completes when that voter's log is up to date.
+        """
         if node == self._core.node_id or node not in self._log.members.voters or not self.established:
             return False
         self.successor, self._transfer_ticks = node, 0

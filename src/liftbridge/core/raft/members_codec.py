@@ -1,4 +1,4 @@
-"""Encodes the members in entries and snapshots: a protobuf message (`proto/internal.proto`)."""
+"""Encodes the Raft membership as protobuf (`proto/internal.proto`), for log entries and snapshots."""
 
 from __future__ import annotations
 

@@ -6,8 +6,8 @@ answers. So messages may be lost, delayed, duplicated or reordered: the receiver
 belongs to, and whether it still matters.
 
 There is no separate heartbeat. A leader sends an `AppendEntriesRequest` without entries, at a position that
-the follower is known to have. So a follower adopts a commit index only from a message that proves what it
-has.
+the follower is known to have. A follower thus adopts a commit index only from a message that also verifies
+that its log matches the leader's.
 """
 
 from __future__ import annotations
@@ -92,7 +92,7 @@ class VoteRequest(RaftMessageBase):
     """A request for a vote. With `pre`, it only asks how the node would vote in the next term.
 
     `last_index` and `last_term` describe the candidate's newest entry, and `ballot` counts its elections.
-    `forced` marks a leadership transfer, which nodes must not refuse because they have a leader.
+    `forced` marks a leadership transfer: the receiver considers the request even if it has a live leader.
     """
 
     pre: bool

@@ -33,7 +33,7 @@ class RaftFollowerProgress:
     Attributes:
         next: index of the next entry to send.
         match: the follower has the leader's log up to this index on disk.
-        known: sequence number of the last message that was sent before `match` was known.
+        known: sequence number of the last message that had been sent when `match` last advanced.
         since: sequence number of the first message in this mode.
         active: whether it has answered since the last quorum check.
         answered: the leader's tick at its last answer; None before the first.
@@ -66,7 +66,10 @@ class RaftFollowerProgress:
     _chunk_at_heartbeat: int = 0
 
     def probe(self, sequence: int, following: int) -> None:
-        """Search for the matching index, from `following` on. `sequence` is that of the next message."""
+        """Switch to probing for the last entry that both logs share, starting with index `following`.
+
+        `sequence` is the sequence number of the next message to the follower.
+        """
         self._enter(ReplicationMode.PROBE, sequence)
         self.next = max(following, self.match + 1)
 
@@ -76,7 +79,7 @@ class RaftFollowerProgress:
         self.probe(sequence, following)
 
     def replicate(self, sequence: int) -> None:
-        """Send continuously from the entry after `match` on, as if every message arrived."""
+        """Switch to pipelined replication: send the entries after `match` without waiting for replies."""
         self._enter(ReplicationMode.REPLICATE, sequence)
         self.next = self.match + 1
 
@@ -105,7 +108,7 @@ class RaftFollowerProgress:
         return bool(self.in_flight) and self.in_flight[0][0] < sequence and last_index < self.in_flight[0][1]
 
     def is_unanswered(self, sequence: int) -> bool:
-        """Whether a message with entries is unanswered although a later one was answered."""
+        """Whether an append that was sent before the just answered message `sequence` still has no reply."""
         return bool(self.in_flight) and self.in_flight[0][0] < sequence
 
     def idle_heartbeats(self) -> bool:

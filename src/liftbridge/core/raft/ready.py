@@ -36,7 +36,7 @@ _NEW = RaftHardState()
 
 @dataclass(frozen=True, slots=True)
 class StoredRaftState:
-    """The stored state at a start: term and vote, a snapshot, and the entries after it."""
+    """The state that a Raft node loads from disk at startup: term, vote, snapshot and later entries."""
 
     hard_state: RaftHardState = _NEW
     snapshot: RaftStateSnapshot | None = None

@@ -6,24 +6,21 @@ epoch gets a new state machine, which inherits nothing from the previous one.
 
 On the follower:
 
-1. The partition has a leader in a leader epoch: create a `FollowerStateMachine`. When the link to the leader
-opens, when    the machine returns `RestartSessionAction`, and after a truncation, send the `FetchPosition` of
-   `FollowerStateMachine.begin()`. It starts a fetch session and reports the end offset and last epoch of the
-   log.
-2. `Leader.handle_fetch()` responds with `FetchAcceptedResponse`, after which the leader sends data as long as
-the    link has flow-control credit (`credit.CreditScheduler`). Otherwise it responds with
-`LogDivergedResponse`,    `LogStartAheadResponse` or `FetchFencedResponse`.
-3. `FollowerStateMachine.receive()` returns what to do with a received message. After an append, call
-   `FollowerStateMachine.appended()`.
-4. When the log has grown or was synced, `FollowerStateMachine.progress()` returns a fetch position in the
-same session,    or None if there is nothing new. `FollowerStateMachine.position()` always returns one, for
-each heartbeat    of the link.
+1. When the partition gets a leader, create a `FollowerStateMachine`. Send the `FetchPosition` returned by
+   `begin()` when the link to the leader opens, after a `RestartSessionAction`, and after a truncation. It
+   starts a fetch session and reports the end offset and last epoch of the log.
+2. If the leader responds with `FetchAcceptedResponse`, it then sends data as long as the link has
+   flow-control credit (`credit.CreditScheduler`). Otherwise it responds with `LogDivergedResponse`,
+   `LogStartAheadResponse` or `FetchFencedResponse`.
+3. `receive()` returns what to do with a received message. After an append, call `appended()`.
+4. When the log has grown or was synced, `progress()` returns a fetch position in the same session, or None if
+   there is nothing new. `position()` returns one even if nothing has changed, for the link's heartbeats.
 
-On the leader: write the start of the epoch to the log, then create a `Leader`. After each local append or
-sync, call `Leader.commit()`; `Leader.acks()` returns which acks may be sent. Call `Leader.propose()`
-periodically and after `handle_fetch()`, send its `IsrChange` to the controller in an `AlterIsrOperation`
-operation, and pass the result to `Leader.resolve()`. Pass every metadata change to `Leader.metadata()`, which
-returns whether this broker is still the leader.
+On the leader: write the start of the epoch to the log, then create a `LeaderStateMachine`. After each local
+append or sync, call `commit()`; `acks()` returns which acks may be sent. Call `propose()` periodically and
+after `handle_fetch()`, send its `IsrChange` to the controller in an `AlterIsrOperation`, and pass the result
+to `resolve()`. Pass every metadata change to `metadata()`, which returns whether this broker
+is still the leader.
 
 A broker takes a role only from metadata that contains its current registration. Having been the leader before
 a restart does not prove that its disk still has the data.

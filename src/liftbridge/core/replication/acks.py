@@ -2,9 +2,9 @@
 
 | policy | the ack is sent |
 |---|---|
-| LEADER | when the leader has written it, or synced it if the stream demands that; within the lease |
-| | or when it is committed |
-| ALL | when it is committed; within the lease if the stream allows unclean elections |
+| LEADER | once the message is written (synced, if the stream requires it) and the leader's lease is valid, |
+| | or once the message is committed |
+| ALL | once the message is committed; if the stream allows unclean elections, the lease must be valid too |
 
 A leader that is the only in-sync replica commits alone. Normally no other replica can be elected then,
 however long the leader is disconnected. With unclean elections one can, and everything that the old leader

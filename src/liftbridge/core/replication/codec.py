@@ -12,7 +12,7 @@ the message, and both ends pass these on unchanged.
 `ReplicationDataMessage.sent` and `FetchPosition.leader_time` are the same for all partitions of a link and
 must be sent even when it is idle, so they have separate records. The leader sends its clock, and the follower
 echoes it after all pending reports. The echo proves that the follower still followed this leader in every
-declared partition at that time (`Leader.followed`).
+declared partition at that time (`LeaderStateMachine.followed`).
 
 Invariants:
 - A link never reuses an alias, so a delayed message for a forgotten partition is recognized and dropped.
@@ -113,7 +113,7 @@ class _DeltaEncodingState:
     session: int
     high_watermark: int
     log_start: int
-    next_offset: int = -1  # below 0: no batch was described in this session
+    next_offset: int = -1  # -1 until the first batch of this session
     epoch: int = -1
 
 
@@ -221,7 +221,7 @@ class FollowerCodec(_ReplicationCodecBase):
         return _FORGET.pack(_FORGETS, alias)
 
     def grant(self, size: int) -> bytes:
-        """Encode a number of bytes of credit."""
+        """Encode a grant of `size` bytes of flow-control credit to the leader."""
         return _GRANT.pack(_GRANTS, size)
 
     def return_clock(self, clock: float) -> bytes:
@@ -336,9 +336,11 @@ class FollowerCodec(_ReplicationCodecBase):
         elif state is None:
             if key is not None:
                 raise CodecError(
+                    "the record that starts the session is missing: "
                     "a leader sends data for a fetch session that it has not named in any record"
                 )
-            state = _DeltaEncodingState(0, 0, -1, 0, 0, 0)  # for a forgotten partition, whose data is skipped
+            # This follower no longer fetches the partition. Use a dummy state to parse and skip the record.
+            state = _DeltaEncodingState(0, 0, -1, 0, 0, 0)
         if flags & _NEW_HIGH_WATERMARK:
             state.high_watermark = _offset(_SIGNED.unpack_from(message, position)[0])
             position += _SIGNED.size
@@ -424,7 +426,10 @@ _LEADER_DECODERS: dict[int, Callable[[FollowerCodec, bytes, int, LeaderUpdate], 
 
 
 class LeaderCodec(_ReplicationCodecBase):
-    """The codec at the leader's end of a link. Decoded fetch positions get the authenticated `broker` id."""
+    """The codec at the leader's end of a replication link.
+
+    `broker` is the follower's authenticated id, which is filled into every decoded fetch position.
+    """
 
     def decode(self, message: bytes) -> FollowerUpdate:
         """Decode a message of the follower. Raises CodecError."""
@@ -469,6 +474,7 @@ class LeaderCodec(_ReplicationCodecBase):
         key = uuid.UUID(bytes=stream), partition
         if alias != self._next_alias or key in self._aliases:
             raise CodecError(
+                "a follower sent an unexpected or duplicate partition alias: "
                 f"partition {partition} of stream {key[0]} is declared as {alias}, out of sequence"
             )
         if len(self._aliases) >= MAX_ALIASES:
@@ -495,6 +501,7 @@ class LeaderCodec(_ReplicationCodecBase):
         before = self._positions.get(alias)
         if before is None or flags >= len(_CHANGED):
             raise CodecError(
+                "a follower sent an invalid fetch position update: "
                 f"partition {alias} reports a position with bad flags {flags:#x}, or its session was not "
                 "begun"
             )
@@ -527,6 +534,7 @@ class LeaderCodec(_ReplicationCodecBase):
         _checked(largest, "number of a fetch position")
         if fetch.log_start > fetch.next_offset:
             raise CodecError(
+                "a follower reports a log start offset beyond its log end offset: "
                 f"a log of partition {key[1]} of stream {key[0]} begins at {fetch.log_start} and ends "
                 f"at {fetch.next_offset}"
             )
@@ -571,8 +579,7 @@ class LeaderCodec(_ReplicationCodecBase):
         return _FENCED.pack(_FENCES, alias, epoch, session, _FENCE_NUMBERS[answer.reason])
 
     def data(self, key: PartitionKey, data: ReplicationDataMessage) -> bytes:
-        """Encode a `ReplicationDataMessage` header, which the caller must follow with the bytes of its
-        batches.
+        """Encode the header of a data message. The caller must send the batches' bytes right after it.
 
         Returns b"" if the follower has dropped the partition, in which case the batches must not be sent.
         """

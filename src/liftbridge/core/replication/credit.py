@@ -26,7 +26,7 @@ class CreditScheduler(Generic[Key]):
     """The leader's side of flow control: tracks the credit of a link and schedules its partitions.
 
     Arguments:
-        window: maximum number of unhandled bytes.
+        window: maximum number of bytes that were sent but not yet processed by the follower.
         quantum: number of bytes that a partition may send in one turn.
     """
 
@@ -36,7 +36,7 @@ class CreditScheduler(Generic[Key]):
         self._credit = window
         self._quantum = quantum
         self._turns: OrderedDict[Key, None] = OrderedDict()  # partitions that have data, the next one first
-        self._turn: Key | None = None  # the partition that is sending, from `next` to `sent`
+        self._turn: Key | None = None  # the partition chosen by `next()`, until `sent()` is called
         self._balance: dict[Key, int] = {}
 
     @property

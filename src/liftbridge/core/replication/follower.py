@@ -6,8 +6,8 @@ data it starts a new session from its current position, so lost, repeated and de
 Its high watermark is the leader's, capped at the end of its own log. It never truncates below the high
 watermark, because clients may have read those messages; a request to do so means that one of the two logs has
 lost committed messages. The exception is an unclean election (`PartitionRecord.unclean_epoch`), which is
-allowed to
-lose messages: if the log has no batch of that epoch or a later one, its high watermark predates the election.
+allowed to lose messages. If the log has no batch from that election's epoch or a later one, its high
+watermark dates from before the election, and the log may be truncated below it.
 
 The follower's synced offset comes from its own log only, never from the leader's synced offset.
 
@@ -97,7 +97,10 @@ class WaitForMetadataAction:
 
 @dataclass(frozen=True, slots=True)
 class FailReplicaAction:
-    """Action: fail the replica. The leader's log ends at `offset`, below the committed `high_watermark`."""
+    """Action: mark the replica as failed, because following the leader would discard committed messages.
+
+    The log would have to be truncated at `offset`, which is not above its `high_watermark`.
+    """
 
     offset: int
     high_watermark: int
@@ -177,7 +180,10 @@ class FollowerStateMachine:
 
     @property
     def readable(self) -> bool:
-        """Whether clients may read the log. After an unclean election, the leader must accept it first."""
+        """Whether clients may read from this replica.
+
+        After an unclean election, they may not until the new leader has confirmed that the logs match.
+        """
         return not self.damaged and (self._accepted or not self._may_lose)
 
     @property
@@ -213,11 +219,14 @@ class FollowerStateMachine:
         return None if self._session is None else self._fetch_position(self._session, self._reported)
 
     def position(self) -> FetchPosition | None:
-        """Return the current fetch position, which the leader answers; None between sessions."""
+        """Return the current fetch position even if it is unchanged, or None if no fetch session is open."""
         return None if self._session is None else self._fetch_position(self._session, None)
 
     def _fetch_position(self, session: int, unless: tuple[int, int, int] | None) -> FetchPosition | None:
-        """Return the current fetch position, or None if (next offset, epoch, synced offset) is `unless`."""
+        """Return the current fetch position, or None if it has not changed from `unless`.
+
+        `unless` is a previously reported (next offset, last epoch, synced offset).
+        """
         log = self._log
         next_offset, last_epoch, synced_offset = self._reported = (
             log.next_offset,
@@ -283,8 +292,8 @@ class FollowerStateMachine:
             # Start a new session only if the rejected one is still the current session.
             return self._refetch() if message.session == self._session else NOTHING
         self._session = None
-        # The leader may not know its own epoch or a new replica yet. For all other reasons, this broker's
-        # metadata is outdated.
+        # Retry if the leader's metadata may be lagging: it does not know this leader epoch or this replica
+        # yet. Any other rejection means that this broker's own metadata is outdated.
         retry = message.reason in (FenceReason.UNKNOWN_LEADER_EPOCH, FenceReason.NOT_A_REPLICA)
         return WaitForMetadataAction(message.reason, retry)
 

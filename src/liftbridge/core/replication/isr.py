@@ -109,7 +109,7 @@ class IsrTracker:
 
     @property
     def maximal(self) -> frozenset[str]:
-        """All brokers that may be in the ISR of the metadata now."""
+        """The maximal ISR: the committed ISR, plus the replicas that unresolved proposals may have added."""
         if self._maximal is None:
             proposed = {broker for broker, _ in self._pending.isr} if self._pending is not None else set()
             self._maximal = frozenset({*self._partition.isr, *proposed, *self._possible})
@@ -117,8 +117,11 @@ class IsrTracker:
 
     @property
     def successors(self) -> frozenset[str]:
-        """All brokers that may be the next leader without an unclean election: possible ISR members, and
-        eligible replicas in case all members are declared dead."""
+        """The brokers that could become the next leader in a clean election.
+
+        These are the possible ISR members, and the eligible leader replicas (ELR), which can lead if the
+        whole ISR is down.
+        """
         return self.maximal.union(self._partition.elr) - {self._broker}
 
     def metadata(self, partition: PartitionRecord, broker_epochs: Mapping[str, int]) -> None:

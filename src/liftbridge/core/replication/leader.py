@@ -191,7 +191,8 @@ class LeaderStateMachine:
             if dict(epochs)[epoch] <= end <= epoch_end:
                 return None
             if end <= epoch_end:
-                # The epoch starts after this position, so the follower's records of that epoch differ.
+                # In the leader's log, this epoch starts only after the follower's log end. The follower's
+                # records of this epoch therefore cannot match, so fall back to the previous epoch.
                 epoch, epoch_end = end_of_epoch(epochs, epoch - 1, log.next_offset)
         return LogDivergedResponse(self.epoch, fetch.session, epoch, epoch_end)
 
@@ -216,7 +217,7 @@ class LeaderStateMachine:
     # -- sending
 
     def send_from(self, broker: str) -> SendPosition | None:
-        """Return what to send to a follower next; None until its log was found to match."""
+        """Return the position from which to send to a follower, or None until its log has been verified."""
         progress = self.followers.get(broker)
         if progress is None or not progress.verified or self.retired:
             return None
@@ -232,11 +233,11 @@ class LeaderStateMachine:
     def data(
         self, broker: str, session: int, batches: Iterable[BatchInfo] = (), now: float = NEVER
     ) -> ReplicationDataMessage | None:
-        """Return the `ReplicationDataMessage` message for the batches that start at `send_from`, and count
-        them as sent.
+        """Build the data message for a follower's next batches, and record them as sent.
 
-        Without batches the message is a heartbeat. Without `now`, the follower's echo does not extend the
-        lease. Returns None if the session has ended.
+        The batches must start at the position returned by `send_from`. Without batches, the message is a
+        heartbeat. `now` is a timestamp that the follower echoes, which extends the leader's lease. Returns
+        None if the fetch session has ended.
         """
         progress = self.followers.get(broker)
         if progress is None or not progress.verified or progress.session != session or self.retired:
@@ -297,8 +298,8 @@ class LeaderStateMachine:
     def followed(self, broker: str, session: int, since: float) -> None:
         """Record that a follower still followed this leader in `session` at the time `since`.
 
-        Caught-up followers send no new fetch positions, so this call stands in for
-        `FetchPosition.leader_time`.
+        The leader normally learns this from `FetchPosition.leader_time`, but a follower that has caught up
+        sends no new fetch positions.
         """
         progress = self.followers.get(broker)
         if progress is not None and progress.verified and progress.session == session:
@@ -330,7 +331,7 @@ class LeaderStateMachine:
         self.commit()
 
     def guarantee(self, guarantees: DurabilitySettings) -> None:
-        """Apply changed guarantees of the stream. Call `commit` afterwards."""
+        """Apply a change of the stream's durability settings. Call `commit` afterwards."""
         self._guarantees = guarantees
         self._count_isr()
         self._acks.require(durable=guarantees.synced)

@@ -39,7 +39,7 @@ class LogView(Protocol):
 
     @property
     def epochs(self) -> Sequence[tuple[int, int]]:
-        """(epoch, first offset that can belong to it), the oldest first."""
+        """The log's leader epochs as (epoch, start offset) pairs, oldest first."""
 
 
 @dataclass(slots=True, unsafe_hash=True)

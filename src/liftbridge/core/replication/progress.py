@@ -62,7 +62,7 @@ class FollowerProgress:
         return self.verified and fetch.next_offset < self.next_offset
 
     def record_divergence(self, fetch: FetchPosition, now: float) -> None:
-        """Record a fetch position that diverges from the leader's log. The follower no longer counts."""
+        """Record that the follower's log diverges from the leader's, and mark its position as unverified."""
         self.broker_epoch, self.session = fetch.broker_epoch, fetch.session
         self.verified = False
         self.last_fetch = now
