@@ -65,7 +65,7 @@ class SocketConnection(NonBlockingSocket):
                 self.tls_input.write_eof()
             else:
                 raise ConnectionResetError("the peer has closed the connection before the TLS handshake")
-        self.send_tls_output()  # the last flight, or the session tickets of TLS 1.3
+        self.send_tls_output()  # the final handshake messages, or the session tickets of TLS 1.3
         self.session = session
         return session
 
@@ -127,7 +127,7 @@ class SocketConnection(NonBlockingSocket):
             self.socket.close()
 
     def _end_session(self) -> None:
-        """Send the buffered bytes and TLS's close_notify. Later writes to that buffer are not sent."""
+        """Flush and detach the send buffer, so that later writes are not sent. Then send close_notify."""
         self.replace_output(SendBuffer(self.read_cycle)).close()
         if self.session is not None and self.error is None:
             with suppress(ssl.SSLError):  # raised because the peer's close_notify has not arrived
@@ -150,13 +150,16 @@ class SocketConnection(NonBlockingSocket):
 
 
 async def _run_read_cycle(read_cycle: ReadCycle) -> None:
-    """Run an empty read cycle, which flushes the output of tasks with one system call per socket."""
+    """Flush the data that tasks have written, with one system call per socket.
+
+    Output is flushed at the end of each read cycle, so this runs a cycle that reads nothing.
+    """
     read_cycle.begin()
     read_cycle.end()
 
 
 async def wait_sent(output: SendBuffer) -> None:
-    """Wait until fewer bytes are queued, or the buffer is closed."""
+    """Wait until the buffer has sent some of its queued bytes, or is closed."""
     sent = trio.Event()
     output.when_sent(sent.set)
     await sent.wait()

@@ -24,7 +24,10 @@ def check_credentials(text: str) -> str:
 
 
 def credentials_in(data: bytes) -> str:
-    """Return the credentials on the first non-blank line of a file. Raises ValueError, which omits them."""
+    """Return the credentials on the first non-blank line of a file.
+
+    Raises ValueError if they are invalid. The error message never contains them.
+    """
     lines = (unwrapped(line) for line in decode(data, secret=True).split("\n"))
     return check_credentials(next(filter(None, lines), ""))
 

@@ -141,7 +141,7 @@ class SubscriptionFilter:
         return all(name in found and value in (None, found[name]) for name, value in self.headers)
 
     def has_subject(self, subject: str) -> bool:
-        """Return whether one of the filter's subjects matches `subject`, including any partition suffix."""
+        """Return whether one of the filter's subjects matches `subject`. No partition suffix is removed."""
         tokens = subject.split(".")
         return subject in self.subjects or any(matches(pattern, tokens) for pattern in self._patterns)
 

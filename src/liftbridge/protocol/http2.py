@@ -69,7 +69,7 @@ class Http2ErrorCode(enum.IntEnum):
     HTTP_1_1_REQUIRED = 13
 
 
-class Http2ConnectionFailure(Exception):  # noqa: N818  # ConnectionError, as in RFC 9113, is a builtin
+class Http2ConnectionFailure(Exception):  # noqa: N818  # the name ConnectionError is a builtin
     """An HTTP/2 protocol violation by the peer that ends the whole connection."""
 
     def __init__(self, code: Http2ErrorCode, message: str) -> None:

@@ -52,7 +52,7 @@ class StreamSettingSpec(NamedTuple):
 
     @property
     def name(self) -> str:
-        """The name in the client and in `cluster.proto`. Flags use it with dashes."""
+        """The setting's name in the client and in `cluster.proto`. Its flag has dashes for underscores."""
         return self.field.removesuffix("_ms")
 
     @property

@@ -155,7 +155,7 @@ class FaultScheduler(ABC, Generic[N]):
         conditions.delay_to = random.choice((1_000, 3_000, 10_000, 30_000))
 
     def _hold(self) -> None:
-        """Delay most messages of a short period, so that they arrive after the cluster has changed."""
+        """For a short time, hold back most messages, so that they are outdated when they arrive."""
         conditions = self._world.network.conditions
         conditions.hold = 0.6
         self._later(
@@ -244,7 +244,7 @@ class FaultScheduler(ABC, Generic[N]):
         self._crash_in_turn(power=True)
 
     def _power_fused(self) -> None:
-        self._kill_fused()  # the host decides at the crash whether the power fails too
+        self._kill_fused()  # at the crash, the host decides whether it is also a power loss
 
     def _slow_disk(self) -> None:
         """Slow down the syncs of one node, so that a power loss destroys more writes."""

@@ -3,7 +3,8 @@
 A run injects faults for a while, heals them, and then requires the system to recover within a time limit.
 Safety properties are checked at every step by the workload itself.
 
-Invariant: a run always returns a result. An exception in a core is reported like any other failure.
+Invariant: a run always returns a result. An exception in the code under test is reported like any other
+failure.
 """
 
 from __future__ import annotations
@@ -33,11 +34,11 @@ class SimulationBase(ABC):
     KIND: ClassVar[str]  # the name of the workload in `liftbridge sim`
     PROFILES: ClassVar[Mapping[str, tuple[str, ...]]]  # the names of the faults in each profile
     ROTATION: ClassVar[tuple[str, ...]]  # the order in which consecutive seeds use the profiles
-    PROCESS: ClassVar[str]  # what reports call a simulated process
+    PROCESS: ClassVar[str]  # the word for a simulated process in reports, such as "broker"
     RECOVERY_TIMEOUT: ClassVar[int]
     POLL_INTERVAL: ClassVar[int]
     SEED_OFFSET: ClassVar[int] = 0  # gives each workload different random numbers for the same seed
-    LIVENESS_LABEL: ClassVar[str] = ""  # the prefix of the violation when recovery times out
+    LIVENESS_LABEL: ClassVar[str] = ""  # the prefix of the error message for a recovery timeout
 
     def __init__(self, world: SimulatedWorld, profile: str) -> None:
         self.world = world
@@ -60,7 +61,7 @@ class SimulationBase(ABC):
         except InvariantViolation as violation:
             problem = str(violation)
         except Exception:
-            # This is a bug in a core or in the simulator, and both need to be reported.
+            # Report any other exception too. It is a bug in the code under test or in the simulator.
             problem = f"a {cls.PROCESS} raised an exception:\n{traceback.format_exc()}"
         return SimulationResult(
             cls.KIND,

@@ -37,7 +37,7 @@ class EventScheduler:
     def after(self, delay: int, action: Callable[..., None], *arguments: Any) -> None:
         """Call `action(*arguments)` in `delay` microseconds, after all events already due at that time."""
         if delay < 0:
-            raise ValueError(f"an event cannot happen {-delay} us ago")
+            raise ValueError(f"the delay is negative: an event cannot happen {-delay} us ago")
         self._order += 1
         heappush(self._queue, (self.now + delay, self._order, action, arguments))
 

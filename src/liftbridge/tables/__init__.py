@@ -48,7 +48,8 @@ def table(
 
     Args:
         source: A backup file, a data directory, `s3://bucket/path` for the newest backup there, or
-            `s3://bucket/path#7` for a specific one. If `stop` is a time, the backups around it are read.
+            `s3://bucket/path#7` for a specific one. If `stop` is a time, the backups made just before and
+            after that time are read.
 
     Raises:
         NotFoundError: The source has no such stream or partition.

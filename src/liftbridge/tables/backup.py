@@ -2,7 +2,7 @@
 
 The file has no index, so a scan reads it from the beginning until all its partitions are complete.
 
-Invariant: a file that was replaced after the table was created is an error, because its rows differ.
+Invariant: all scans return the same rows. A scan fails if the file changed after the table was created.
 """
 
 from __future__ import annotations

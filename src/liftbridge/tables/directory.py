@@ -101,7 +101,7 @@ def _find_stream(path: Path, name: str) -> tuple[Path, dict[int, int]]:
 
 def _streams(path: Path) -> Mapping[str, StreamRecord]:
     """Return the streams in a data directory, by replaying its metadata journal."""
-    advice = "name a data directory, or give the name of a directory in its `streams` as the stream"
+    advice = "name a data directory, or give the name of a directory in its `streams` as the stream argument"
     if not (path / METADATA_DIRECTORY).is_dir():
         raise TableError(f"{path} has no directory `{METADATA_DIRECTORY}`: {advice}")
     state = ClusterState()

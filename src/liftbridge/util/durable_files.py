@@ -85,7 +85,7 @@ def replace_file(
     sync: Callable[[int], None] = sync_file,
     clean_up_on: tuple[type[BaseException], ...] = (),
 ) -> None:
-    """Create or replace a file atomically and durably. The old content stays until the step "renamed".
+    """Create or replace a file atomically and durably. The old content stays until the rename.
 
     The temporary file has a fixed name, so that recovery can find it, and only one writer at a time is
     allowed. It is deleted after the exceptions in `clean_up_on`, and is left behind after any other.

@@ -22,7 +22,7 @@ from dataclasses import asdict, dataclass
 COMMAND = (sys.executable, "-m", "liftbridge.cli.main")
 
 _FIELD = "X_LIFTBRIDGE_ADDRESSES="  # systemd ignores fields that start with X_
-_MAX_SOCKET_PATH = 100  # bytes, on all systems
+_MAX_SOCKET_PATH = 100  # a length in bytes that every system allows for a Unix socket path
 _MAX_MESSAGE = 1 << 16
 _POLL_SECONDS = 0.05
 

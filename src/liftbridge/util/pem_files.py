@@ -67,7 +67,7 @@ def in_order(text: str) -> str:
     while following := [each for each in rest if each.subject == ordered[-1].issuer]:
         ordered.append(following[0])
         rest.remove(following[0])
-    others = _CERTIFICATE.sub("", text)  # such as a key
+    others = _CERTIFICATE.sub("", text)  # everything except the certificates, such as a private key
     return "\n".join([*(each.block for each in ordered + rest), others])
 
 

@@ -21,7 +21,9 @@ _NO_LOCKS = (errno.ENOLCK, errno.EOPNOTSUPP, errno.ENOSYS)
 
 
 def open_private(path: Path, replaced: Path | None = None) -> BinaryIO:
-    """Create or truncate a file for its owner only. It is group-readable only if `replaced` is.
+    """Create or truncate a file that only its owner can access.
+
+    If the file that it will replace (`replaced`) is group-readable, the new file is too.
 
     The file is opened for reading and writing. Raises OSError, including when another process is writing it.
     """

@@ -16,7 +16,7 @@ GROUPS = Path("/sys/fs/cgroup")
 
 
 def usable_processors(memberships: Path = MEMBERSHIPS, groups: Path = GROUPS) -> float:
-    """Return how many processors the affinity and the quotas of all control groups allow."""
+    """Return how many processors this process can use, given its CPU affinity and cgroup quotas."""
     return min([len(os.sched_getaffinity(0)), *map(_quota, _directories(memberships, groups))])
 
 
@@ -31,7 +31,7 @@ def _directories(memberships: Path, groups: Path) -> Iterator[Path]:
         return
     for line in lines:
         _, controllers, name = line.split(":", 2)
-        if controllers and "cpu" not in controllers.split(","):  # version 2 names no controllers
+        if controllers and "cpu" not in controllers.split(","):  # the controller list is empty for cgroup v2
             continue
         group = PurePosixPath(name.lstrip("/"))
         for each in (group, *group.parents):

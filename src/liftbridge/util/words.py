@@ -9,7 +9,7 @@ ACTIVITY_STREAM = "__activity"
 CURSORS_STREAM = "__cursors"
 RESERVED_NAMES = frozenset({ACTIVITY_STREAM, CURSORS_STREAM})
 
-# The dead letters of the queues of a stream are in the stream with this suffix.
+# A stream's dead-letter stream has the same name plus this suffix.
 DEAD_LETTER_SUFFIX = ".dead"
 # The prefix of the headers that a dead letter has in addition to those of its job.
 DEAD_LETTER_HEADER = "Liftbridge-Dead-"
@@ -19,8 +19,9 @@ GROUP_CURSORS = "__group:"
 # The position stored for a group that must start at the oldest message, whatever its members request. It is
 # not -1, because that means that the group has no position.
 FROM_OLDEST = -2
-# The cursors with this prefix count the partitions that a group has started to consume.
+# A cursor with this prefix holds no offset. It holds the number of a stream's partitions for which a consumer
+# group has a stored start position.
 BEGUN_CURSORS = "__group-begun:"
 
-# The headers that the server adds to each message that it sends. The message has both as fields, too.
+# The headers that the server adds to each delivered message. They repeat the fields of the same names.
 ADDED_HEADERS = ("subject", "reply")

@@ -2,8 +2,8 @@
 
 NATS sends an immediate "no responders" status for a request without subscribers. A server that subscribes to
 the subject itself would never get that status, so the probe uses a separate connection with `echo` disabled.
-It subscribes before it sends the request. If several probes run on one NATS server, at most one finds itself
-alone, because of any two the later request sees the other's subscription.
+It subscribes before it sends the request. If several probes run on one NATS server, at most one finds no
+other subscriber, because a later request always reaches the subscription of an earlier probe.
 
 In a NATS cluster this holds once the servers know each other's subscriptions.
 
@@ -52,7 +52,7 @@ class SubscriberPresenceProbe:
 
     @property
     def is_clustered(self) -> bool:
-        """Whether the NATS server is known to be in a cluster, so that others may listen elsewhere."""
+        """Whether the NATS server is known to be in a cluster, whose other servers may have subscribers."""
         return self._opened is not None and bool(self._opened.server_info.get("cluster"))
 
     async def hold(self) -> bool | None:
@@ -77,7 +77,8 @@ class SubscriberPresenceProbe:
         sink = MessageCollectingSink(self)
         inbox = f"{self._inboxes}{secrets.token_hex(16)}"
         head = f"{before}SUB {inbox} {self._last}\r\nPUB {subject} {inbox} {len(payload)}\r\n"
-        # Send this in one write, so that nobody can receive the request before NATS has answered the PING.
+        # Send the request and the PING in one write. NATS then sends the PONG before a subscriber can receive
+        # the request and forge a status.
         request = head.encode() + payload + f"\r\nUNSUB {self._last}\r\nPING\r\n".encode()
         answered = False
         with trio.move_on_after(PROBE_TIMEOUT):

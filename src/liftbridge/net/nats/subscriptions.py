@@ -156,7 +156,8 @@ class SubscriptionTable:
             if subscription is not None:
                 self.resolve(subscription, _explain(revoked["reason"]))
                 if asked is not None and asked.subscription is subscription:
-                    asked.refusal = subscription.refusal or ""  # accepted, and revoked before the PONG
+                    # NATS accepted the SUB, but revoked it before the PONG arrived.
+                    asked.refusal = subscription.refusal or ""
             return True
         if asked is None or asked.subscription is None or not _REFUSED.match(text):
             return False

@@ -95,8 +95,9 @@ class NatsAddress:
 class EstablishedConnection:
     """A NATS connection after the handshake.
 
-    `early` is any data that the NATS server sent after the handshake. `wants_login` records whether the first
-    INFO required authentication; later INFO lines claim that whenever the server has users.
+    `early` is any data that the NATS server sent after the handshake. `wants_login` is whether the first INFO
+    required authentication. Later INFO lines are unreliable, because they report authentication as required
+    whenever the server has any users.
     """
 
     stream: SocketConnection
@@ -161,7 +162,9 @@ class TrioTransport(Transport):
         await asyncio_bridge.BRIDGE.call_trio(send)
 
     async def read(self, buffer_size: int) -> bytes:
-        raise AssertionError("nats-py reads by line during the handshake, and not at all afterwards")
+        raise AssertionError(
+            "unexpected call of read(): nats-py reads by line during the handshake, and not at all afterwards"
+        )
 
     async def readline(self) -> bytes:
         async def receive() -> None:
@@ -350,7 +353,7 @@ async def _open_one(
             allow_reconnect=False,
             max_reconnect_attempts=1,
             reconnect_time_wait=0,
-            connect_timeout=connect_timeout,  # type: ignore[arg-type]  # it may be a fraction
+            connect_timeout=connect_timeout,  # type: ignore[arg-type]  # annotated as int, but floats work
             error_cb=ignore,
             user=credentials.user or None,
             password=credentials.password or None,

@@ -165,7 +165,7 @@ class RpcMethod:
 
     async def _send_all(self, stream: Http2ServerStream, responses: Any) -> None:
         if not hasattr(responses, "__aiter__"):
-            await responses  # a coroutine, which sends by `request.send`
+            await responses  # the handler is a coroutine, which responds through `request.send`
             return
         async with aclosing(responses):
             async for response in responses:
@@ -254,7 +254,7 @@ class RpcMethodTable:
 
     @property
     def internal(self) -> bool:
-        """Whether there are methods for other servers."""
+        """Whether the table has any server-to-server methods."""
         return any(method.internal for method in self._by_path.values())
 
     def get(self, path: str) -> RpcMethod | None:

@@ -61,8 +61,8 @@ class GrpcServerConnection:
         over_limit: "Callable[[], str] | None" = None,
         on_uncount: "Callable[[], None] | None" = None,
     ) -> None:
-        """If `over_limit` is given, the connection exceeds a connection limit and accepts only calls from
-        other servers. That function returns the error message for clients.
+        """`over_limit` is given for a connection that exceeds a connection limit. It returns the error
+        message for clients, since such a connection accepts calls only from other servers.
 
         `on_uncount` is called when `uncount` exempts the connection from the limits.
         """
@@ -83,11 +83,11 @@ class GrpcServerConnection:
         )
         self._inline_candidates: dict[
             int, RpcMethod
-        ] = {}  # calls of the current read that may be served without a task
+        ] = {}  # calls opened by the current socket read, which may be served without a task
         self._reset_streams: OrderedDict[int, None] = OrderedDict()  # streams that the server ended first
         self._highest_stream = 0
-        self._accepted_stream = http2.MAX_STREAM_ID  # lowered to the last accepted id by a GOAWAY
-        self._header_block: bytearray | None = None  # until the last CONTINUATION frame
+        self._accepted_stream = http2.MAX_STREAM_ID  # the highest stream id to accept; lowered by our GOAWAY
+        self._header_block: bytearray | None = None  # an incomplete block that awaits CONTINUATION frames
         self._header_stream = 0
         self._header_flags = 0
         self._continuations = 0
@@ -207,7 +207,7 @@ class GrpcServerConnection:
             self._accepted_stream = min(self._accepted_stream, self._highest_stream)
             self.flow.write(http2.goaway(self._highest_stream, failure.code, str(failure)))
         except Exception as error:
-            if error is self._transport.error:  # any other OSError was raised by a handler
+            if error is self._transport.error:  # the socket itself failed, as opposed to a handler
                 log_broken(self.peer, error)
                 self._broken = True
                 return
@@ -262,7 +262,7 @@ class GrpcServerConnection:
     # Writing.
 
     async def wait_for_room(self) -> None:
-        """Wait, in FIFO order, until `flow.send_room` may be positive."""
+        """Wait in FIFO order for room to send. The caller must check `flow.send_room` again afterwards."""
         self._writer.when_sent(self._note_sent)
         await self._waiting_for_room.park()
 
@@ -427,7 +427,7 @@ class GrpcServerConnection:
                 self._decoder.trailers(block)
                 if not last:
                     raise Http2StreamFailure(
-                        stream_id, Http2ErrorCode.PROTOCOL_ERROR, "trailers not at the end"
+                        stream_id, Http2ErrorCode.PROTOCOL_ERROR, "trailers not at the end of the stream"
                     )
                 self._end_request(stream)
                 return
@@ -541,7 +541,8 @@ class GrpcServerConnection:
             elif name == http2.SETTINGS_INITIAL_WINDOW_SIZE:
                 self._change_windows(value - self._peer_initial_window)
                 self._peer_initial_window = value
-        self._writer.write(http2.SETTINGS_ACK)  # `flow.write` would reset the count of control frames
+        # Bypass `flow.write`, which would count the ack as a response and so reset the flood detector.
+        self._writer.write(http2.SETTINGS_ACK)
 
     def _change_windows(self, change: int) -> None:
         try:

@@ -62,10 +62,11 @@ class RpcRequest(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
 
     `send` lets a handler be a coroutine that receives and sends concurrently, rather than a generator. It
     sends one response or `EncodedGrpcMessages` as soon as flow control allows, and only one task may use it
-    at a time. `outlet` sends messages while the sending task is idle, and `inlet` handles requests while the
-    receiving task is idle.
+    at a time. As fast paths without a task switch, `outlet` sends responses from synchronous code, and
+    `inlet` passes incoming requests to a callback. Each works only while the handler is not itself sending or
+    receiving.
 
-    `begin_response` sends the response headers with this metadata, before the first of a stream of responses.
+    `begin_response` sends the response headers with the given metadata, before the first streamed response.
     `trailing` is the trailing metadata of a successful unary response: lower-case names, values of printable
     ASCII.
 

@@ -51,7 +51,8 @@ def rpc_error(code: StatusCode, message: str, reason: str = "") -> RpcFailedErro
     if code is StatusCode.OK:
         raise ValueError("rpc_error needs an error code; to end a call with OK, return from the handler")
     error = _ERRORS[code](message)
-    RpcFailedError.__init__(error, _StatusWithReason(code, message, reason))  # subclasses take only a text
+    # Set the status through the base class, since the constructors of its subclasses accept only a message.
+    RpcFailedError.__init__(error, _StatusWithReason(code, message, reason))
     return error
 
 

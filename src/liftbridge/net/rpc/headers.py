@@ -39,9 +39,11 @@ _MAX_MESSAGE = 1024
 _CACHED_BLOCKS = 64
 _CACHED_HEADS = 8
 _CACHED_HEAD_SIZE = 2048  # larger header blocks are not cached
-_LONGEST_TIMEOUT = 9  # bytes
-_FIELD, _ENTRY, _LITERAL = range(3)  # in a simple block: indexed, literal with indexing, literal without
-_INTEGER_SIZE = 6  # more than any index or length needs
+_LONGEST_TIMEOUT = 9  # maximum length of a grpc-timeout value, in bytes
+# The HPACK field kinds that `simple_fields` returns: indexed, literal with indexing, and literal without
+# indexing.
+_FIELD, _ENTRY, _LITERAL = range(3)
+_INTEGER_SIZE = 6  # maximum bytes of an HPACK integer; no valid index or length needs more
 
 
 _decode_integer = hpack.hpack.decode_integer
@@ -119,7 +121,7 @@ class RequestHeaderDecoder:
         self._heads: dict[bytes, ParsedRequestHeaders] = {}
         self._timeless: dict[
             tuple[tuple[bytes, bytes], ...], ParsedRequestHeaders
-        ] = {}  # keyed without the timeout
+        ] = {}  # a cache of parsed headers, keyed by all fields except grpc-timeout
         self._state = self._table.state
 
     def request(self, block: bytes) -> ParsedRequestHeaders:
@@ -168,14 +170,16 @@ class RequestHeaderDecoder:
         return head
 
     def trailers(self, block: bytes) -> None:
-        """Decode the trailers of a request, which have no meaning in gRPC. Raises the errors of `request`."""
+        """Decode the trailers of a request, which have no meaning in gRPC. Raises as `request` does."""
         for name, _ in self._decode(block):
             if name.startswith(b":"):
                 raise MalformedHeadersError(f"trailers must not contain the pseudo-header {name!r}")
 
     def skip(self, block: bytes) -> None:
-        """Decode unused headers to keep the compression state. Raises Http2ConnectionFailure as `request`
-        does."""
+        """Decode and discard a header block, to keep the HPACK table in sync with the client.
+
+        Raises Http2ConnectionFailure if the block cannot be decoded.
+        """
         self._decode(block)
 
     def _decode(self, block: bytes) -> "list[tuple[bytes, bytes]]":
@@ -215,10 +219,10 @@ class RequestHeaderDecoder:
 
 
 def simple_fields(block: bytes) -> "list[tuple[int, int, bytes, bytes]] | None":
-    """Split a header block into kind, index, name and value of each field; None if it is not simple.
+    """Parse a header block into (kind, index, name, value) tuples, as a fast path for common encodings.
 
-    In a simple block, indexes and lengths have at most two octets, the table size does not change, and no
-    rule is violated. Indexes are not resolved against the compression table.
+    Returns None if the block is invalid, changes the table size, or has an index or length of more than two
+    octets. Indexes are not resolved against the compression table.
     """
     fields = []
     position, end = 0, len(block)
@@ -352,7 +356,7 @@ def _split(
         if not name or name in _CONNECTION_HEADERS or _UPPER_CASE.search(name):
             raise MalformedHeadersError(f"{name!r} is not allowed in HTTP/2")
         if name == b"te" and value != b"trailers":
-            raise MalformedHeadersError(f"te is {value!r} and not trailers")
+            raise MalformedHeadersError(f"the header te is {value!r} and not trailers, its only valid value")
         regular.append((name, value))
     return pseudo, regular, size
 
@@ -394,7 +398,7 @@ shrinks the table."""
 def trailers(status: Status, *, refused: bool = False) -> bytes:
     """Encode the trailers that end a response.
 
-    `refused` reports that the call, or its requests without a response, had no effect. gRPC has no status for
+    `refused` tells the client that none of its unanswered requests had any effect. gRPC has no status for
     this, but a publisher must know whether it can safely resend a message.
     """
     block = literal("grpc-status", str(status.int_value))

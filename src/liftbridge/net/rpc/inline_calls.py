@@ -101,7 +101,7 @@ class InlineUnaryCall:
 
 
 class InlineCallDeadlineScheduler:
-    """The deadlines of all inline calls, in one task for the whole server.
+    """Enforces the deadlines of all inline calls, with one heap and one task for the whole server.
 
     Ended calls are removed in bulk when they make up about half of the heap, so ending a call costs nothing.
     """

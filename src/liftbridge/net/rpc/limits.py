@@ -16,8 +16,10 @@ __all__ = ["SharedBufferBudget", "Http2FloodDetector", "RpcLimits", "RateLimiter
 
 KIB = 1024
 MIB = 1024 * KIB
-_HARD_LIMIT_FACTOR = 20  # times `max_control_frames`: the limit that responses do not reset
-_SMALL_UPDATE = 64  # smaller window updates make the server send tiny frames
+# Sending a response resets the count of control frames. A second limit, this many times `max_control_frames`,
+# applies regardless of responses.
+_HARD_LIMIT_FACTOR = 20
+_SMALL_UPDATE = 64  # window updates below this many bytes are rate-limited, since they force tiny frames
 
 
 @dataclass(frozen=True)
@@ -25,7 +27,7 @@ class RpcLimits:
     """Limits of the gRPC server. Raises ValueError if one is not positive, or outside the range of HTTP/2."""
 
     max_connections: int = 10_000
-    """Concurrent connections. Calls on further ones are refused."""
+    """Maximum number of concurrent connections. Calls on connections above the limit are refused."""
     max_connections_per_address: int = 2_000
     """Concurrent connections from one IPv4 address or IPv6 /64 network, so one client cannot take
     them all."""
@@ -37,7 +39,7 @@ class RpcLimits:
     """Decoded size of the headers of one request, as RFC 9113 counts it. A call with more is refused. A
     connection that sends four times as much, encoded or decoded, is closed."""
     max_continuations: int = 32
-    """CONTINUATION frames in one header block."""
+    """Maximum number of CONTINUATION frames in one header block."""
     max_frame_size: int = 256 * KIB
     """Maximum size of an accepted frame (SETTINGS_MAX_FRAME_SIZE)."""
     stream_window: int = 1 * MIB
@@ -66,7 +68,7 @@ class RpcLimits:
     keepalive_interval: float = 60.0
     """The client gets a PING after this time without data from it."""
     keepalive_timeout: float = 20.0
-    """The connection is closed after this time without data from the client since the PING."""
+    """The connection is closed if the client sends nothing for this long after a keepalive PING."""
     max_resets: int = 2_000
     """Stream resets allowed per `abuse_period`."""
     max_control_frames: int = 10_000

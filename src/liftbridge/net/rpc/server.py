@@ -78,7 +78,7 @@ class RpcServer:
         self._connections: set[GrpcServerConnection] = set()
         self.connections = 0
         self._of_address: Counter[str] = Counter()
-        self._reserve: Counter[str] = Counter()  # connections beyond the limits of clients, by address
+        self._reserve: Counter[str] = Counter()  # connections above the client limits, counted by address
         self._account = SharedBufferBudget(self._limits)
         self._read_cycle = read_cycle or ReadCycle()
         self._deadlines = InlineCallDeadlineScheduler()
@@ -99,7 +99,7 @@ class RpcServer:
 
     @property
     def bytes_unsent(self) -> int:
-        """Bytes of responses that wait for sockets."""
+        """Bytes of responses that are buffered but not yet written to their sockets."""
         return self._account.unsent
 
     def add(self, services: "Sequence[Any]", guard: "Guard | None" = None, *, starting: bool = False) -> None:
@@ -283,8 +283,10 @@ class _LogFilter:
 
 
 class _ConnectionSlot:
-    """One connection's place in the connection limits. Without `count`, it occupies one of the extra places
-    that are reserved for other servers."""
+    """A slot that counts one connection against the connection limits.
+
+    If `count` is None, this is one of the extra slots that are reserved for other servers.
+    """
 
     def __init__(
         self, address: str, counter: Counter[str], count: Callable[[int], None] | None = None

@@ -1,10 +1,11 @@
-"""The stream of one call: received data that waits for the handler, and what the handler sends.
+"""The HTTP/2 stream of one call, which buffers request data for the handler and sends its responses.
 
 The base class `GrpcCallStream` implements the synchronous operations in C.
 
 Invariants:
 - Nothing is sent after the end of the stream, whichever side ended it.
-- There is no checkpoint between waiting for space and reserving it, so a cancelled handler never leaks space.
+- There is no checkpoint between waiting for the send window and reserving bytes of it, so a cancelled handler
+  never leaks a reservation.
 """
 
 from __future__ import annotations
@@ -85,13 +86,15 @@ class Http2ServerStream(GrpcCallStream):
         self.max_message = connection.limits.max_request_message  # in bytes
         self.started = connection.last_received
         self.ended = False  # the client has sent everything
-        self.finished = False  # the server has sent everything, or the rest is not needed
+        self.finished = False  # the server has ended its response, or the stream was reset or aborted
         self.streaming = False  # the response or request is a stream, so the call may last forever
         self.final_status: Status | None = None  # the status to send when the call is aborted
         self.scope: trio.CancelScope | None = None  # set while the call's task runs
-        self.abort_inline: Callable[[Status | None], None] | None = None  # while the call has no task
-        self.rest_not_run = False  # the requests without a response had no effect
-        self.on_handler_end: Callable[[], None] | None = None  # returned by the guard
+        # Aborts the call; set only while it is served inline, without a task.
+        self.abort_inline: Callable[[Status | None], None] | None = None
+        self.rest_not_run = False  # whether the unanswered requests had no effect, and so are safe to resend
+        # The cleanup callback that the call's guard returned.
+        self.on_handler_end: Callable[[], None] | None = None
         self._arrived: trio.Event | None = None
         self._window_changed: trio.Event | None = None
 
@@ -203,7 +206,10 @@ class Http2ServerStream(GrpcCallStream):
             text = "compressed messages are not supported: send them uncompressed"
             raise rpc_error(StatusCode.UNIMPLEMENTED, text)
         if flag:
-            raise rpc_error(StatusCode.INTERNAL, f"a message begins with {flag} where 0 is expected")
+            raise rpc_error(
+                StatusCode.INTERNAL,
+                f"invalid compression flag: a message begins with {flag} where 0 is expected",
+            )
         if length > self.max_message:
             raise rpc_error(
                 StatusCode.RESOURCE_EXHAUSTED,
@@ -286,8 +292,8 @@ class Http2ServerStream(GrpcCallStream):
         connection, flow = self.connection, self.flow
         while True:
             if self.finished:
-                # The client has reset the stream just before the handler ran. The cancellation takes effect
-                # here.
+                # The client reset the stream just before the handler resumed. This checkpoint delivers the
+                # pending cancellation.
                 await trio.lowlevel.checkpoint()
                 raise trio.ClosedResourceError("the call has ended")
             if self.send_window <= 0:
@@ -349,8 +355,9 @@ class Http2ServerStream(GrpcCallStream):
         if self.finished:
             return
         if self.mid_message:
-            # Trailers after an incomplete message would be reported as a broken message and not with this
-            # status. Clients map REFUSED_STREAM to UNAVAILABLE and CANCEL to CANCELLED.
+            # A response message is only partly sent. After trailers, the client would report a truncated
+            # message instead of `status`, so reset the stream. Clients map REFUSED_STREAM to UNAVAILABLE and
+            # CANCEL to CANCELLED.
             unavailable = status.status_code is StatusCode.UNAVAILABLE
             self.reset(Http2ErrorCode.REFUSED_STREAM if unavailable else Http2ErrorCode.CANCEL)
         elif self.responding:
@@ -382,9 +389,9 @@ class Http2ServerStream(GrpcCallStream):
     def _end(self, last_frames: bytes) -> None:
         self.finished = True
         if not self.ended:
-            # HAProxy may discard trailers that are followed by RST_STREAM. So the stream is not reset for
-            # clients that close their own side after the trailers, and any data that they send until then is
-            # ignored.
+            # HAProxy may discard trailers that are followed by RST_STREAM. So only old Python clients get a
+            # reset. Other clients close their side when they see the trailers, and their data is ignored
+            # until then.
             if _EARLY_PYTHON_CLIENT in self.head.metadata:
                 last_frames += http2.rst_stream(self.id, Http2ErrorCode.NO_ERROR)
             self.connection.reset_by_server(self.id)

@@ -24,7 +24,8 @@ async def accept_tls(connection: SocketConnection, context: ssl.SSLContext) -> N
     """
     try:
         await connection.start_tls(context)
-    except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:  # the latter before Python 3.11.4
+    # Python before 3.11.4 raises SSLZeroReturnError for an unexpected end of the stream.
+    except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:
         raise TlsRefusedError(_HUNG_UP) from error
     except ssl.SSLError as error:
         alert = connection.tls_output.read()

@@ -10,8 +10,9 @@ Invariants:
 - The disk records how the last run ended, with a clean-shutdown marker and the boot id. A new run does not
   overwrite this evidence before it has registered, so a data loss is detected again if the run dies before it
   has reported the loss.
-- A confirmed heartbeat counts only once this broker has applied as much metadata as the controller had.
-- The broker reacts to metadata after it was applied, so that applying it cannot fail.
+- A confirmed heartbeat extends the lease only once this broker has applied all the metadata that the
+  controller had applied when it responded.
+- The broker reacts to new metadata in a later event, so a failing reaction cannot break the state machine.
 """
 
 from __future__ import annotations
@@ -97,7 +98,7 @@ class SimulatedBroker:
         running: whether the process has recovered its logs.
         epoch: the broker epoch; 0 until the process has registered.
         sessions: the source of session numbers for its follower replicas.
-        refreshed_at: a local time such that all metadata committed before it is applied; -1 for none.
+        refreshed_at: the broker has applied all metadata committed before this local time; -1 if unknown.
         leaving: whether a graceful shutdown is in progress.
         logs: the logs of the current or last process, by partition.
     """
@@ -436,7 +437,10 @@ class SimulatedBroker:
 
     @property
     def _proven(self) -> bool:
-        """Whether heartbeats may start. After a restart, its in-sync followers must first catch up."""
+        """Whether the broker may send heartbeats, which make it eligible for leadership.
+
+        A restarted broker first waits until each of its in-sync follower replicas has caught up.
+        """
         return self.machine.cluster.registry.alive(self.name) or all(
             replica.proven for replica in self.replicas.values()
         )
@@ -453,7 +457,8 @@ class SimulatedBroker:
     def _answered(self, source: int, answer: HeartbeatResponse) -> None:
         if answer.result is HeartbeatResult.CONFIRMED:
             self._confirmed.append((answer.applied, answer.broker_epoch, answer.sent))
-            if not self._changed:  # pending metadata may depose a leader, so handle it first
+            # Extend the lease only after handling new metadata, which may end a leader role.
+            if not self._changed:
                 self._count_confirmed()
         elif answer.result is HeartbeatResult.FENCED and self.leaving and answer.broker_epoch == self.epoch:
             record = self.machine.cluster.brokers.get(self.name)
@@ -539,7 +544,10 @@ class SimulatedBroker:
         return replica
 
     def _register(self) -> None:
-        """Propose this broker's registration and any pending withdrawal of replicas, unless in flight."""
+        """Propose this broker's registration, and the withdrawal of replicas that cannot take their roles.
+
+        A proposal that is still in flight is not repeated.
+        """
         if not self.epoch:
             record = self.machine.cluster.brokers.get(self.name)
             if record is not None and record.incarnation == self.incarnation:

@@ -1,9 +1,9 @@
 """The properties that are checked at each step of a simulated cluster.
 
 These are the invariants J-01 to J-22, which the fault injection tests of the real server check too. The
-checks can see the committed metadata (`truth`), all logs and all disks. Most of them start from the records
-that a leader has exposed as committed: from then on, every in-sync log must contain these records, and every
-reader must receive them.
+checks can see the committed metadata (`truth`), all logs and all disks. A record is *exposed* once a leader's
+high watermark covers it. From then on, every in-sync log must contain the record, and every reader must
+receive it.
 
 | invariant | checked in | meaning |
 |---|---|---|
@@ -114,12 +114,13 @@ class PartitionHistory:
         unaware: brokers whose log has been truncated without their knowledge.
         stated: brokers that have reported their log end since the partition lost its leader.
         choice: the candidates at the last election.
-        moved: whether the last leader was replaced while alive. A real server hands over its messages first,
-            which the simulation omits.
+        moved: whether the last leader was replaced while alive. A real leader first replicates its remaining
+            messages to its successor, but a simulated one does not.
         losers: brokers that have lost data since they were last in sync.
         forced: whether an operator has requested an unclean election.
         unclean: the leader epoch of the last unclean election.
-        given_up: the leader epoch of the last unclean election whose losses are known.
+        given_up: the leader epoch of the last unclean election whose lost records have been removed from
+            `exposed`.
         power_lost: whether any replica has ever lost data.
     """
 
@@ -147,7 +148,7 @@ class PartitionHistory:
 
     @property
     def losses_unknown(self) -> bool:
-        """Whether the losses of an unclean election are not known yet."""
+        """Whether the winner of an unclean election has yet to start, so the lost records are unknown."""
         return self.given_up < self.unclean
 
 
@@ -267,7 +268,7 @@ class ClusterInvariantChecker:
         if operation.ended is not ShutdownKind.CLEAN:
             for history in self.histories.values():
                 if operation.ended is ShutdownKind.LOST or not history.guarantees.synced:
-                    history.losers.add(broker.name)  # assume a loss, although there may be none
+                    history.losers.add(broker.name)  # this shutdown may have lost data, so assume that it did
         if broker.incarnation == operation.incarnation:
             for where, history in self.histories.items():
                 log = broker.logs.get(where)
@@ -298,7 +299,7 @@ class ClusterInvariantChecker:
         self._members(where, history, after)
 
     def _recovered(self, where: PartitionKey, before: PartitionRecord, after: PartitionRecord) -> None:
-        """Check that a recovery elects the most complete of the last known replicas."""
+        """Check that an unclean election among the replicas in `last_known` picks the most complete log."""
         if after.unclean_epoch == before.unclean_epoch or after.leader not in before.last_known:
             return
         if self.histories[where].forced:
@@ -323,7 +324,9 @@ class ClusterInvariantChecker:
                 continue
             sound = name in history.doubtful or log.record(last) == history.exposed[last]
             if not sound and history.unaware and not self._is_there(where, last):
-                raise UndetectableLossError(f"{name} leads, and no running broker has offset {last}")
+                raise UndetectableLossError(
+                    f"silent data loss: {name} leads, and no running broker has offset {last}"
+                )
             if not sound and last >= log.start_offset:
                 self.fail(f"J-11: {name} is in sync or eligible and lacks {last}: {partition}")
             if history.guarantees.synced and broker.durable_end(where) <= last:
@@ -356,7 +359,7 @@ class ClusterInvariantChecker:
     # ---- disks ----
 
     def gone(self, broker: CheckableBrokerProtocol, *, power: bool) -> None:
-        """Record that a process has died, and with `power`, that its logs may have lost their tails."""
+        """Handle the death of a broker. After a power loss, mark its logs as possibly incomplete."""
         if not power:
             return
         for where, log in broker.logs.items():
@@ -403,11 +406,13 @@ class ClusterInvariantChecker:
         last = len(exposed) - 1
         newest = leader.epoch > max(
             (epoch for epoch, _ in history.leader_starts[:-1]), default=0
-        )  # false for a deposed leader
+        )  # false if a leader of a later epoch has already started
         sound = history.losses_unknown or last < log.start_offset or log.record(last) == exposed[last]
         misled = newest and not sound and name in history.unaware
         if misled and (history.moved or not self._could_lead(replica, last)):
-            raise UndetectableLossError(f"{name} leads, and no running broker has offset {last}")
+            raise UndetectableLossError(
+                f"silent data loss: {name} leads, and no running broker has offset {last}"
+            )
         if sound:
             history.unaware.discard(name)
         if newest and not sound:
@@ -514,7 +519,8 @@ class ClusterInvariantChecker:
         history.exposed += replica.log.records(len(history.exposed), mark + 1)
         partition = self.partitions[replica.where]
         self._members(replica.where, history, partition)
-        # Count replicas that may have lost data as having the record, since they may have acked it first.
+        # A replica may have acked the record and then lost it. So every replica that may have lost data
+        # counts as having the record.
         have = len(
             lost := history.doubtful | history.unaware | (set(leader.isr.committed) - set(partition.isr))
         )
@@ -533,7 +539,7 @@ class ClusterInvariantChecker:
         answer: FetchResponse,
         before: object,
     ) -> None:
-        """Check a leader's response to a fetch. `before` is its earlier `follower_state` for the sender."""
+        """Check a leader's response to a fetch. `before` is the `follower_state` from before the fetch."""
         name, after = replica.broker.name, follower_state(leader, fetch.broker)
         stated = (fetch.broker_epoch, fetch.session, fetch.next_offset)
         if isinstance(answer, FetchFencedResponse):
@@ -621,16 +627,19 @@ class ClusterInvariantChecker:
         return len(self.histories[where].exposed)
 
     def may_be_removed(self, where: PartitionKey, record: int) -> bool:
-        """Whether retention has removed this record on some broker, which excuses a stale cursor read."""
+        """Whether retention has removed this record on some broker, so that a cursor read may miss it."""
         exposed = self.histories[where].exposed
         offset = next((at for at, (_, each) in enumerate(exposed) if each == record), None)
         if offset is None:
-            return True  # it was lost with the last leader, and is not committed any more
+            return True  # an unclean election has removed the record from the committed log
         logs = [broker.logs.get(where) for broker in self._brokers.values()]
         return any(log is not None and log.start_offset > offset for log in logs)
 
     def newest(self, replica: CheckableReplicaProtocol, committed: int) -> None:
-        """Check that a cursor read sees the `committed` records that existed when it was requested."""
+        """Check that a cursor read is not stale.
+
+        `committed` is the number of records that were committed when the read arrived.
+        """
         role, history = replica.role, replica.history
         assert role is not None
         if role.epoch < history.unclean or history.losses_unknown:

@@ -23,7 +23,8 @@ from liftbridge.sim.cluster.replica import RECORDS_PER_PRODUCER
 from liftbridge.sim.scheduler import MILLISECOND
 
 _TIMEOUT = 400 * MILLISECOND
-_RECORDS_PER_READ = (1, 1, 5, 20, 50)  # messages that a broker receives in one read
+# Possible batch sizes, which model how many NATS messages a broker receives in one socket read.
+_RECORDS_PER_READ = (1, 1, 5, 20, 50)
 
 
 class SimulatedClient:
@@ -87,13 +88,16 @@ class SimulatedProducer(SimulatedClient):
         self.checks_cursor = checks_cursor
         self._last = 0
         self._next_offset = 0
-        # Unacked messages, keyed by attempt number. Each value is (message, retry count, highest acked
-        # offset, epoch of the last unclean election), the last two as of the first attempt.
+        # Unacked messages, keyed by attempt number. Each value holds the message, its retry count, and two
+        # values from when it was first sent: the highest acked offset and the epoch of the last unclean
+        # election.
         self._sent: dict[int, tuple[PublishRequest, int, int, int]] = {}
         self._acked_to = -1
         self._unclean = 0
         self._floor = 0
-        self._asked: dict[int, tuple[int, int]] = {}  # request: (oldest valid result, unclean epoch)
+        # Pending cursor reads: request number -> (lowest record number that the response may have, epoch of
+        # the last unclean election).
+        self._asked: dict[int, tuple[int, int]] = {}
         self._later(self.pause, self._next)
 
     def _later(self, most: int, action: Any, *arguments: Any) -> None:
@@ -169,7 +173,9 @@ class SimulatedProducer(SimulatedClient):
         if not unclean == self._unclean == history.unclean:
             return
         if history.forced and history.unclean:
-            return  # an isolated leader that is alone in its ISR keeps acking after a forced election
+            # Skip the order check after a forced election, because the old leader may still ack if it is
+            # isolated and alone in its ISR.
+            return
         if message.offset <= after:
             self.cluster.checks.fail(
                 f"J-09: a message sent after the ack of {after} is stored at {message.offset}"

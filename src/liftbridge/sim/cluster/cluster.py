@@ -161,7 +161,11 @@ class SimulatedCluster:
             broker.host.start()
 
     def may_lose(self, broker: SimulatedBroker) -> bool:
-        """Whether a broker's disk may be lost: no other loss is pending, and complete replicas remain."""
+        """Whether a fault may destroy a broker's data.
+
+        Each of its partitions must have recovered from earlier losses, and have all committed records on
+        another broker's disk.
+        """
         checks = self.checks
         for where, partition in checks.partitions.items():
             if broker.name not in partition.replicas:
@@ -198,7 +202,7 @@ class SimulatedCluster:
             self.world.random.choice(running).request(operation, lambda _: None)
 
     def force(self) -> None:
-        """Force an election of the longest log in each partition whose candidates have all lost data."""
+        """Force the election of the most complete replica wherever all candidates have lost data."""
         for where, partition in self.checks.partitions.items():
             history = self.checks.histories[where]
             gone = not (partition.leader or partition.elr or partition.last_known)

@@ -1,12 +1,12 @@
-"""The direct path in a simulated cluster: a leader stores a request first, and NATS gets a copy afterwards.
+"""Simulates direct publishing: the leader stores a gRPC publish first, and sends NATS a copy afterwards.
 
 `DirectPublishProducer` sends each message once, to one broker, as a gRPC client does. A leader with a lease
 stores it, and any other broker sends it through NATS. Copies are delayed and duplicated as after a reconnect,
 so they may reach a later leader.
 
-From a random time on, another partition records the same subject. It stores the copies that are still in
-flight, and later messages go through NATS. The real server deduplicates copies by producer number; a message
-id has the same effect here.
+At a random time, a second partition subscribes to the same subject. It stores the copies that are still in
+flight. Because the subject is then shared, all later messages go through NATS. The real server deduplicates
+copies by producer number; a message id has the same effect here.
 """
 
 from __future__ import annotations
@@ -21,8 +21,9 @@ from liftbridge.sim.cluster.replica import SimulatedReplica
 from liftbridge.sim.scheduler import MILLISECOND, SECOND
 
 _TO_LEADER = 0.8  # share of the requests that go to a broker that believes it leads
-_DUPLICATE_SHARE = 0.2  # share of the copies that are sent again
-_MAX_COPY_DELAYS = (2 * MILLISECOND, 100 * MILLISECOND, SECOND)  # maximum delay of a copy
+_DUPLICATE_SHARE = 0.2  # share of the NATS copies that are delivered twice
+# Each NATS copy draws its maximum delay from these.
+_MAX_COPY_DELAYS = (2 * MILLISECOND, 100 * MILLISECOND, SECOND)
 
 
 class DirectPublishProducer(SimulatedProducer):
@@ -30,7 +31,9 @@ class DirectPublishProducer(SimulatedProducer):
 
     def __init__(self, *arguments: Any, **options: Any) -> None:
         super().__init__(*arguments, **options)
-        self._untaken: set[int] = set()  # used to drop network duplicates, which gRPC never has
+        # The requests that no broker has handled yet. Duplicates of the others are dropped, because gRPC
+        # never delivers a request twice.
+        self._untaken: set[int] = set()
         self._shared_from = int(self.cluster.rng.random() * 4 * SECOND)
 
     def _send(self, publish: PublishRequest, tries: int, after: int, unclean: int) -> None:
@@ -64,7 +67,7 @@ class DirectPublishProducer(SimulatedProducer):
             self.cluster.world.scheduler.after(delay, self._send_copy, replica.epoch, publish)
 
     def _others(self) -> list[PartitionKey]:
-        """Return the other partitions that record the subject now."""
+        """Return the other partitions that are currently subscribed to this producer's subject."""
         if self.cluster.world.scheduler.now < self._shared_from:
             return []
         stream_id, partition_id = self.where

@@ -60,11 +60,13 @@ PROFILES: Final[dict[str, tuple[str, ...]]] = {
     "failover": (),
     "everything": (*_NETWORK, *_CRASHES, *_POWER, *_LEADERS, *_DISKS, *_METADATA),
 }
-"""The faults of each profile. A name is that of a scenario, or of the method
-`ClusterFaultInjector._<name>`."""
+"""The faults of each profile. Each name refers to a scenario or to `ClusterFaultInjector._<name>`."""
 _OTHERS = [name for name in PROFILES if name != "plots"]
 ROTATION: Final = tuple(name for at in range(0, len(_OTHERS), 2) for name in (*_OTHERS[at : at + 2], "plots"))
-"""The profiles of consecutive seeds. Every third is `plots`, because a run plays only a few scenarios."""
+"""The order in which consecutive seeds use the profiles.
+
+Every third seed uses `plots`, the scripted scenarios, because one run has time for only a few of them.
+"""
 
 _REPLICA_EVENTS = ("ack", "commit", "propose", "lead", "cut")
 
@@ -91,15 +93,16 @@ class ClusterFaultInjector(FaultScheduler[SimulatedBroker]):
         self._cluster = cluster
         self._producers = producers
         self._scenarios = ScenarioRunner(world, cluster, producers)
-        self._crash_triggers: list[tuple[str, bool]] = []  # the event, and whether power fails
+        # Pending crashes: (the event that triggers the crash, whether it is a power loss).
+        self._crash_triggers: list[tuple[str, bool]] = []
         cluster.happened = self._happened
         random = self._random
         if self.active and (profile != "plots" or random.random() < 0.3):
             self._weather()
         if self.active:
-            # Scenarios need a controller, which has yet to be elected.
+            # Scripted scenarios start later, because they need an elected controller.
             self._later((300 if profile == "plots" else 100) * MILLISECOND, self._inject_next)
-            # Disks lose data in every profile.
+            # Any profile with faults may also include one silent truncation of a log.
             loss = random.choice((None, self._shorten, self._shorten_one_of_all))
             if loss is not None:
                 self._later(self._random_below(1500 * MILLISECOND), self._lose, loss)
@@ -411,7 +414,7 @@ class ClusterFaultInjector(FaultScheduler[SimulatedBroker]):
         where = self._where()
         partition = self._cluster.checks.partitions[where]
         change = LeaderChange(*where, partition.epoch, self._random.choice(partition.replicas))
-        if partition.leader:  # without a leader, the choice is the controller's
+        if partition.leader:  # for a leaderless partition, only the controller may choose the leader
             self._cluster.ask(ChangeLeadersOperation((change,)))
 
     def _force_elections(self) -> None:

@@ -1,9 +1,9 @@
 """The deduplication tables of a simulated replica, which keep a retried message from being stored twice.
 
 A producer marks its messages either with a unique id, or with a sequence number, which also reveals that an
-earlier message is missing. A *lane* is one such sequence. Each replica has a table for both. The tables are
-filled from the batches of the log, truncated with it, and rebuilt at startup. A run is too short for entries
-to expire, so times are ignored.
+earlier message is missing. A *lane* is the numbered sequence of one producer. Each replica has one table for
+ids and one for sequence numbers. The tables are filled from the batches of the log, truncated with it, and
+rebuilt at startup. A run is too short for entries to expire, so times are ignored.
 
 Invariant: the tables contain exactly the messages of the log.
 """
@@ -38,10 +38,10 @@ class MessageIdTable:
     __slots__ = ("_offsets",)
 
     def __init__(self) -> None:
-        self._offsets: dict[int, int] = {}  # by id, in the order of the log
+        self._offsets: dict[int, int] = {}  # message id -> offset, in log order
 
     def find(self, message_id: int, now: int) -> int:
-        """Return the offset of the message with an id, or NEXT."""
+        """Return the offset of the message with this id, or NEXT if the log does not have it."""
         return self._offsets.get(message_id, NEXT)
 
     def add(self, message_id: int, offset: int, timestamp: int) -> None:
@@ -59,13 +59,13 @@ class ProducerSequenceTable:
     __slots__ = ("_lanes",)
 
     def __init__(self) -> None:
-        self._lanes: dict[int, dict[int, int]] = {}  # offsets by number, in the order of the log
+        self._lanes: dict[int, dict[int, int]] = {}  # producer -> sequence number -> offset, in log order
 
     def find(self, producer: int, number: int, unacked: int, now: int) -> int:
-        """Return the offset of a message, or NEXT or GAP.
+        """Return the offset of an already stored message, NEXT for a new one, or GAP if it is out of order.
 
-        Skipped sequence numbers are not a gap if the producer has no earlier unacked message. It has then
-        either abandoned the skipped messages, or had them acked by a leader that lost them.
+        Skipped sequence numbers are not a gap if the producer has no earlier unacked message. In that case it
+        will never resend the skipped messages: it gave up on them, or a leader acked and then lost them.
         """
         lane = self._lanes.get(producer)
         if lane is None:

@@ -39,7 +39,7 @@ class SimulatedMetadataStore:
         outcome: the result of the last operation, or the reason for its refusal.
 
     Arguments:
-        decoded: shared by all brokers of a run.
+        decoded: the cache of decoded operations, which all brokers of a run share.
         applied: called for each applied operation, refused or not.
     """
 

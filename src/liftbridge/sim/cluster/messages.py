@@ -1,7 +1,7 @@
 """The messages of a simulated cluster, except those of Raft.
 
-Messages are immutable values. Those of replication belong to a link, which stands for a connection. The
-follower chooses the number of the link, and messages are numbered in each direction.
+Messages are immutable values. Replication messages travel on a link, which models a connection. The follower
+chooses the link's id, and each direction has its own sequence numbers.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ class BrokerHeartbeat(NamedTuple):
 
 
 class HeartbeatResponse(NamedTuple):
-    """The response to a heartbeat. It counts once the broker has applied the metadata up to `applied`."""
+    """The response to a heartbeat. It extends the lease once the broker's metadata has reached `applied`."""
 
     broker_epoch: int
     sent: int
@@ -102,7 +102,7 @@ class PublishRequest(NamedTuple):
     """A client's message, as NATS delivers it to the subscribers.
 
     Attributes:
-        number: of the attempt.
+        number: identifies this attempt; a retry gets a new number.
         records: the records to append, each with a unique number.
         policy: "leader", "all" or "none".
         expected: the required offset; -1 for any.
@@ -127,7 +127,7 @@ class PublishRequestBatch(NamedTuple):
 
 
 class DirectPublishRequest(NamedTuple):
-    """A publish request to one broker, as over gRPC. The broker calls `take` with its replica."""
+    """A publish request sent to one broker, as over gRPC. `take(replica, publish)` handles it there."""
 
     where: PartitionKey
     publish: PublishRequest
@@ -135,7 +135,7 @@ class DirectPublishRequest(NamedTuple):
 
 
 class NatsMessageCopy(NamedTuple):
-    """The copy of a message that a leader has stored directly in `epoch`. NATS delivers it to `where`."""
+    """A message that the leader of `epoch` stored and then forwarded to NATS, on its way to `where`."""
 
     where: PartitionKey
     epoch: int

@@ -7,8 +7,8 @@ later leader.
 When a leader refuses a message because an earlier one is missing, all unacked messages are resent in order.
 They keep their numbers, because the refusal may come from a deposed leader whose successor has the message.
 
-A separate random generator decides what is duplicated, so that these producers do not affect which cluster
-and which faults a seed begins with.
+A separate random generator decides what is duplicated, so that these producers do not change the cluster
+settings or the first faults that a seed produces.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from liftbridge.sim.cluster.messages import OUT_OF_ORDER, PublishAck, PublishReq
 from liftbridge.sim.scheduler import MILLISECOND
 
 _DUPLICATE_SHARE = 0.1  # share of the messages of which a second copy is sent after some time
-_KEPT_SHARE = 0.6  # share of the remaining messages that are resent after a leader change
+_KEPT_SHARE = 0.6  # share of the other messages that are kept and resent after a leader change
 _MAX_KEPT = 20  # maximum number of messages kept to be resent after a leader change
 _MAX_COPY_DELAYS = (
     5 * MILLISECOND,
@@ -50,7 +50,9 @@ class _DuplicatingProducer(SimulatedProducer):
         epoch = self.cluster.checks.partitions[self.where].leader_epoch
         if epoch != self._epoch:
             self._epoch = epoch
-            if rng() < 0.4:  # otherwise keep them for a later leader, which may have truncated them
+            # Resend the kept messages now, or else save them for a later leader, whose log may no longer have
+            # them.
+            if rng() < 0.4:
                 for kept in self._kept:
                     self._deliver_later(kept)
                 self._kept.clear()

@@ -7,7 +7,7 @@ their sender has died.
 
 Workers follow proto/queue.proto. They are killed and suspended, and their calls break. Some jobs fail once,
 and some always. The queue has its own random generator and connections, so it affects nothing else in a run.
-An unclean election reuses offsets, so after one the queue is only required to finish.
+An unclean election reuses offsets, so after such an election the only check is that the queue finishes.
 """
 
 from __future__ import annotations
@@ -33,7 +33,8 @@ _TICK = 20 * MILLISECOND
 _NS = 1000  # nanoseconds per unit of simulated time
 _STEP = 30 * MILLISECOND
 _BAD, _FLAKY = 17, 7  # jobs at multiples of `_BAD` always fail, those at multiples of `_FLAKY` fail once
-# Jobs at multiples of these offsets are delayed. The longer delay exercises the spans of delayed jobs.
+# A job is delayed if its offset is a multiple of one of these keys. The longer delay makes the queue track
+# the job in a range of offsets instead of individually (`core/queues/spans.py`).
 _DELAYS = {13: 50 * MILLISECOND, 11: 1500 * MILLISECOND}
 _FAULT_PROBABILITY = 0.01  # the probability of each worker fault per step
 
@@ -111,7 +112,7 @@ class SimulatedQueueLeader:
         return not self.queue.is_cut or self.queue.network.reaches(self.broker.host.number, self.queue.host)
 
     def _now(self) -> ClockReading:
-        # The wall clock is the true time, because skewing it would only make the run longer.
+        # Only the monotonic clock drifts. Skewing the wall clock too would just make the run longer.
         return ClockReading(self.broker.now * _NS, self.broker.scheduler.now * _NS)
 
     def _ask(self, request: Request, answered: Callable[[Answer], None]) -> None:
@@ -152,7 +153,7 @@ class SimulatedQueueLeader:
         elif request is not None:
             if call is None:
                 if not request.HasField("open"):
-                    return  # the call was refused
+                    return  # the call's opening request was refused, so ignore its later requests
                 call = connection.call = core.open(request.open, self._now())
                 self._connections[call] = connection
             core.handle(call, request, self._now())
@@ -223,7 +224,8 @@ class SimulatedQueue:
         self.scheduler, self.network = cluster.world.scheduler, cluster.world.network
         self.host = host
         self.max_open: int = self.rng.choice((60, 1000))
-        self.lease_ms = self.rng.choice((400, 400, 1600))  # shorter or longer than an election
+        # A job lease may or may not outlast a leader election.
+        self.lease_ms = self.rng.choice((400, 400, 1600))
         self.reserve = self.lease_ms * MILLISECOND * 3 // 4
         self.is_cut: bool = self.rng.random() < 0.5
         self.faulty = True
@@ -244,7 +246,7 @@ class SimulatedQueue:
         return int(self.rng.random() * (1200 if luck < 0.01 else 150 if luck < 0.04 else 6) * MILLISECOND)
 
     def due(self, offset: int) -> int:
-        """Return the due time of a job, or 0 if it is not delayed. A delay starts at the first read."""
+        """Return the due time of a job, or 0 if it is not delayed. Its delay starts at the first call."""
         if offset not in self._dues:
             delay = max((delay for each, delay in _DELAYS.items() if not offset % each), default=0)
             self._dues[offset] = delay and self.scheduler.now + delay
@@ -320,12 +322,12 @@ class SimulatedWorker:
         self._queue = queue
         self._number = number
         self._runs = 0
-        self._pace = queue.rng.choice((1, 10))  # jobs that it starts in a step
+        self._pace = queue.rng.choice((1, 10))  # the number of jobs that the worker starts per step
         # Workers abandon a silent leader after different times, so they briefly use different leaders.
         self._patience = 2 * queue.reserve if number else 200 * MILLISECOND
         self._frozen_until = 0
         self._connection: WorkerConnection | None = None
-        self._reserve: dict[int, int] = {}  # deliveries by offset
+        self._reserve: dict[int, int] = {}  # jobs received but not started: offset -> delivery number
         self._sent: list[int] = []  # the send time of each request of the call
         self._fresh_until = self._heard = 0
         self._restart()
@@ -340,7 +342,9 @@ class SimulatedWorker:
         self._runs += 1
         self._id = f"w{self._number}.{self._runs}"
         self._running: dict[int, int] = {}
-        self._results: dict[int, tuple[int, bool, int]] = {}  # delivery, success and sequence by offset
+        # Unconfirmed results: offset -> (delivery number, whether the job succeeded, request sequence
+        # number).
+        self._results: dict[int, tuple[int, bool, int]] = {}
 
     def _step(self) -> None:
         queue, rng = self._queue, self._queue.rng

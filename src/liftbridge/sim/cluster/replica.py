@@ -61,12 +61,12 @@ from liftbridge.sim.scheduler import MILLISECOND
 RECORDS_PER_PRODUCER = 1_000_000  # producer N numbers its records from N times this value
 _MAX_READ_RECORDS = 20  # maximum per read response
 _MAX_PENDING_ACKS = 200  # maximum number of messages that wait for an ack
-_MAX_CURSOR_READS = 50  # waiting cursor requests
+_MAX_CURSOR_READS = 50  # maximum number of cursor requests that wait for a response
 _MAX_STASHED = 500  # maximum number of out-of-order messages buffered per link
 
 
 class _PendingAck(NamedTuple):
-    """An ack that is due once `offset` is committed, or stored by the leader, depending on its policy.
+    """An ack that waits until `offset` is committed (policy "all") or stored (policy "leader").
 
     `first` is the offset of the message. `copy` is true for a duplicate, which was not stored again.
     """
@@ -81,7 +81,7 @@ class _PendingAck(NamedTuple):
 class _ReplicationLink:
     """One end of a simulated replication connection.
 
-    The follower chooses its `number`. `last_received` is the time of the last message that proved progress.
+    The follower chooses its `number`. `last_received` is the start of the link's silence timeout.
     """
 
     __slots__ = ("closed", "last_received", "number", "received", "sent", "stash")
@@ -103,7 +103,7 @@ class SimulatedReplica:
         epoch: the leader epoch of the last role.
         history: the history that the checks keep for the partition.
         fetches: for the checks, the broker epoch, session and offset of each follower's last accepted fetch.
-        exposed: for the checks, the last high watermark as a leader.
+        exposed: for the checks, the last high watermark that this replica had while it was the leader.
     """
 
     def __init__(
@@ -120,11 +120,11 @@ class SimulatedReplica:
         self.fetches: dict[str, tuple[int, int, int]] = {}
         self.exposed = -1
         self._high_watermark = high_watermark
-        self._busy = False  # while the log is being changed
+        self._busy = False  # true while the log is being truncated and synced
         self._flushing = False
         self._stored_mark = high_watermark
-        self._links: dict[str, _ReplicationLink] = {}  # of a leader, by follower
-        self._link: _ReplicationLink | None = None  # of a follower
+        self._links: dict[str, _ReplicationLink] = {}  # in the leader role: the link to each follower
+        self._link: _ReplicationLink | None = None  # in the follower role: the link to the leader
         self._by_leader: deque[_PendingAck] = deque()
         self._by_all: deque[_PendingAck] = deque()
         self._cursors: dict[int, int] = {}
@@ -168,7 +168,10 @@ class SimulatedReplica:
 
     @property
     def proven(self) -> bool:
-        """Whether the replica is safe to elect. An in-sync follower must be known to have all commits."""
+        """Whether the replica is safe to elect.
+
+        A follower in the ISR is safe only once it knows that it has every committed record.
+        """
         partition, name = self.partition, self.broker.name
         if partition is None or name not in partition.isr or partition.leader in ("", name):
             return True
@@ -225,9 +228,10 @@ class SimulatedReplica:
             self._propose(role)
             self._commit()
             if self._cursor_reads:
-                self.broker.refresh()  # the earlier request may be lost
+                self.broker.refresh()  # ask for the commit index again, in case the request was lost
             for name, link in list(self._links.items()):
-                link.closed = link.closed or self._silent(link)  # the follower reconnects
+                # Close a silent link; the follower will open a new one.
+                link.closed = link.closed or self._silent(link)
                 if not link.closed:
                     self._send(role, name, beat=True)
         elif role is not None and not role.damaged:
@@ -259,7 +263,7 @@ class SimulatedReplica:
             self.flush()
 
     def store_mark(self) -> None:
-        """Store the high watermark for the next process."""
+        """Write the high watermark to disk, so that it survives a restart."""
         mark = self.role.high_watermark if self.role is not None else self._high_watermark
         if mark != self._stored_mark and not self.broker.disk_of(self.where).full:
             self._stored_mark = mark
@@ -326,7 +330,9 @@ class SimulatedReplica:
         now = self.broker.scheduler.now
         if self.broker.settings.datagrams:
             if isinstance(message, FollowerMessage) or message.batches:
-                link.last_received = now  # other messages do not prove that nothing was lost
+                # A leader's heartbeats must not reset the silence timeout, since they can arrive while its
+                # batches are lost.
+                link.last_received = now
             return [message]
         if message.number == link.received:
             link.last_received = now
@@ -456,7 +462,10 @@ class SimulatedReplica:
             self.publish(client, publish)
 
     def copied(self, client: int, copy: NatsMessageCopy) -> None:
-        """Store the NATS copy of a directly stored message, unless this partition stored the original."""
+        """Handle a message that a leader stored and then forwarded to NATS.
+
+        Store it, unless this is the partition that stored the original.
+        """
         if not self._is_own(copy):
             publish = copy.publish._replace(where=self.where, policy="none", expected=-1)
             self.publish(client, publish._replace(message_id=publish.records[0]))
@@ -465,7 +474,7 @@ class SimulatedReplica:
         return copy.publish.where == self.where
 
     def _find(self, publish: PublishRequest) -> int:
-        """Return the offset of a message that the log has, or NEXT or GAP."""
+        """Return the offset of a stored message, NEXT for a new one, or GAP if it is out of order."""
         if publish.place is None:
             return self.log.ids.find(publish.message_id, self.broker.now)
         return self.log.producers.find(*publish.place, self.broker.now)
@@ -527,7 +536,9 @@ class SimulatedReplica:
             return
         if message.link != link.number and not self.broker.settings.datagrams:
             return
-        if isinstance(message.message, FetchFencedResponse):  # possibly from a broker without a link
+        # Handle this without ordering, because a broker that does not lead keeps no link and does not number
+        # its responses.
+        if isinstance(message.message, FetchFencedResponse):
             self._act(role, message)
             return
         for each in self._arrived(link, message):
@@ -547,9 +558,8 @@ class SimulatedReplica:
             self._cut(action.offset, drop=True)
         elif isinstance(action, RestartSessionAction):
             if self.broker.settings.datagrams:
-                self._link = (
-                    None  # reconnect after a delay, or reordered messages would cause a reconnect loop
-                )
+                # Reconnect after a delay. Otherwise reordered messages would cause a reconnect loop.
+                self._link = None
                 self.broker.later(5 * MILLISECOND, self._reconnect, follower)
             elif action.reason is not None:
                 self.broker.checks.fail(
@@ -604,7 +614,10 @@ class SimulatedReplica:
             self.broker.refresh()
 
     def answer_cursor_reads(self) -> None:
-        """Answer the cursor reads for which the metadata is current, as the real cursor service does."""
+        """Answer the cursor reads that arrived before the broker last confirmed that its metadata is current.
+
+        The real cursor service does the same, so that a deposed leader never returns a stale cursor.
+        """
         leader, questions, log = self.role, self._cursor_reads, self.log
         if not isinstance(leader, LeaderStateMachine) or not (leader.established and self._leads(leader)):
             return

@@ -1,10 +1,10 @@
-"""The log of one replica on a simulated disk: batches of numbers, epochs, and what is synced.
+"""The log of one replica on a simulated disk: its batches, leader epochs and synced offset.
 
-It follows the rules of the real log (`log/`) as far as replication can observe them. Batches are consecutive,
-and an epoch starts with an empty batch. A process sees its writes at once. A power loss leaves a prefix of
-the writes that includes everything synced. Each batch stores how many earlier ones were synced when it was
-written, so recovery can distinguish a torn tail, which it truncates, from damage to synced batches (`lost`).
-Retention only hides batches, which stay on the disk.
+Each record is just a number. The log follows the rules of the real log (`log/`) as far as replication can
+observe them. Batches are consecutive, and an epoch starts with an empty batch. A process sees its writes at
+once. A power loss leaves a prefix of the writes that includes everything synced. Each batch stores how many
+earlier ones were synced when it was written, so recovery can distinguish a torn tail, which it truncates,
+from damage to synced batches (`lost`). Retention only hides batches, which stay on the disk.
 
 Invariants: a recovered or truncated log is synced before anything relies on it. A loss is recorded on disk
 before the damaged records are removed.
@@ -102,7 +102,10 @@ class ReplicaLog:
             self._tail = good
 
     def mend(self, done: Callable[[], None]) -> None:
-        """Truncate damaged records, after any loss marker is durable. Then sync, and call `done`."""
+        """Truncate the damaged end of the log, sync, and call `done`.
+
+        If synced records were lost, the marker file that records the loss is synced first.
+        """
 
         def cut() -> None:
             if self._tail == 0:

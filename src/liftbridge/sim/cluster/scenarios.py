@@ -1,8 +1,9 @@
-"""Scripted scenarios of several faults, which do harm only in a certain order and at certain moments.
+"""Scripted sequences of faults, for bugs that appear only with a specific order and timing.
 
-Random faults hardly ever occur three times in the right order. This module therefore replays known failures
-of the original server (W-R.. in docs/internals/replication.md) and of other systems. The details are random:
-which broker, for how long, and how much is published meanwhile.
+Random injection almost never produces three specific faults in a row. This module therefore replays known
+failures of the original Go server and of other systems. Labels such as W-R01 refer to the list of failures in
+docs/internals/replication.md. The details are random: which broker, for how long, and how much is published
+meanwhile.
 
 A scenario is a generator that acts through a `ScenarioContext` and yields what it waits for: a number of
 milliseconds, a condition, or the name of a replica event. If the wait times out, the scenario is abandoned,
@@ -60,7 +61,7 @@ class ScenarioContext:
         return (leader, followers) if len(followers) >= least else None
 
     def leads(self, broker: SimulatedBroker) -> bool:
-        """Whether a broker is the leader and knows it."""
+        """Whether the metadata names a broker as the leader, and the broker has taken that role."""
         led = self._cluster.checks.partitions[self.where].leader == broker.name
         return led and self.acts(broker)
 
@@ -167,7 +168,10 @@ class ScenarioContext:
 
 
 def alone(context: ScenarioContext) -> Scenario:
-    """Shrink the ISR to the leader, then isolate the leader, sometimes with the slowest follower."""
+    """Shrink the ISR to the leader alone, then cut the leader off from the other brokers.
+
+    Sometimes the follower that lags most stays connected to the leader.
+    """
     leader_and_followers = context.leader_and_followers()
     if leader_and_followers is None:
         return
@@ -175,7 +179,7 @@ def alone(context: ScenarioContext) -> Scenario:
     for follower in followers:
         yield from context.behind(leader, follower)
     inside = [leader]
-    # The others need a majority to elect another leader.
+    # Isolate two brokers only if the remaining ones are still a majority, and so can elect a new leader.
     if len(context.others()) > 4 and context.random.random() < 0.8:
         inside.append(followers[0])
         context.link(leader, followers[0])
@@ -264,7 +268,7 @@ def orphaned(context: ScenarioContext) -> Scenario:
 
 
 def clogged(context: ScenarioContext) -> Scenario:
-    """Deliver only fetch positions to an isolated leader, with growing delays (W-R19)."""
+    """Block a leader's outgoing messages, and delay those from its followers more and more (W-R19)."""
     leader_and_followers = context.leader_and_followers()
     if leader_and_followers is None:
         return
@@ -280,11 +284,12 @@ def clogged(context: ScenarioContext) -> Scenario:
 
 
 def to_and_fro(context: ScenarioContext) -> Scenario:
-    """Depose and re-elect a leader that receives no metadata, so that its followers have a newer epoch.
+    """Move the leadership away from a broker and back, while that broker misses the metadata updates.
 
-    The leader learns that it was deposed only from the response to an ISR proposal.
+    Its followers then know a newer leader epoch than it does. It learns that it was deposed only from the
+    response to an ISR proposal.
     """
-    for _ in range(4):  # retry, since the leader usually learns of the change from the metadata first
+    for _ in range(4):  # retry, since the metadata usually reaches the leader before that response
         leader_and_followers = context.leader_and_followers(2)
         controller = context.controller()
         if leader_and_followers is None or controller is None:
@@ -331,7 +336,7 @@ def shorter(context: ScenarioContext) -> Scenario:
 
 
 def dark(context: ScenarioContext) -> Scenario:
-    """Crash all in-sync replicas under load, and delay the position report of one of them."""
+    """Crash and restart all in-sync replicas under load. One reports its log end to the controller late."""
     leader_and_followers = context.leader_and_followers()
     if leader_and_followers is None:
         return
@@ -349,7 +354,7 @@ def dark(context: ScenarioContext) -> Scenario:
 
 
 def surrendered(context: ScenarioContext) -> Scenario:
-    """Make the only in-sync replica withdraw, as with a full disk, while its broker keeps running."""
+    """Make the only in-sync replica leave the ISR, as on a full disk, while its broker keeps running."""
     leader_and_followers = context.leader_and_followers()
     if leader_and_followers is None:
         return
@@ -363,9 +368,10 @@ def surrendered(context: ScenarioContext) -> Scenario:
 
 
 def admitted_twice(context: ScenarioContext) -> Scenario:
-    """Duplicate a proposal to extend the ISR, and deliver only the second response, which is a refusal.
+    """Deliver a leader's proposal to extend the ISR twice, so that the controller refuses the duplicate.
 
-    The new ISR member then receives its messages late.
+    The leader receives only that refusal, although the follower was added. Replication to that follower is
+    then delayed.
     """
     leader_and_followers = context.leader_and_followers()
     controller = context.controller()
@@ -389,8 +395,9 @@ def admitted_twice(context: ScenarioContext) -> Scenario:
 def admitted_late(context: ScenarioContext) -> Scenario:
     """Delay a proposal to extend the ISR until it is obsolete.
 
-    By then the new member is disconnected from the leader. It has either restarted with a shorter log
-    (KIP-903), or been dropped so that the others could commit.
+    When the proposal arrives, the follower that it adds is disconnected from the leader. Either the follower
+    has restarted with a shorter log (KIP-903), or the leader has stopped waiting for it and committed without
+    it.
     """
     leader_and_followers = context.leader_and_followers()
     if leader_and_followers is None:

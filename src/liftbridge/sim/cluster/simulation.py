@@ -27,7 +27,7 @@ from liftbridge.sim.harness import RunStatistics, SimulationBase
 from liftbridge.sim.scheduler import MILLISECOND, SECOND
 from liftbridge.sim.world import InvariantViolation, SimulatedWorld
 
-_JOBS_PER_TIMEOUT = 3000  # the queue must read this many jobs within each recovery timeout
+_JOBS_PER_TIMEOUT = 3000  # during recovery, the queue gets one `RECOVERY_TIMEOUT` per this many jobs
 _SCENARIO_TIMEOUT = 3 * SECOND  # how long a running scenario may extend the fault phase
 _FAILOVER_TIMEOUT = 2 * SECOND  # maximum time without acks when one of three brokers dies
 
@@ -51,7 +51,7 @@ class ClusterSimulation(SimulationBase):
         self.gap = 0  # microseconds without an ack during the failover
         self.hopeless = 0  # 1 if the run ended early because of an undetectable loss
         quiet = profile == "failover"
-        plays = profile == "plots"  # scenarios need a large enough and fast cluster
+        plays = profile == "plots"  # the scripted scenarios, which need three replicas and a short `max_lag`
         brokers = 3 if quiet else random.choice((3, 5) if plays else (3, 3, 3, 4, 5, 5))
         factor = 3 if quiet or plays else random.choice((2, 3, 3, 3))
         datagrams = not quiet and random.random() < (0.5 if plays else 0.3)
@@ -183,7 +183,8 @@ class ClusterSimulation(SimulationBase):
         self.faults.heal()
         self.queue.faulty = False
         self.wait_until(self._at_rest, "come to rest with all replicas in sync and everything committed")
-        for where in list(checks.partitions):  # more may be created meanwhile
+        # Copy the keys, since partitions may be created during the loop.
+        for where in list(checks.partitions):
             if where[0].int == 1:
                 self._publish(where)
         self.wait_until(self._at_rest, "come to rest after a message")

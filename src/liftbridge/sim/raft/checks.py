@@ -71,21 +71,24 @@ class RaftInvariantChecker(RaftHostCallbacks):
         self.reads = 0
         self._world = world
         self._entries: dict[tuple[int, int], tuple[EntryKind, bytes, int]] = {}
-        self._committed: dict[int, int] = {}  # index: term
-        self._committed_in: dict[int, int] = {}  # index: term of the leader that committed the entry
-        self._chains: dict[int, int] = {}  # index: checksum of the state machine after the entry
-        self._leaders: dict[int, NodeId] = {}  # by term
-        self._starts: dict[int, int] = {}  # term: index of the leader's first entry
-        self._led_since: dict[int, int] = {}  # term: tick of the leader's process when it was elected
-        self._ballots: dict[int, dict[NodeId, NodeId]] = {}  # term: voter: the vote on the voter's disk
+        self._committed: dict[int, int] = {}  # index -> term of the committed entry
+        self._committed_in: dict[int, int] = {}  # index -> term of the leader that committed the entry
+        self._chains: dict[int, int] = {}  # index -> checksum of the state machine after the entry
+        self._leaders: dict[int, NodeId] = {}  # term -> its leader
+        self._starts: dict[int, int] = {}  # term -> index of the leader's first entry
+        self._led_since: dict[int, int] = {}  # term -> tick of the election or last membership change
+        # Term -> voter -> the candidate in its synced vote.
+        self._ballots: dict[int, dict[NodeId, NodeId]] = {}
         self._ever_stored: dict[
             NodeId, set[tuple[int, int]]
         ] = {}  # every (index, term) that a node ever stored
         self._storages: dict[NodeId, RaftStorage] = {}
-        self._answers: dict[tuple[int, NodeId, NodeId], int] = {}  # term, leader, follower: newest answer
-        self._acked_index: dict[tuple[int, NodeId], int] = {}  # term and follower: highest acked index
-        self._seen: dict[NodeId, tuple[int, int, bool]] = {}  # node: term, commit index, is leader
-        self._promoted_at: dict[NodeId, int] = {}  # node: tick at which the leader promoted it
+        # (term, leader, follower) -> the highest sequence number in the follower's replies.
+        self._answers: dict[tuple[int, NodeId, NodeId], int] = {}
+        self._acked_index: dict[tuple[int, NodeId], int] = {}  # (term, follower) -> highest acked index
+        # Node -> its (term, commit index, whether it leads) at the last check.
+        self._seen: dict[NodeId, tuple[int, int, bool]] = {}
+        self._promoted_at: dict[NodeId, int] = {}  # node -> tick at which the leader promoted it
 
     def fail(self, what: str) -> None:
         raise InvariantViolation(what)
@@ -174,7 +177,7 @@ class RaftInvariantChecker(RaftHostCallbacks):
     def stepped(
         self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase, before: PreviousRaftNodeState
     ) -> None:
-        """Check that the changes of a core follow from the message."""
+        """Check that the message justifies each state change that the node made in handling it."""
         if core.term < before.term:
             self.fail(f"{host} goes back from term {before.term} to {core.term}")
         if message.target != host.node:
@@ -372,7 +375,8 @@ class RaftInvariantChecker(RaftHostCallbacks):
             if said + core.options.promotion_lag < entry.index - 1:
                 self.fail(f"{host} promotes node {node} at {entry.index}, which has only acked {said}")
             self._promoted_at[node] = host.last_tick
-        self._led_since[core.term] = host.last_tick  # new voters restart the quorum check
+        # A membership change restarts the leader's check-quorum timeout.
+        self._led_since[core.term] = host.last_tick
 
     def check_core(self, host: RaftHost, core: RaftStateMachine) -> None:
         """Check a core after anything that may have changed it."""
@@ -403,7 +407,8 @@ class RaftInvariantChecker(RaftHostCallbacks):
             self.fail(f"{host} leads in term {term} with {votes} votes of {len(voters)} on disks")
         log = core.log
         committed = self.committed_to
-        while self._committed_in.get(committed, 0) >= term:  # skip entries of later leaders
+        # Skip entries that were committed in this term or a later one.
+        while self._committed_in.get(committed, 0) >= term:
             committed -= 1
         if log.base_index < committed and log.term_at(committed) != self._committed[committed]:
             self.fail(f"{host} leads in term {term} without entry {committed}, which is committed")
@@ -418,7 +423,7 @@ class RaftInvariantChecker(RaftHostCallbacks):
         before = seen[1]
         log, commit = core.log, core.commit
         term = log.term_at(commit)
-        # A leader that commits its own removal has already stepped down, but committed as the leader.
+        # A leader steps down as soon as it commits its own removal, so its previous role counts too.
         if (core.is_leader or seen == (core.term, before, True)) and commit > self.committed_to:
             if term != core.term:
                 self.fail(f"{host} commits {commit} of term {term} in term {core.term} by counting")

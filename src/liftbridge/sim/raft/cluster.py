@@ -43,12 +43,12 @@ class RaftCluster:
     """The hosts, clients and operator of a simulated Raft cluster.
 
     Attributes:
-        hosts: all machines, also those without a member.
+        hosts: all machines, including spare ones that run no Raft node.
         operations: how many commands and reads clients have begun.
         acked: how many commands were acked.
         proposing: whether clients begin new commands.
         wiped: nodes whose disks are gone, until they are removed from the members.
-        revisions: the revision of each host's data, as the others know it.
+        revisions: the latest data directory revision of each host, which reveals a restore from backup.
         copies: backups of the disks of hosts, with their nodes and revisions.
     """
 
@@ -186,7 +186,8 @@ class RaftCluster:
     def change(self, what: str, node: NodeId) -> None:
         """Ask every self-declared leader to `add`, `promote`, `demote` or `remove` a node."""
         if what in ("demote", "remove") and self.wiped and node not in self.wiped:
-            return  # the majority needs every remaining node until the wiped ones are removed
+            # Wiped nodes must be removed first, since a majority may need every healthy node until then.
+            return
         for host in self.hosts:
             core = host.core
             if core is None or host.stopped or not core.is_leader:
@@ -209,7 +210,10 @@ class RaftCluster:
         self._found(host, None)
 
     def may_lose(self, node: NodeId) -> bool:
-        """Return whether a node's disk may be lost: in every node's view, a voter majority must remain."""
+        """Return whether a node's disk may be wiped.
+
+        A majority of the voters must keep their disks, in every membership that a running node uses.
+        """
         gone = self.wiped | {node}
         for host in self.hosts:
             if host.core is not None:
@@ -234,7 +238,7 @@ class RaftCluster:
         return True
 
     def back_up(self, host: RaftHost) -> None:
-        """Back up the disk of a host, then advance its data revision as a running server would."""
+        """Back up a host's disk, then advance its data directory revision so that the backup is outdated."""
         if host.node is None or host.core is None:
             return
         revision = DataDirectoryRevision(self.revisions.get(host.number, 0))

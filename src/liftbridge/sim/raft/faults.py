@@ -84,7 +84,7 @@ class RaftFaultInjector(FaultScheduler[RaftHost]):
             host.on_send = self._after_send
         self._crash_triggers: list[
             tuple[type[RaftMessageBase], bool]
-        ] = []  # message type, and whether power fails
+        ] = []  # (message type that triggers a crash, whether it is a power loss)
         self._later(150 * MILLISECOND, self._inject_next)
         if random.random() < 0.7:  # in every profile, a disk may be restored from a backup
             self._later(self._random_below(500) * MILLISECOND, self._back_up)
@@ -262,7 +262,7 @@ class RaftFaultInjector(FaultScheduler[RaftHost]):
         for number, (kind, power) in enumerate(self._crash_triggers if self._enabled else ()):
             if isinstance(message, kind):
                 del self._crash_triggers[number]
-                # The crash follows the current step, so this message is in flight and no later one is.
+                # Crash right after the current event, so that this message is still sent.
                 self._later(0, self._crash, host, power)
                 return
 

@@ -37,8 +37,8 @@ class PendingRead(NamedTuple):
     """A linearizable read that waits for its answer.
 
     Attributes:
-        floor: the least index that its answer may have.
-        sequence: the number of the last message sent before it.
+        floor: the lowest read index that would be correct.
+        sequence: the sequence number of the last message that the leader sent before the read.
     """
 
     floor: int
@@ -68,10 +68,10 @@ class RaftHostCallbacks:
         """Called after a tick."""
 
     def before(self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase) -> Any:
-        """Called before a message is stepped; `stepped` gets the result."""
+        """Called before the core handles a message. The return value is passed to `stepped`."""
 
     def stepped(self, host: RaftHost, core: RaftStateMachine, message: RaftMessageBase, before: Any) -> None:
-        """Called after a message was stepped."""
+        """Called after the core has handled a message."""
 
     def sent(self, host: RaftHost, message: RaftMessageBase) -> None:
         """Called before a message is sent."""
@@ -100,14 +100,14 @@ class RaftHost:
 
     Attributes:
         number: the number of the machine in the world.
-        node: the id of the node whose disk it has; None before the first.
+        node: the id of the Raft node stored on its disk; None until a node is created.
         core, storage: the parts of the process; None while it is down.
         stopped: whether the process is suspended, as by SIGSTOP.
         waiting: the callbacks of proposed commands by index, with the terms of their entries.
         snapshotting: whether a snapshot of the state machine is being stored.
         last_tick: the number of ticks of this process.
-        last_messages: the tick of the last message of each node.
-        led: the tick of the last message of the leader.
+        last_messages: the tick at which each other node's last message arrived.
+        led: the tick at which the leader's last message arrived.
         options, snapshot_every: the options of the core, and the number of entries between snapshots.
 
     Arguments:

@@ -30,10 +30,10 @@ class StateMachine(Protocol):
         """Apply an entry, which follows the last one."""
 
     def state(self) -> bytes:
-        """Return the state for `restore`."""
+        """Serialize the state for a snapshot."""
 
     def restore(self, state: bytes) -> None:
-        """Replace the state by a result of `state`."""
+        """Replace the state with a snapshot that `state()` has returned."""
 
 
 class ChecksumStateMachine:

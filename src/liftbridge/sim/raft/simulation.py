@@ -33,7 +33,8 @@ class RaftSimulation(SimulationBase):
         super().__init__(world, profile)
         random = world.random
         changing = profile in ("members", "everything")
-        # Prefer these sizes if the membership changes, because there one voter changes the majority.
+        # Profiles with membership changes use clusters of 1, 2 or 4 voters more often, because adding or
+        # removing one voter there changes the size of the majority.
         few = (1, 2, 2, 4) if changing else (random.choice((1, 2, 4)),)
         voters = random.choice((3, 3, 3, 5, 5, 5, *few))
         tight = profile == "snapshots" or random.random() < 0.4

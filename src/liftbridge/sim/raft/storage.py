@@ -1,10 +1,10 @@
 """The files of a node on a simulated disk. They follow the rules of the real metadata journal.
 
-There are two files. `journal` has a record for each hard state, for each entry, and for each new start of the
-log. Records are never changed. An entry with an existing index replaces that entry and all later ones.
-`snapshot` is the latest state of the state machine, and is replaced as a whole. Each is written separately,
-so that a crash can happen between any two writes. Jobs run one at a time, as in a worker thread. What arrives
-during a sync is written together afterwards, and shares the next sync.
+There are two files. `journal` has a record for each hard state, for each entry, and for each snapshot at
+which the log starts. Records are never changed. An entry with an existing index replaces that entry and all
+later ones. `snapshot` is the latest state of the state machine, and is replaced as a whole. The two files are
+written separately, so that a crash can happen between any two writes. Write requests (*jobs*) run one at a
+time, as in a worker thread. Jobs that arrive during a sync are batched and share the next sync.
 
 Each record stores how many earlier records were synced when it was written. Recovery can therefore
 distinguish a torn tail, which it truncates, from damage to synced records, which it refuses.
@@ -126,9 +126,10 @@ class RaftStorage:
         self._died = died
         self._synced = synced
         self._jobs: list[tuple[RaftReadyBatch | RaftStateSnapshot, _Done]] = []
-        self._busy = True  # until `start` has finished
+        self._busy = True  # true during a job, and until `start` has finished
         self._synced_records = 0
-        self._missing: list[SnapshotMeta] = []  # a snapshot's journal record that a crash has lost
+        # The snapshot's journal record, if a crash kept it from being written.
+        self._missing: list[SnapshotMeta] = []
         self._entries: list[RaftLogEntry] = []  # the entries after the snapshot
         self._snapshot: RaftStateSnapshot | None = None
         self._recover()
@@ -148,6 +149,7 @@ class RaftStorage:
         for at, (value, _) in enumerate(records[:good]):
             if isinstance(value, SnapshotMeta) and value.index > have:
                 raise DamagedJournalError(
+                    "the snapshot is older than the journal requires: "
                     f"record {at} starts the log after entry {value.index}, but the snapshot ends at {have}"
                 )
             self.view.take(value)
