@@ -435,11 +435,11 @@ FULL_DISK = """
 import resource, signal, sys
 from pathlib import Path
 from journals import CLUSTER, NODE, append, snapshot
-from liftbridge.broker.metadata.journal import Journal, JournalError
+from liftbridge.broker.metadata.journal import MetadataJournal, JournalError
 
 directory = Path(sys.argv[1])
 signal.signal(signal.SIGXFSZ, signal.SIG_IGN)
-journal = Journal.create(directory, CLUSTER, NODE)
+journal = MetadataJournal.create(directory, CLUSTER, NODE)
 append(journal, 1, b"operation 1")
 _, hard = resource.getrlimit(resource.RLIMIT_FSIZE)
 resource.setrlimit(resource.RLIMIT_FSIZE, (1536 + 700, hard))

@@ -64,7 +64,7 @@ _logger = logging.getLogger("liftbridge.mirrors")
 
 
 class MirrorPromoter:
-    """The handler of `PromoteMirrorOperation`. `state_copier_of` looks up a mirror's running state copier."""
+    """The handler of the `PromoteMirror` RPC. `state_copier_of` looks up a mirror's running state copier."""
 
     def __init__(
         self,
