@@ -161,8 +161,8 @@ class MasterKeyring:
         if len(data_key) != DATA_KEY_BYTES:
             raise DamagedKeyError(
                 f"{path}: the key of the segment does not unwrap with master key {key.key_id:08x}, which "
-                "its header names; restore the file from a copy, or delete the stream and lose its "
-                "messages"
+                "its header names as the wrapping key; restore the file from a copy, or delete the stream "
+                "and lose its messages"
             )
         return data_key
 

@@ -9,7 +9,7 @@ format described in `start_note.py`, with the magic "LBERASED". If it is lost, n
 Invariants:
 
 - An offset counts as erased only if no file has its record, also after a power failure.
-- A damaged segment is not changed, because the lost offsets would look like removed ones afterwards.
+- A damaged segment is not rewritten, because its lost records would then look deliberately removed.
 - After a crash, each segment has all of the records to erase, or none of them.
 """
 
@@ -52,8 +52,8 @@ def erase_records(
 ) -> ErasureResult:
     """Erase the records at `offsets`. No other code may replace or remove segments meanwhile. Blocks.
 
-    `compaction` seals the segment that contains a given offset, and returns a run that can rewrite it. The
-    errors of that run propagate.
+    `compaction(offset)` seals the segment that contains the offset, and returns the `CompactionRun` with
+    which to rewrite it. Raises the errors of `CompactionRun`.
     """
     done = ErasureResult()
     present: list[int] = []

@@ -7,8 +7,8 @@ messages, and a record waits for at most two syncs. If hundreds of logs are due,
 them, but it always includes requests without a delay, because acks are waiting for those.
 
 A sync policy only decides who requests a sync, and when. `always` requests one after every append. `interval`
-requests one with a delay, or without a delay once enough bytes wait. `never` requests one only if
-a log says `needs_sync`.
+requests one with a delay, or without a delay once enough bytes wait. `never` requests one only if the log's
+`needs_sync` is true.
 
 A sync that is requested during a read cycle (the handling of one socket read, `liftbridge.net.sockets`)
 starts at the end of that cycle. Output that the callbacks produce is sent after the last callback. Between an
@@ -76,7 +76,8 @@ class GroupCommitFlusher:
         self._running = 0  # the number of threads still working on the current flush
         self._flush_done: trio.Event | None = None  # set when the current flush ends, if a task is waiting
         self._unexpected_error: BaseException | None = None
-        self._begin_due = self._begin_what_is_due  # bound once, so that a read cycle can deduplicate it
+        # One bound method object, so that scheduling it several times in a read cycle runs it only once.
+        self._begin_due = self._begin_what_is_due
         self._poller: SocketPoller | None = None
         self._thread: SyncThread | None = None
         self._in_thread: _Requests = {}  # the requests that `_thread` is syncing
@@ -88,7 +89,7 @@ class GroupCommitFlusher:
     def request(
         self, log: LogWriter, done: DoneCallback, failed: FailureCallback, *, delay: float = 0
     ) -> None:
-        """Request a sync of a log, which may wait up to `delay` seconds but never delays earlier requests.
+        """Request a sync of a log within `delay` seconds, or sooner if an earlier request is due first.
 
         After the sync, one callback is called in this thread: `done` with the new synced offset, or `failed`
         with the error, after which the log accepts no more changes.

@@ -4,13 +4,13 @@ One block of 4096 bytes in front of the batches, little-endian:
 
     0    8s  magic, "LBSEGMNT"
     8   u32  format version, 3
-   12   u32  bytes in use in front of the checksum
+   12   u32  length of the fields before the checksum
    16  16s  UUID of the stream
    32   i64  base offset, as in the file's name
    40   i64  creation time, ns since the epoch
    48   u32  partition
    52   u32  flags: 1 for a sparse segment, one that compaction or repair has written
-   56   i64  of a sparse segment the end of its offset range, which may have gaps; else -1
+   56   i64  for a sparse segment, the end of its offset range, which may have gaps; otherwise -1
    64   u32  CRC-32C of everything before
  1024        slots of the wrapped data key of an encrypted segment (log/encryption_keys.py), zero in any other
 

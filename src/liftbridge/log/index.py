@@ -14,11 +14,11 @@
    64   u64  attributes of all
              batches together
   ...  u32  CRC-32C of everything before
-  ...       entries, as the core holds them: u32 offset minus base offset, u32 position,
-            i64 largest timestamp before
+  ...       entries, in the in-memory layout: u32 offset minus base offset, u32 position,
+            i64 largest timestamp of all earlier batches
   end  16s  XXH3-128 of everything before
 
-Invariant: an index never decides what data exists. It is written after the data that it describes is on disk.
+Invariant: an index is only a cache of its segment. It is written after the data that it describes is on disk.
 For a sealed segment it replaces a scan if the file has exactly the size in the index. For the active segment
 it is a point from which the scan can start. If anything is wrong with an index, it is ignored, and the
 segment is scanned. The bytes of a segment never change. An index therefore proves that those bytes were on
@@ -117,7 +117,7 @@ def _decode_summary(
 
 
 def ends_with(summary: SegmentSummary, segment: LogSegment) -> bool:
-    """Return whether a segment file ends with the last batch of a summary.
+    """Return whether a segment file ends with the batch that its index summary lists as the last.
 
     The size alone is not enough, because an older copy of the file may have the same size. Raises OSError.
     """

@@ -2,18 +2,18 @@
 
 `liftbridge log verify` and `liftbridge log dump` use it. It is a second reader of the format, and shares no
 code with the server's reader (`layout.py` explains why). It reads the files in the order of their offsets,
-one batch at a time, and yields what it finds, with a `InspectionFinding` for each deviation. The server's
+one batch at a time, and yields what it finds, with an `InspectionFinding` for each deviation. The server's
 write order determines what counts as damage (docs/internals/storage.md):
 
-- Only the end of the last file may lack unsynced data. A bad batch there, without a good one after it, is an
-  incomplete write, which the next start truncates. A bad batch anywhere else, or one that was synced
-  according to an index file, is a hole in the log.
+- A crash can lose unsynced data only at the end of the last file. A bad batch there, without a good one after
+  it, is an incomplete write, which the server truncates when it restarts. A bad batch anywhere else, or one
+  that was synced according to an index file, is a hole in the log.
 - Space is allocated in advance, so zeros after the last batch are normal, unless offsets are missing.
 - An index only saves time. A damaged index is only a warning. An intact index that contradicts the log counts
   as damage, because the server relies on it.
 - A file is created before it gets a header, so a last file without a header or batches is only a warning.
 - A `.swap` file is the result of an interrupted compaction for a range of offsets. It is complete and
-  replaces the files of that range, which the next start deletes.
+  replaces the files of that range, which the server deletes when it restarts.
 
 Invariants: files are opened read-only. Memory use is limited to one batch, one index, and a few numbers per
 segment. Arbitrary file content produces findings, never an exception.
@@ -62,7 +62,7 @@ _SWAP = ".swap"
 _TEMPORARY_SUFFIXES = (".tmp", ".cleaned")
 _DAMAGED_SUFFIX = ".damaged"
 _START_NOTES = ("start", "start.copy")
-_NOTES = (*_START_NOTES, "compaction", "erased", "sync-failed")  # other files of the server
+_NOTES = (*_START_NOTES, "compaction", "erased", "sync-failed")  # known files other than segments
 
 
 def is_segment_name(name: str) -> bool:
@@ -196,7 +196,7 @@ class LogInspector:
         return names
 
     def _range_of(self, swap: Path) -> tuple[int, int] | None:
-        """Return the offsets that a `.swap` file replaces, or None if the server would not complete it."""
+        """Return the offsets that a `.swap` file replaces, or None if recovery would reject the file."""
         if not _SEGMENT_NAME.fullmatch(swap.name.removesuffix(_SWAP)):
             return None
         try:
@@ -239,7 +239,9 @@ class LogInspector:
     def _misplaced(self, segment: InspectedSegment) -> InspectionFinding:
         header, base, start = segment.header, segment.base_offset, self.start_offset
         assert header is not None
-        first = following = None  # the missing offsets, if its name puts the file at either end of the log
+        # The range of lost offsets. It is set only if the file's name places it at the start or end of the
+        # log.
+        first = following = None
         if start is None or base < start or base == self.next_offset:
             first, following = base, start if start is not None and base < start else None
         if (header.stream_id, header.partition) == (self.stream_id, self.partition):

@@ -1,8 +1,8 @@
 """Rebuilds a log's deduplication state when it opens: recent message ids and producer sequence numbers.
 
-Invariant: if the log has a message from `DeduplicationState.complete_since` or later, its producer is known.
-A damaged range may have held the last messages of any producer. All producers that last wrote before the end
-of that range therefore count as forgotten, and a message that they retry is refused rather than stored twice.
+Invariant: the state knows every producer that has stored a message since the time `complete_since`. A damaged
+range may have held the last messages of any producer. All producers that last wrote before the end of that
+range therefore count as forgotten, and a message that they retry is refused rather than stored twice.
 
 Tests: tests/native/test_wire_producer_numbers.py, tests/native/test_wire_message_ids.py.
 """
@@ -16,8 +16,8 @@ from liftbridge.log.clock import machine_clock
 from liftbridge.log.state import LogState
 from liftbridge.util.quantities import INT64_MAX
 
-# How far back from the end of the log the producers' sequence numbers are loaded. A client that retries an
-# older message gets an error saying that the message may have been stored.
+# Producer sequence numbers are loaded only from the messages of this period at the end of the log. A client
+# that retries an older message gets an error saying that the message may have been stored.
 _PRODUCERS_READ_NS = 120 * 10**9
 
 
@@ -29,8 +29,8 @@ def learn_known(state: LogState) -> None:
     segments, known, window = state.segments, state.known, state.options.dedup_window_ns
     now, newest = time.time_ns(), segments.active.last_timestamp
     ids_since = min(now - window, newest) if window else INT64_MAX
-    # If the clock was set back, the newest timestamp lies in the future, and later messages were stored at
-    # earlier clock readings. Count back from the current time in that case.
+    # The period to load normally ends at the newest timestamp. If the clock was set back, that timestamp is
+    # in the future and more recent messages have lower ones, so the period ends at the current time instead.
     known.complete_since = max(min(newest, now) - _PRODUCERS_READ_NS, 0)
     numbers_since = machine_clock.history.smallest_since(known.complete_since)
     for sealed in segments.sealed:

@@ -161,7 +161,7 @@ class BatchHeader:
 
     @property
     def control(self) -> bool:
-        """Whether the batch has no records. It marks the start of an epoch or a gap."""
+        """Whether this is a control batch, which has no records and marks a new epoch or skipped offsets."""
         return bool(self.attributes & CONTROL)
 
     @property
@@ -413,8 +413,9 @@ class IndexEntry:
 class IndexFile:
     """An index file. If `problem` is not None, the entries are invalid.
 
-    The summary before the entries has its own checksum, and is always valid. `attributes` combines those of
-    all batches. `start` is the position of the entries in the file.
+    The summary at the start of the file has its own checksum, so it is valid even if the entries are not.
+    `attributes` is the bitwise OR of the attributes of all batches. `start` is the position of the entries in
+    the file.
     """
 
     stream_id: uuid.UUID

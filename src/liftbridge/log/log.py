@@ -103,7 +103,7 @@ class Log:
         return f"<Log {self.directory} offsets {self.start_offset} to {self.next_offset}>"
 
     def configure(self, options: LogOptions) -> None:
-        """Change the options. Compression changes for new segments, and encryption cannot change."""
+        """Change the options. Compression applies to new segments only, and `encryption` must not change."""
         state = self._state
         assert options.encryption == state.options.encryption, f"{self.directory}: encryption cannot change"
         state.options = options
@@ -111,7 +111,7 @@ class Log:
         state.known.configure(options.dedup_window_ns, options.dedup_max_bytes)
 
     def hide(self, offsets: tuple[int, ...]) -> None:
-        """Make message reads skip exactly these ascending offsets. The files do not change."""
+        """Set the offsets (ascending) that reads of messages skip. The files do not change."""
         self._state.erased = offsets
 
     @property

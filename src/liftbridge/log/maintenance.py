@@ -1,11 +1,11 @@
 """Modifies the existing content of a log: retention, truncation, compaction, erasure and repair.
 
 Retention removes whole segments, the oldest first, and never the active one. The age limit removes the
-leading segments whose last record is too old. For messages and bytes, the total counts back from the newest
-segment. The first segment that exceeds a limit is removed with all older ones, or shortened if it is
-oversized (`size_limits.py`). What remains is within the limit, or is only a small active segment. Leading
-segments with expired records only are removed, too. A segment that an erasure has sealed early still counts
-as active.
+leading segments whose last record is too old. For the message and byte limits, the segment sizes are summed
+from the newest to the oldest. The first segment that exceeds a limit is removed with all older ones, or
+shortened if it is oversized (`size_limits.py`). What remains is within the limit, or is only a small active
+segment. The oldest segments are also removed if all their records have expired. A segment that was sealed
+early, only to erase a record, is kept as if it were still active.
 
 There are two upper bounds for the time at which a segment's records were stored: its last timestamp, and the
 creation time of any later segment. The creation time helps if the clock was fast, because the timestamp is
@@ -84,8 +84,8 @@ class LogMaintenance:
         self._writer = writer
         self._reader = reader
         self.damage = tuple(damage)
-        self._expiries: dict[SealedSegment, int] = {}  # when the last record of a leading segment expires
-        self._expiries_clock = machine_clock.history  # the clock history with which `_expiries` was computed
+        self._expiries: dict[SealedSegment, int] = {}  # cached expiry times of the oldest segments
+        self._expiries_clock = machine_clock.history  # a detected clock change invalidates `_expiries`
         self._removed: tuple[SealedSegment, ...] = ()  # segments whose files are not deleted yet
         self._lock = threading.Lock()
         self._urgent = 0  # number of running or waiting repairs and erasures
@@ -186,7 +186,8 @@ class LogMaintenance:
             state.check_usable()
             self._writer.noted_start = None
             note_start(state.directory, start)
-            # Without the stored start, recovery would find an overlap.
+            # If the new start offset was not stored, recovery would find the old segment overlapping its
+            # copy.
             if read_start(state.directory) != start:
                 cleaned.unlink()
                 raise OSError(errno.EIO, "the start of the log cannot be stored", str(state.directory))
@@ -233,7 +234,8 @@ class LogMaintenance:
             try:
                 return first_to_keep(options, open_segments.get(last), later)
             except (CorruptBatchError, FileNotFoundError):
-                # Keep the damaged segment for repair until the later segments alone exceed the limit.
+                # A damaged segment cannot be shortened. Keep it, so that it can be repaired, until the later
+                # segments exceed the retention limit without it.
                 excess -= not exceeds(options, *total(later))
         count = max(count, min(excess, len(sealed) - sealed_early(self._state, segments)))
         return sealed[count - 1].next_offset if count else segments.start
@@ -298,8 +300,8 @@ class LogMaintenance:
     def begin_at(self, offset: int) -> None:
         """Remove all records, and make `offset` the offset of the next record.
 
-        A crash leaves the log, or a part of it from its beginning, or an empty log that begins at 0 or at
-        `offset`. Raises OSError, LogFailedError, LogClosedError.
+        After a crash, the log is unchanged, truncated, or empty with a next offset of 0 or `offset`. Raises
+        OSError, LogFailedError, LogClosedError.
         """
         state, writer = self._state, self._writer
         self.truncate(state.segments.start)
@@ -358,7 +360,10 @@ class LogMaintenance:
             )
 
     def _install(self, old: Sequence[SealedSegment], new: Sequence[tuple[SealedSegment, LogSegment]]) -> None:
-        """Replace adjacent segments, on disk and for readers. The last new one is still a `.cleaned` file."""
+        """Replace the adjacent segments `old` with `new`, on disk and in the log's segment list.
+
+        The last segment in `new` still has its temporary `.cleaned` name, and is renamed here.
+        """
         state = self._state
         latest, written = new[-1]
         with self._reader.opening:
@@ -463,7 +468,7 @@ class LogMaintenance:
         state = self._state
         sealed = [SealedSegment.of(each, state.codecs) for each in new]
         self._install([old], list(zip(sealed, new, strict=True)))
-        # If all batches of the log were damaged, the active segment learns the last leader epoch only now.
+        # Update the active segment's leader epoch, which was unknown if all batches of the log were damaged.
         state.segments.active.follow(new[-1].last_epoch)
         for each in new:
             if not each.holes:

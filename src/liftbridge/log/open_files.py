@@ -52,14 +52,17 @@ class OpenLogFileLimiter:
 
     def __init__(self, capacity: int = DEFAULT_OPEN_FILES) -> None:
         self.capacity = capacity
-        self._on_collected = self._drop  # one bound method for all weak references
+        self._on_collected = self._drop  # bound once, so all weak references share one callback
         self._queue: OrderedDict[weakref.ref[EvictableLogProtocol], None] = OrderedDict()
 
     def __len__(self) -> int:
         return len(self._queue)
 
     def make_room(self) -> None:
-        """Evict logs if far too many files are open. May block; call it without locks before opening one."""
+        """Close the files of idle logs if the number of open files exceeds the capacity by half.
+
+        Call this before opening a file. It may block, so the caller must not hold any lock.
+        """
         most = self.capacity + self.capacity // 2
         for _ in range(2 * len(self._queue)):  # two passes, because the first may only clear the used flags
             if len(self._queue) < most:
@@ -89,12 +92,12 @@ class OpenLogFileLimiter:
             self._evict_first(may_sync=True)
 
     def _evict_first(self, *, may_sync: bool) -> None:
-        """Let the first log in the queue close its file, or move it to the end."""
+        """Close the file of the first log in the queue. If that log is in use, move it to the back."""
         try:
             reference, _ = self._queue.popitem(last=False)
         except KeyError:
             return
-        # The log was dequeued first, so if it reopens its file meanwhile, it adds itself again.
+        # Dequeue before closing the file: a log that reopens it concurrently then re-enters the queue.
         log = reference()
         if log is None or (not log.take_used() and self._close_file(log, may_sync)):
             return

@@ -12,9 +12,10 @@ MAX_SEGMENT_BYTES = (1 << 31) - 1  # positions in a segment must fit 32 bits, th
 
 MIN_COMPACT_MEMORY_BYTES = 1024
 
-# Retention removes whole segments, so a byte or message limit is divided into this many segments.
+# Retention removes whole segments, so segments are sized such that this many fit into the retention limit (in
+# bytes or messages).
 SEGMENTS_PER_LIMIT = 4
-# A retention limit never seals a segment below this size, because each new segment costs several syncs.
+# The minimum segment size under a small retention limit, because each new segment costs several syncs.
 MIN_LIMITED_SEGMENT_BYTES = 1 << 20
 
 
@@ -23,21 +24,23 @@ class LogOptions:
     """The options of one log. Zero means no limit, or off.
 
     Arguments:
-        segment_max_bytes: bytes of batches in a segment. A larger batch gets its own segment. The limits by
-            bytes and messages may end it earlier (`segment_bytes`, `segment_messages`).
+        segment_max_bytes: the maximum size of a segment's batches. A larger batch gets its own segment. With
+            a retention limit in bytes or messages, segments may be sealed earlier (`segment_bytes`,
+            `segment_messages`).
         segment_max_age_ns: a segment is sealed when its first record has this age.
-        retention_max_bytes: bytes of batches in the log, with the active segment.
-        retention_max_messages: messages in the log, with the active segment.
+        retention_max_bytes: the maximum size of the log's batches, including the active segment.
+        retention_max_messages: the maximum number of messages, including the active segment.
         retention_max_age_ns: a segment is removed when its last record has this age.
         preallocate_bytes: the maximum space that is allocated after the data.
         compression: none, lz4 or zstd, for new batches.
         encryption, compact: whether new segments are encrypted, and whether the log is compacted by key.
-        compact_min_dirty_ratio: 0 to 1. Compaction runs if at least this part of the sealed bytes is new.
+        compact_min_dirty_ratio: 0 to 1. Compaction runs if at least this fraction of the sealed bytes is
+            uncompacted.
         compact_min_lag_ns: younger records are never removed.
-        compact_max_lag_ns: compaction runs if a new sealed record has this age.
+        compact_max_lag_ns: compaction runs if an uncompacted record in a sealed segment has this age.
         tombstones: whether a record with a key and without a value deletes its key. Otherwise it stays like
             any other record. Most clients cannot distinguish an empty value from none.
-        tombstone_retention_ns: how long a tombstone stays after it became part of the clean part.
+        tombstone_retention_ns: how long a tombstone is kept after the first compaction that covers it.
         compact_memory_bytes: the memory limit of compaction's key map, at 32 bytes per key. Keys that do not
             fit are left for the next run.
         dedup_window_ns: how long the log remembers message ids (`Log.known`).
@@ -79,7 +82,7 @@ class LogOptions:
 
     @cached_property
     def segment_messages(self) -> float:
-        """The message count from which a segment is sealed early, at `limited_segment_bytes`."""
+        """The message count at which a segment's size limit drops to `limited_segment_bytes`."""
         return ceil(self.retention_max_messages / SEGMENTS_PER_LIMIT) or inf
 
     def __post_init__(self) -> None:

@@ -3,7 +3,8 @@
 The range is returned in pieces. Each piece either contains all batches that this log has for its offsets, or
 marks those offsets as damaged here too, so that the other replica can request exactly those from a third one.
 
-Invariant: offsets count as removed only if retention or compaction has removed their records here.
+Invariant: an offset is reported as removed only if retention or compaction has removed its record from this
+log, never because it is damaged.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ def read_range(log: Log, first: int, following: int, max_bytes: int) -> list[Rep
         except CorruptBatchError:
             end = _end_of_damage(log, place, following)
             if end == place and epoch < _MAX_EPOCH:
-                epoch = _MAX_EPOCH  # skip the damaged batches without records at this offset
+                epoch = _MAX_EPOCH  # only control batches are damaged at this offset, so skip them
                 continue
             piece = RepairDataChunk(place, end if end > place else following, damaged=True)
         else:
@@ -77,13 +78,14 @@ def _within(payload: bytes, first: int, following: int, last: int) -> tuple[Repa
             return RepairDataChunk(first, following, payload[start:end]), last
         if base < first or next_offset > following:
             if batches.records(number):
-                # A batch cannot be split. Another replica may have its records in other batches.
+                # This batch crosses a boundary of the range and cannot be split, so this log cannot supply
+                # its offsets. Another replica may have batched the same records differently.
                 return RepairDataChunk(
                     first, place if place > first else following, payload[start:end], place == first
                 ), last
             if next_offset > following:
                 return RepairDataChunk(first, following, payload[start:end]), last
-            start = end + size  # a gap that begins before the range
+            start = end + size  # skip a gap marker that begins before the range
         end += size
         place, last = next_offset, epoch
     return RepairDataChunk(first, place if batches.number else following, payload[start:end]), last

@@ -1,13 +1,13 @@
 """Repairs damaged offsets with batches that were copied from another replica.
 
 A damaged segment is rewritten with its intact batches, byte for byte, and with the other replica's batches in
-its holes. Records that the other replica has removed are removed here too. Offsets that are missing at the
-end of a segment, for example because the next file is lost, get a file of their own, so no file grows too
-large, however much is missing.
+place of the damaged ranges (holes). Records that the other replica has removed are removed here too. Offsets
+that are missing at the end of a segment, for example because the next file is lost, get a file of their own,
+so no file grows too large, however much is missing.
 
-The new files are sparse segments (`header.py`), because the batch after a repaired one has the CRC of a
-different predecessor. `segment_swap.py` installs them. Received batches are encrypted with the
-key of this log.
+Each batch stores the CRC of its predecessor, and a repair breaks this chain. The new files are therefore
+marked as sparse (`header.py`), which turns that check off. `segment_swap.py` installs them. Received batches
+are encrypted with the key of this log.
 
 Invariants:
 
@@ -146,9 +146,9 @@ class SegmentRepairOperation:
 
     Arguments:
         before: the last batch before the segment.
-        behind: the bounds set by the first batch after the segment.
-        install: replaces a sealed segment by open ones, and returns the first of them sealed. The last one is
-            still a `.cleaned` file.
+        behind: the epoch and timestamp of the first batch after the segment, as upper bounds.
+        install: replaces a sealed segment with new segments, and returns the first as a `SealedSegment`. It
+            also renames the last one, which still has its temporary `.cleaned` name.
     """
 
     log: LogState
@@ -273,8 +273,9 @@ def _is_outdated(
 ) -> bool:
     """Return whether a segment, whose batches end at the offset `start`, has to be rewritten.
 
-    It does if there are copied batches for its holes, if its header or a batch without records is damaged, or
-    if a new file must directly follow its last intact batch.
+    That is the case if another replica has sent batches for its damaged ranges, if its header or a control
+    batch is damaged, or if it must be cut at `start` because a new file for the `missing` offsets begins
+    there.
     """
     if inside or any(hole[0] == hole[1] for hole in old.holes):
         return True
@@ -284,7 +285,7 @@ def _is_outdated(
 
 
 def undamaged_parts(old: LogSegment) -> Iterator[tuple[int, int, tuple[int, int, int, int, str] | None]]:
-    """Yield each intact byte range of a file with the hole that follows it, omitting a hole at the end."""
+    """Yield (start, stop, next damaged range) for each intact byte range. Trailing damage is omitted."""
     start = SEGMENT_HEADER_BYTES
     for hole in old.holes:
         if hole[2] >= old.end:
@@ -326,12 +327,13 @@ class _SparseSegmentWriter:
     def fill(
         self, first: int, following: int, copied: Iterable[ReplicaBatchRange], behind: EpochAndTimestampLimits
     ) -> None:
-        """Write the received batches of a hole, and mark the other offsets as lost."""
+        """Fill the damaged range [`first`, `following`) from `copied`, and mark what is missing as lost."""
         place = first
         for each in copied:
             if place <= each.first <= each.next_offset <= following:
                 self._mark_lost(place, each.first)
-                if self._lost_last:  # end the lost range here, or it would extend to the next batch
+                # A lost range extends to the next batch, so end it here with a gap marker.
+                if self._lost_last:
                     self._write_gap(
                         each.first, each.next_offset if each.batches is None else each.batches.base_offset(0)
                     )
@@ -352,7 +354,8 @@ class _SparseSegmentWriter:
         if self._lost_last:
             self._lost[-1] = (self._lost[-1][0], following)
             return
-        if self._segment.next_offset < first:  # write a gap first, so the hole begins only at `first`
+        # Write a gap marker, so that the removed offsets before `first` do not count as lost.
+        if self._segment.next_offset < first:
             self._write_gap(self._segment.next_offset, first)
         self._put(LOST)
         self._lost.append((first, following))

@@ -117,14 +117,16 @@ class LogReader:
         nowait: bool,
         read: Callable[[LogSegment], Any],
     ) -> Any:
-        """Return `read(segment)`. If that hits damage, scan the segment to find its holes, and retry."""
+        """Return `read(segment)`. If that hits damage, locate the damaged ranges with a scan, and retry."""
         try:
             return read(segment)
         except CorruptBatchError:
             if segment.holes:
                 raise
             if nowait:
-                raise BlockingIOError(f"{segment.path} has to be scanned past damage") from None
+                raise BlockingIOError(
+                    f"{segment.path} is damaged, so it has to be scanned for its intact batches"
+                ) from None
             sealed = segments.holder(offset)
             if sealed is None:
                 return read(_scan_active(segment))
@@ -211,7 +213,7 @@ class LogReader:
             frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
             assert following < offset, "a read must make progress"
             if lowest > floor:
-                following = max(following, lowest - 1)  # resume at the erased offset, not further down
+                following = max(following, lowest - 1)  # this read stopped at an erased offset; resume there
             if frames or only is not None:
                 return frames, following
             offset = following
@@ -219,9 +221,10 @@ class LogReader:
     def forecast(
         self, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
     ) -> CandidateOffsetRanges:
-        """Return `ChunkSummaryStore.forecast` for the segment in which a read of these offsets begins.
+        """Return the ranges of `wanted` that may match a filter, within the segment where the read begins.
 
-        It is empty if the log does not have that offset. Raises the errors of `read_frames`.
+        See `ChunkSummaryStore.forecast`. The result is empty if the read begins outside the log. Raises the
+        errors of `read_frames`.
         """
         offset = wanted[-1 if reverse else 0]
         while (segments := self._state.segments).start <= offset < segments.active.next_offset:
@@ -236,8 +239,8 @@ class LogReader:
         """Return whole batches for another replica.
 
         Arguments:
-            offset, epoch: the end of the replica's log, and the leader epoch of its last batch. The replica
-                already has the batches without records at this offset up to this epoch.
+            offset, epoch: the end of the replica's log, and the leader epoch of its last batch. Control
+                batches at `offset` with this epoch or an older one are skipped, because the replica has them.
             max_bytes: maximum size of the result. The first batch may be larger.
 
         Returns the bytes, as `ReceivedBatches` takes them, and for each batch its first offset, the offset
@@ -250,7 +253,7 @@ class LogReader:
             segments = self._state.segments
             active = segments.active
             if not self._state.closed and offset >= active.next_offset and epoch >= active.last_epoch:
-                return b"", []  # without opening the file of an idle log
+                return b"", []  # the replica is up to date, so do not reopen an idle log's file
             place = max(place, segments.start)
             segment = self._open_segment_at(segments, place, nowait)
             if segment is None:
@@ -337,7 +340,7 @@ class LogReader:
         return bool(self.digests(offset, offset + 1, READ_CHUNK_BYTES)[0])
 
     def batch_with(self, offset: int) -> tuple[Path, int, bytes] | None:
-        """Return the file, the position and the header of the batch with an offset, or None. Blocks.
+        """Return the file, position and header of the batch that contains `offset`, or None. Blocks.
 
         Raises the errors of `digests`.
         """
@@ -391,7 +394,7 @@ class LogReader:
         before = segments.before(sealed)
         if not _scan_incrementally(sealed, before, spend):
             return examine(sealed, before.last_crc)[1]
-        with suppress(OSError):  # the next start writes a missing index file
+        with suppress(OSError):  # a missing index file is recreated when the server restarts
             os.utime(index_path(sealed.path), (now, now))
         return []
 
@@ -405,10 +408,10 @@ class LogReader:
             return MAX_TIMESTAMP
 
     def has_last_timestamp(self, sealed: SealedSegment) -> bool:
-        """Return whether the last timestamp of a segment is that of one of its records.
+        """Return whether a record in this segment has the segment's `last_timestamp`.
 
-        If not, the timestamp was inherited from an earlier record. That is possible only if the clock had
-        been set back, or the segment was copied from another server.
+        `last_timestamp` is the maximum over the whole log so far, so it may come from an earlier segment.
+        That is possible only if the clock had been set back, or the segment was copied from another server.
         """
         last = sealed.summary.last_timestamp
         if machine_clock.corrected(sealed.created) <= last + CLOCK_TOLERANCE_NS:
@@ -447,7 +450,10 @@ def _scan_incrementally(
 
 
 def _find_time(timestamp_ns: int, strict: bool, segment: LogSegment) -> int:
-    """Search a segment by time. With `strict`, raise CorruptBatchError if the result may lie in a hole."""
+    """Return the segment's first offset with a timestamp of at least `timestamp_ns`, or -1.
+
+    With `strict`, raise CorruptBatchError if the correct result may be an offset that was lost to damage.
+    """
     found = segment.offset_at_or_after(timestamp_ns)
     for first, following, position, _, reason in segment.holes if strict else ():
         if first < following == (segment.next_offset if found < 0 else found):
@@ -461,7 +467,7 @@ def _missing_file_error(sealed: SealedSegment) -> CorruptBatchError:
 
 
 def _scan_active(active: LogSegment) -> LogSegment:
-    """Rescan the active segment's file, and return a separate Segment that lists its holes."""
+    """Rescan the active segment's file, and return a new `LogSegment` that lists its damaged ranges."""
     end, following = active.end, active.next_offset
     scanned = LogSegment(os.dup(active.fileno()), active.path, active.base_offset, codec=active.codec)
     scan_to(scanned, end, following)

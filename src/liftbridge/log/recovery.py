@@ -180,11 +180,12 @@ class _LogRecovery:
         self.truncated_bytes = 0
         self.damage: list[DamagedLogRange] = []
         self.lost_segment_indexes: list[Path] = []  # index files at the end of the log without a segment
-        self.synced_offset = 0  # orphaned indexes or the stored start prove that lower offsets existed
+        # All lower offsets once existed, according to the start offset file or an index without its segment.
+        self.synced_offset = 0
         self.noted_start: int | None = None
         self.proven_offset = 0  # all offsets below it were on disk once
-        # Intact segments after damage get their index files last. An index file proves that everything before
-        # it was on disk, and that proof could be wrong if the power failed again during recovery.
+        # Intact segments that follow a damaged one. Their index files are written at the end of recovery: an
+        # index tells a later recovery that all earlier data was synced, which may not be true yet.
         self.unindexed: list[LogSegment] = []
 
     def run(self, *, power_lost: bool) -> RecoveredLog | None:
@@ -214,7 +215,7 @@ class _LogRecovery:
         for sealed in self.sealed:
             if sealed.damaged:  # the index is not needed: the next file's name gives the end offset
                 index_path(sealed.path).unlink(missing_ok=True)
-        # The new active segment now records that these offsets existed.
+        # Delete the indexes of lost segments: the active segment's base offset now records the log's end.
         for path in self.lost_segment_indexes:
             path.unlink()
         if self.noted_start is None and self.sealed:  # the start offset file was lost
@@ -347,7 +348,7 @@ class _LogRecovery:
             raise LogDamagedError(path, 0, str(error)) from None
 
     def _open(self, path: Path, flags: int) -> tuple[LogSegment, int, bool]:
-        """Open a file. Returns the Segment, the size of the file, and whether its header is undamaged."""
+        """Open a file. Returns the segment, the size of the file, and whether its header is undamaged."""
         try:
             segment, header = open_segment(path, flags, self.codecs, self._before())
         except ValueError as error:
@@ -401,7 +402,7 @@ class _LogRecovery:
         return kept
 
     def _is_intact(self, segment: LogSegment, size: int) -> bool:
-        """Return whether a sparse segment is undamaged, which makes other files in its range obsolete."""
+        """Return whether a compacted or repaired segment is intact, and so supersedes files it overlaps."""
         whole, _ = open_segment(segment.path, os.O_RDONLY, self.codecs, self._before())
         return not self._scan_through(whole, size) and not whole.holes
 
@@ -474,7 +475,7 @@ class _LogRecovery:
         index_path(segment.path).unlink(missing_ok=True)
         sync_directory(self.directory)
         self.truncated_bytes += size - position
-        # The truncation offset may fall inside a batch.
+        # If `following` is inside a batch, the whole batch is cut off, so its earlier offsets are lost.
         truncate_segment(segment.path, position, following, lost=lost or start < following)
         cut, size, _ = self._open(segment.path, os.O_RDONLY)
         self._scan_through(cut, size)
@@ -516,7 +517,7 @@ class _LogRecovery:
         return segment
 
     def _after_checkpoint(self, segment: LogSegment, summary: SegmentSummary) -> LogSegment | None:
-        """Return the segment with its index file loaded, or None if that is not valid."""
+        """Return a copy of the segment with its index file loaded, or None if the index is invalid."""
         known = LogSegment(
             os.dup(segment.fileno()),
             segment.path,
@@ -534,7 +535,7 @@ class _LogRecovery:
         return known
 
     def _seal_last(self, segment: LogSegment, size: int, reason: str, synced_offset: int, good: bool) -> None:
-        """Seal the last segment with its holes. It once contained all offsets below `synced_offset`."""
+        """Seal a damaged last segment, and mark any missing offsets below `synced_offset` as lost."""
         reason = self._scan_through(segment, size) or reason or "the file is shorter than it was"
         if segment.next_offset < synced_offset:
             segment.add_final_hole(synced_offset, max(size, segment.end), reason)

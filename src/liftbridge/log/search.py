@@ -6,10 +6,10 @@ matches often, or that follows the end of a log, therefore never builds a summar
 Invariants:
 
 - The reads return the same messages as `LogReader` does with the filter.
-- Each read ends in a batch that it has checked, so the filter knows the timestamp that the search has
-  reached.
-- A forecast is about committed offsets only. Committed records can be removed but never change, so the
-  forecast stays valid.
+- Even when it skips ranges, a read examines the last batch that it covers, so the filter can report the
+  timestamp that the search has reached.
+- A forecast (the ranges that may match, `CandidateOffsetRanges`) covers committed offsets only. Committed
+  records can be removed but never change, so the forecast stays valid.
 """
 
 from __future__ import annotations
@@ -66,13 +66,13 @@ class FilteredLogReader:
         return frames, following
 
     def _next_admitted(self, offset: int) -> range:
-        """Return the next offset range that may match, or else only the last offset of the forecast."""
+        """Return the next offset range that may match. If there is none, skip to the last offset checked."""
         known, admitted = self._forecast.known, self._forecast.admitted
         at = bisect_right(admitted, offset, key=lambda part: part.stop)
         return range(max(offset, admitted[at].start), admitted[at].stop) if at < len(admitted) else known[-1:]
 
     def _last_admitted(self, offset: int) -> int:
-        """Return the offset at which a reverse read continues, or the forecast's first if none may match."""
+        """Return the highest offset up to `offset` that may match, or else the lowest offset checked."""
         known, admitted = self._forecast.known, self._forecast.admitted
         at = bisect_right(admitted, offset, key=lambda part: part.start)
         return min(offset, admitted[at - 1][-1]) if at else known.start

@@ -72,7 +72,7 @@ class SegmentCodecFactory:
         return self._codec(data_key), encode_slot(self._keyring.wrap(data_key))
 
     def plain(self) -> BatchCodec:
-        """Return a codec for batches of the log that are not encrypted, with any compression."""
+        """Return a codec without encryption. It decodes batches of any compression type."""
         return self._codec(None)
 
     def of(self, block: bytes, path: Path) -> BatchCodec:

@@ -43,7 +43,7 @@ ADVICE_REBUILD = "stop the server and delete this index file; the next start reb
 
 @dataclass
 class BatchContinuityChecker:
-    """The properties of the last valid batch, which the next batch must continue. None means unknown.
+    """Checks that a batch follows the last valid one in offset, epoch, time and CRC. None means unknown.
 
     Each batch stores the checksum of its predecessor. In a sparse segment, that batch may have been removed.
     """
@@ -55,7 +55,7 @@ class BatchContinuityChecker:
     sparse: bool = False
 
     def state(self, header: BatchHeader) -> str:
-        """Return whether a batch has the previous batch's checksum: "good", "bad" or "unchecked"."""
+        """Verify the predecessor CRC that a batch stores. Returns "good", "bad" or "unchecked"."""
         if self.sparse or self.last_crc is None or header.prev_crc == 0:
             return "unchecked"
         if header.base_offset != self.next_offset:
@@ -332,8 +332,8 @@ class SegmentScan:
     def _extent(self, batch: InspectedBatch | None) -> int:
         """Return how many bytes to skip for a damaged batch: all of it if its header is consistent, else 1.
 
-        A message payload may itself look like a batch. If the scan found it, an incomplete write would be
-        reported as damage.
+        Skipping the whole batch keeps the scan from mistaking a message payload for a valid batch. A valid
+        batch after a bad one would make an incomplete write look like damage.
         """
         if batch is None:
             return 1
@@ -347,7 +347,7 @@ class SegmentScan:
         return header.length if header.base_offset == self._expected() else 1
 
     def _tail(self, problem: str, expected: int) -> Iterator[InspectionFinding]:
-        """Decide what invalid bytes at the end of the file mean."""
+        """Classify invalid bytes at the end of the file as an incomplete write or as damage."""
         start, self.position = self.position, self.file.size
         self.data_end = start
         zeros = self.file.zeros_from(start)

@@ -44,9 +44,9 @@ def swap_path(segment: Path) -> Path:
 def swap_steps(segment: Path, end_offset: int) -> list[Callable[[], object]]:
     """Return the steps that install the `.cleaned` file of a segment. They block.
 
-    The file is on disk. It replaces all files with offsets from the one in its name up to `end_offset`. The
-    steps raise OSError. If one fails after the first has run, only `finish_swaps` can
-    restore a consistent state.
+    The file must be synced already. It replaces all segments from its base offset up to `end_offset`. The
+    steps raise OSError. If one fails after the first has run, only `finish_swaps` can restore a consistent
+    state.
     """
     return [
         lambda: cleaned_path(segment).rename(swap_path(segment)),

@@ -39,7 +39,8 @@ if TYPE_CHECKING:
 DEFAULT_OPEN_SEGMENTS = 512
 MAX_TIMESTAMP = (1 << 63) - 1
 ZEROS_REASON = "zeros in the middle of the log"
-# Marks lost batches in a sparse segment, where they would otherwise look like compacted ones.
+# Written in place of lost batches in a compacted or repaired segment. Such a segment may have gaps in its
+# offsets, so the loss would otherwise go unnoticed.
 LOST = b"the batches that were here are lost\n"
 
 
@@ -71,7 +72,7 @@ class PassThroughCodecFactory:
 
 @dataclass(frozen=True)
 class PreviousBatchInfo:
-    """The timestamp, epoch and CRC of the last batch before a segment, which its first batch continues."""
+    """The timestamp, epoch and CRC of the batch before a segment, to validate the segment's first batch."""
 
     last_timestamp: int = 0
     last_epoch: int = 0
@@ -87,9 +88,11 @@ class SealedSegment:
     """A segment that is never written again.
 
     Attributes:
-        sparse: compaction or repair wrote it, so the next batch may not have the CRC of its last batch.
-        damaged: it has holes, and no index file.
-        created: when this server created it (ns). All earlier records were stored before.
+        sparse: compaction or repair wrote it, so its last batch may not be the one whose CRC the next segment
+            stores.
+        damaged: it has unreadable ranges (holes), and no index file.
+        created: when this server created it (ns). All records of earlier segments were stored before this
+            time.
         older_than: all its records are older than this time (ns), although its last timestamp may be later.
     """
 
@@ -121,7 +124,7 @@ class SealedSegment:
 
     @property
     def behind(self) -> PreviousBatchInfo:
-        """The last batch of this segment, which the first batch of the next segment must continue."""
+        """The last batch of this segment, against which the next segment's first batch is validated."""
         before = PreviousBatchInfo.of(self.summary)
         return replace(before, last_crc=-1) if self.sparse else before
 
@@ -166,7 +169,7 @@ def open_segment(
 def open_source(
     source: int | ByteSource, path: Path, codecs: CodecFactory, before: PreviousBatchInfo
 ) -> tuple[LogSegment, SegmentHeader | None]:
-    """Return a segment that was not scanned, and its header, which is None if it is damaged.
+    """Open a segment without scanning it. Return it and its header, or None for a damaged header.
 
     Raises OSError; ValueError if the format of the header is unknown; LogError if a key is missing.
     """
@@ -176,7 +179,8 @@ def open_source(
         else:
             block = source.read(0, SEGMENT_HEADER_BYTES)
         header = SegmentHeader.decode(block)
-        codec = codecs.of(block, path)  # also with a damaged header: the key slots have their own checksums
+        # This works even if the header is damaged, because the key slots have their own checksums.
+        codec = codecs.of(block, path)
     except BaseException:
         if isinstance(source, int):
             os.close(source)
@@ -266,10 +270,10 @@ def truncate_segment(path: Path, position: int, following: int, *, lost: bool) -
 
 
 def mark_truncated(segment: LogSegment, size: int, end: int) -> int:
-    """Return how many bytes of a file to scan. It has `size` bytes now, and its batches once ended at `end`.
+    """Return how many bytes to scan of a file of `size` bytes whose batches are expected to end at `end`.
 
-    In a sparse segment, nothing else shows that the last batches are missing. So this writes `LOST` at the
-    end of a file that is too short. Raises OSError.
+    If a sparse (compacted or repaired) segment is too short, `LOST` is appended to it. Its missing batches
+    would otherwise look as if compaction had removed them. Raises OSError.
     """
     if size >= end or segment.end_offset < 0:
         return min(size, end)
@@ -282,7 +286,7 @@ def mark_truncated(segment: LogSegment, size: int, end: int) -> int:
 
 
 def scan_through(segment: LogSegment, size: int, *, last: bool = True) -> str:
-    """Scan all batches up to byte `size`. Damage becomes holes of the segment.
+    """Scan all batches up to byte `size`, and record the damaged ranges in `segment.holes`.
 
     `last` is true if no more data follows `size`. Returns what is wrong with the bytes after the last good
     batch, or "" if there are none, or only zeros. Raises OSError.
@@ -341,7 +345,7 @@ def detached(segment: LogSegment) -> LogSegment:
 
 
 def reopened(segment: LogSegment) -> LogSegment:
-    """Return a copy of a Segment whose file was closed, with the file open for reading and writing.
+    """Return a copy of a segment whose file was closed, with the file open for reading and writing.
 
     Raises OSError, also if the file has become shorter.
     """
@@ -351,8 +355,8 @@ def reopened(segment: LogSegment) -> LogSegment:
         os.close(fd)
         raise OSError(
             errno.EIO,
-            f"the file has {size} bytes and had {segment.end}: another process has changed it; restart the "
-            "server to check the log",
+            f"the file has {size} bytes and had {segment.end} when it was closed: another process has "
+            "changed it; restart the server to check the log",
             str(segment.path),
         )
     return _copied(segment, fd)

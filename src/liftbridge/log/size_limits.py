@@ -1,9 +1,9 @@
 """The retention limits by bytes and by messages: which segments exceed them, and how to shorten a large one.
 
-Retention normally removes whole segments, and a segment ends at a quarter of a limit (`LogOptions`). But a
-segment that was written before the limit was set, or under a very small limit, may hold most of what the log
-should keep. Such a segment is oversized. It is not removed as a whole: its newest batches are copied to a new
-segment, which then begins the log.
+Retention normally removes whole segments, and a segment is sealed when it holds a quarter of the retention
+limit (`LogOptions`). But a segment that was written before the limit was set, or under a very small limit,
+may hold most of what the log should keep. Such a segment is oversized. It is not removed as a whole: its
+newest batches are copied to a new segment, which then begins the log.
 
 The copy is written as a `.cleaned` file, which recovery would delete. The log's new start offset is stored
 next, and only then is the copy renamed. If recovery finds both files, it deletes the old one, as after any
@@ -31,10 +31,10 @@ from liftbridge.log.segments import SealedSegment, key_slots, pieces
 from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.util.durable_files import write_all
 
-# A segment up to this size is not worth shortening.
+# Up to this size, a segment is only removed as a whole. Copying its newest batches is not worth the cost.
 SMALL_SEGMENT_BYTES = 64 << 10
-# Shortening a segment shrinks the log to this fraction of its retention limit, as removing a normal segment
-# does. If it shrank only to the limit, every further message would cause another copy.
+# When retention replaces an oversized segment with a copy of its newest batches, it reduces the log to this
+# fraction of the limit. Without that headroom, every further message would cause another copy.
 _KEPT_FRACTION = 1 - 1 / SEGMENTS_PER_LIMIT
 
 
@@ -78,7 +78,7 @@ def count_excess(options: LogOptions, segments: SegmentSnapshot) -> int:
 def first_to_keep(
     options: LogOptions, segment: LogSegment, later: Sequence[LogSegment | SealedSegment]
 ) -> int:
-    """Return the first offset of `segment` that fits within the limits together with `later`. Blocks.
+    """Return the first offset of `segment` that retention keeps, given the `later` segments. Blocks.
 
     If nothing fits, the result is the end of the segment, but the last message of a log is always kept.
     Raises CorruptBatchError or OSError.

@@ -34,12 +34,12 @@ _CHECKSUM = struct.Struct("<I")
 
 
 def read_start(directory: Path) -> int | None:
-    """Return the log's stored start offset, or None if no note is intact. Raises OSError."""
+    """Return the log's stored start offset, or None if neither copy is intact. Raises OSError."""
     return _newest(_read_all(directory))
 
 
 def recover_start(directory: Path) -> int | None:
-    """Like `read_start`, but also rewrite the notes if the first one is lost or outdated."""
+    """Like `read_start`, but also rewrite both copies if the file `start` is lost or outdated."""
     noted = _read_all(directory)
     start = _newest(noted)
     if start is not None and noted[0] != start:
@@ -56,7 +56,7 @@ def _newest(noted: list[int | None]) -> int | None:
 
 
 def read_number(path: Path, magic: bytes) -> int | None:
-    """Return the number in a checksummed note file, or None if it is missing or damaged. Raises OSError."""
+    """Return the number that `write_number` stored, or None if it is missing or damaged. Raises OSError."""
     try:
         content = path.read_bytes()
     except FileNotFoundError:
@@ -69,7 +69,7 @@ def read_number(path: Path, magic: bytes) -> int | None:
 
 
 def write_number(path: Path, magic: bytes, number: int) -> None:
-    """Durably replace a checksummed note file that holds one number. Raises OSError."""
+    """Durably replace a small file that holds one number and a checksum. Raises OSError."""
     body = _BODY.pack(magic, number)
     replace_log_file(path, body + _CHECKSUM.pack(crc32c(body)))
 

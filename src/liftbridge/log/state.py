@@ -67,7 +67,7 @@ class LogState(LogAppendState):
     """The state shared by the writer, the reader and the maintenance of one log.
 
     Attributes:
-        attributes: the attributes of all sealed segments combined, also of removed ones.
+        attributes: the bitwise OR of the batch attributes in all sealed segments, including removed ones.
         known: the ids and sequence numbers of recent messages, for deduplication.
         erased: the offsets whose records no subscriber may get, ascending. The files may still have them.
         replacements: the number of truncations and repairs so far.

@@ -52,7 +52,8 @@ _IDENTITY = struct.Struct("<16sIqqqQqQqQ")
 _END = struct.Struct("<Qq")
 _BATCH_HEADER_BYTES = 80
 _DIGEST_BYTES = 16
-_NO_BATCH = 0x8000  # no batch has this attribute, so an encrypted summary cannot be mistaken for a batch
+# An attribute bit that batches never use, so an encrypted summary cannot be mistaken for a batch.
+_NO_BATCH = 0x8000
 
 
 class _SegmentChunk(NamedTuple):
@@ -67,8 +68,8 @@ class _SegmentChunk(NamedTuple):
 class CandidateOffsetRanges:
     """The ranges of offsets in which records may pass a filter, according to the summaries.
 
-    `known` is the range that the forecast covers. `admitted` lists the parts of it that have to be read, in
-    order; no two of them are adjacent.
+    `known` is the range that was checked against the summaries. `admitted` lists the parts of it that may
+    match, in order; no two of them are adjacent.
     """
 
     known: range = range(0)
@@ -99,10 +100,10 @@ class ChunkSummaryStore:
     def forecast(
         self, segment: LogSegment, wanted: range, only: RecordFilter, *, reverse: bool, nowait: bool
     ) -> CandidateOffsetRanges:
-        """Return a forecast for the first offsets of `wanted`, or with `reverse` for its last ones.
+        """Return the ranges that may match `only` at the start of `wanted`, or with `reverse` at its end.
 
-        Those offsets must be in `segment`. At most one summary is built. A chunk without a summary counts as
-        a possible match, so that the following read reports any damage or disk error. With `nowait`, may
+        Only offsets in `segment` are covered. At most one summary is built. A chunk without a summary counts
+        as a possible match, so that the following read reports any damage or disk error. With `nowait`, may
         raise BlockingIOError.
         """
         low, high = max(wanted.start, segment.base_offset), min(wanted.stop, segment.next_offset)
@@ -165,7 +166,7 @@ class ChunkSummaryStore:
 
 
 def _place(segment: LogSegment, chunk: _SegmentChunk) -> dict[str, int]:
-    """Return the values that a summary's encryption authenticates, expressed as batch header fields."""
+    """Return the associated data for encrypting a summary, as the header fields that the codec expects."""
     offsets = {"base_offset": chunk.first_offset, "max_timestamp": chunk.next_offset}
     return {**offsets, "base_timestamp": segment.created, "epoch": chunk.stop, "count": 0, "last_delta": 0}
 

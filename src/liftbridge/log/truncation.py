@@ -1,16 +1,18 @@
 """Truncates a log at an offset. After any crash, the log has its old end or the new one.
 
 First, the data that stays is synced. Then the files after the cut are deleted, the newest first. A new active
-segment is created at the cut. Its name proves from then on that everything before it existed. Finally, the
-file with the cut is truncated. If recovery finds the new segment empty and the previous file too long, it
-completes the truncation.
+segment is created at the cut. Its file name, the base offset, tells recovery that all lower offsets existed.
+Finally, the file with the cut is truncated. If recovery finds the new segment empty and the previous file too
+long, it completes the truncation.
 
 Invariants:
 
-- At any time, the name of a file shows where the log continues. A crash thus cannot reset the log and reuse
-  offsets. For this reason, a file with the same name as the new segment is replaced rather than deleted.
-- An index file is deleted before the data that it describes. Otherwise it would report a loss.
-- The log continues in a new segment. So deleted records cannot reappear after new ones, and no
+- At any time, there is a segment file whose name (its base offset) preserves the log's position. A crash
+  thus cannot reset the log and reuse offsets. For this reason, a file with the same name as the new segment
+  is replaced rather than deleted.
+- An index file is deleted before the data that it describes. Otherwise recovery would report the data as
+  lost.
+- The log continues in a new segment. So deleted records cannot reappear after new ones, and no encryption
   nonce is used twice.
 
 Tests: tests/core/test_epochs.py.
@@ -128,11 +130,12 @@ class LogTruncationOperation:
 
 
 def begin_anew(log: LogState, offset: int) -> LogSegment:
-    """Make a log without records begin at `offset`. Blocks.
+    """Reset an empty log so that its next offset is `offset`. Blocks.
 
     The old files are deleted before the new one is created. After a crash, recovery then finds an empty log;
-    if it found both, it would report lost offsets. Returns the new active segment, which is on disk. Raises
-    OSError, after which only recovery can restore a consistent state.
+    if it found old and new files together, it would report the offsets between them as lost. Returns the new
+    active segment, which is on disk. Raises OSError, after which only recovery can restore a consistent
+    state.
     """
     directory = log.directory
     old = [*(each.path for each in log.segments.sealed), log.segments.active.path]

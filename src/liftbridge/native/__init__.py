@@ -1,1 +1,1 @@
-"""The compiled extensions `_wire` and `_table`, and the parts of `liftbridge._log`."""
+"""The compiled extensions `_wire` and `_table`, and the source files that `liftbridge._log` includes."""

@@ -271,7 +271,7 @@ cdef class ArrowBatchBuilder:
 
     @property
     def no_objects(self):
-        """The (count, partition, first offset) of message values that were expected to be JSON objects."""
+        """The (count, partition, first offset) of message values that should have been JSON objects but were not."""
         return _counted(self.table.no_objects)
 
     @property

@@ -99,7 +99,7 @@ def find_nats_server() -> Path:
 
 @dataclass
 class _NatsProcess:
-    """A running nats-server, and the pipe whose closing kills it if this process dies."""
+    """A running nats-server, and the pipe to the guard process that kills it if this process dies."""
 
     process: trio.Process
     guard: int  # writing end of the guard's pipe
@@ -217,7 +217,8 @@ class EmbeddedNats:
         ready_at: float | None = None
         try:
             async with trio.open_nursery() as nursery:
-                reading = trio.CancelScope(shield=True)  # the last log lines are the most important ones
+                # Keep forwarding the final log lines after cancellation.
+                reading = trio.CancelScope(shield=True)
                 nursery.start_soon(self._forward_log, child.process, reading)
                 try:
                     url = await self._wait_ready(child.process)

@@ -57,7 +57,7 @@ cdef class LogAppendState:
         cdef LogSegment active = self.active
         cdef uint64_t max_bytes = self.limited_bytes if active.count >= self.segment_messages else self.segment_bytes
         return (
-            active.next_offset - active.base_offset > INT32_MAX  # the index has 32 bits for offsets; gaps may use many
+            active.next_offset - active.base_offset > INT32_MAX  # index entries store 32-bit relative offsets
             or active.end - FIRST_POSITION + size > max_bytes
             or active.is_old(timestamp, self.segment_max_age)
         )

@@ -61,7 +61,7 @@ cdef class CompactionKeyMap:
     Arguments:
         memory_bytes: maximum size of the map of keys.
         records: maximum number of keys.
-        secret: 16 random bytes.
+        secret: 16 random bytes that seed the hash function.
 
     Raises ValueError if `memory_bytes` is too small for one key; MemoryError.
     """
@@ -270,7 +270,7 @@ cdef class CompactionPass:
         return records
 
     cdef bint _pass(self, const batch_info* info, uint64_t start) noexcept nogil:
-        """Advance past a batch. Returns whether the step that began at `start` is over."""
+        """Advance past a batch. Returns whether the current step, begun at file position `start`, should end."""
         self.position += info.length
         self.next_offset = batch_next(info)
         if info.epoch > self.epoch:
@@ -284,7 +284,7 @@ cdef class CompactionPass:
         return self.position - start
 
     def note(self, CompactionKeyMap keys not None, int64_t first, int64_t limit):
-        """Add the keys of the next records with first <= offset < limit."""
+        """Read the next batches, and add the keys of the records in [`first`, `limit`) to `keys`."""
         cdef uint64_t start = self.position
         cdef batch_info info
         cdef const uint8_t* batch

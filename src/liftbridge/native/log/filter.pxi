@@ -7,7 +7,7 @@ cdef class RecordFilter(FilterRules):
     cdef record_filter state
     cdef readonly size_t passed  # how many records the last read has returned
     cdef readonly int64_t first  # the lowest offset that the last read checked, or -1
-    cdef readonly int64_t timestamp  # the log time (ns) at which the latest read ended; 0 if unknown
+    cdef readonly int64_t timestamp  # the message timestamp (ns) that the last read reached; 0 if unknown
 
     def __cinit__(self, subjects=(), keys=(), headers=()):
         self.state.rules = &self.rules
@@ -42,5 +42,6 @@ cdef class RecordFilter(FilterRules):
             self.timestamp = self.state.oldest if reverse else self.state.newest
         if found.count:
             last = &found.refs[0 if reverse else found.count - 1]
-            if following == last.offset + (-1 if reverse else 1):  # the read may have ended inside of a batch
+            # The read stopped at this record, possibly mid-batch, so use its timestamp rather than the batch's.
+            if following == last.offset + (-1 if reverse else 1):
                 self.timestamp = record_timestamp(last)

@@ -100,7 +100,10 @@ cdef class DeduplicationState:
 
     @property
     def complete_since(self) -> int:
-        """The time (ns) from which the producer table is complete. Setting it drops producers with no later message."""
+        """The time (ns) since which every producer that stored a message is known.
+
+        Setting it drops the producers whose last message is older.
+        """
         return (<known_producers*> self.producers).complete_since
 
     @complete_since.setter
@@ -117,7 +120,7 @@ cdef class DeduplicationState:
         ids_purge(<known_ids*> self.ids, offset)
 
     def learn_ids(self, BatchBuilder builder not None, int64_t offset):
-        """Record the ids in a batch of copied messages that is about to be appended at `offset`.
+        """Record the message ids in a batch that is about to be appended at `offset`.
 
         The batch is flagged so that followers and later restarts load the ids too. If the
         append fails, call `truncate`.

@@ -31,7 +31,7 @@ cdef enum:
     TAG_ENTRY_VALUE = 0x12
 
 
-cdef size_t ORIGINAL_MAX_BYTES = BATCH_MAX // 2  # of a message
+cdef size_t ORIGINAL_MAX_BYTES = BATCH_MAX // 2  # the maximum size of a message
 
 
 cdef inline uint32_t _big16(const uint8_t* p) noexcept nogil:
@@ -77,8 +77,8 @@ cdef class GoServerLogParser:
     """
 
     cdef object decrypt
-    cdef list repaired      # keeps the repaired texts of the current message alive
-    cdef uint8_t* headers  # encoded for a record
+    cdef list repaired      # owns the current message's fields in which invalid UTF-8 was replaced
+    cdef uint8_t* headers  # the current message's headers, in this server's record format
     cdef size_t capacity
     cdef public int64_t last_offset  # the offset of the last message, -1 before the first
     cdef readonly int64_t offset  # the offset of the last message examined, even if it was rejected
@@ -120,8 +120,8 @@ cdef class GoServerLogParser:
             if length < ORIGINAL_MIN_BYTES or length > ORIGINAL_MAX_BYTES:
                 return position, "its length is impossible"
             if not self.last_offset < offset < self.limit or (
-                # The checksum excludes the offset, and a corrupt, too high offset would make all later messages look
-                # out of order. So after a gap, the next message must have a higher offset still.
+                # The checksum does not cover the offset, and a corrupt offset that is too high would make all later
+                # messages look out of order. So an offset that jumps ahead is accepted only if the next one is higher.
                 offset > self.last_offset + 1 and size - position >= length + 2 * ORIGINAL_FRAME
                 and offset >= <int64_t>_big64(p + length + ORIGINAL_FRAME)
             ):

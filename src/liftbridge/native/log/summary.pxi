@@ -30,8 +30,8 @@ cdef size_t first_entry_from(LogSegment segment, uint64_t position) noexcept:
 def chunk_at(LogSegment segment not None, int64_t offset, uint64_t size):
     """Return the chunk that contains `offset`: (number, first offset, position, next offset, next position).
 
-    The segment is divided into chunks of about `size` bytes: chunk n begins at the first index entry at or after byte n
-    * `size`. The segment must have at least one batch and no holes.
+    The segment is divided into chunks of about `size` bytes: chunk n begins with the first indexed batch whose file
+    position is at least n times `size`. The segment must have at least one batch and no holes.
     """
     assert segment.index_count and not segment.holes
     cdef uint64_t number = segment.index[segment._entry_at(offset)].position // size

@@ -1,4 +1,4 @@
-# Selects the messages of a partition that lie in the range of a table.
+# Selects the messages of a partition that lie in the offset and time range that a table scan has requested.
 
 
 cdef class PartitionScanCursor:
@@ -67,7 +67,11 @@ cdef class PartitionScanCursor:
         return taken, data.shape[0] - rest.size, gaps
 
     cdef int _copy(self, slice_t* rest, uint8_t* out, size_t* size) noexcept nogil:
-        """Copy the range's messages to `out`. Returns 1 after a gap, 0 at the end, -1 (bad prefix) or -2 (bad body)."""
+        """Copy the messages that lie in the range to `out`.
+
+        Returns 1 after a notice of removed offsets, 0 at the end of the data or range, -1 for an invalid gRPC prefix,
+        and -2 for an invalid message.
+        """
         cdef slice_t body
         cdef message m
         cdef int found

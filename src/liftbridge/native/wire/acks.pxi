@@ -11,7 +11,7 @@ cdef class AckRouter(SubscriptionSink):
     """
 
     cdef bytes prefix
-    cdef readonly bytes inboxes  # the common prefix
+    cdef readonly bytes inboxes  # the prefix of all ack inboxes, including the final dot
     cdef list calls
     cdef list free_slots
     cdef PyObject** slots
@@ -87,7 +87,7 @@ cdef class AckRouter(SubscriptionSink):
             call.lose(reason)
 
     def refuse_larger(self, size_t limit, str reason, str doubt, str behind) -> None:
-        """Fail the unacked messages larger than `limit`, after NATS refused one as too large and dropped the rest.
+        """Fail the unacked messages larger than `limit`, after NATS closed the connection over an oversized one.
 
         If there is exactly one such message, the later messages of its call fail with the error `behind`. If there are
         several, NATS may have accepted some of them, so `doubt` is appended to their errors.

@@ -42,7 +42,7 @@ cdef class BatchCommitter:
     cdef DurationHistogram ack_latency
     cdef int64_t timed_end  # the offset after the timed batch, or 0 if none is being timed
     cdef double timed_since
-    cdef bint timed_commit  # whether some of its acks wait for the commit
+    cdef bint timed_commit  # whether the timed batch has acks that wait for the commit
 
     def __init__(self, role, ReplicaProgress replica not None):
         data = <object> replica
@@ -131,7 +131,7 @@ cdef class BatchCommitter:
         return 0
 
     cpdef int note_appended(self, int64_t count, size) except -1:
-        """Count the messages and bytes that were appended at `active_at`, and notify the followers."""
+        """Count appended messages and bytes in the replica's statistics, and notify the followers."""
         if count:
             self.replica.stored.add(count, size, self.replica.active_at)
         if self.followers is not None:

@@ -1,6 +1,7 @@
 # The delay of a job: the headers Liftbridge-Deliver-At and Liftbridge-Delay (proto/queue.proto).
 #
-# The same code checks a publish against the stream's retention and later computes when the job is due.
+# These functions are used twice: at publish time, to check that the delay is within the stream's retention, and in the
+# work queue, to compute when the job is due.
 #
 # Uses: bytes, ttl
 
@@ -94,7 +95,7 @@ cdef int64_t days_before(int64_t year, int64_t month) noexcept nogil:
 
 
 cdef int64_t parse_rfc_3339(const uint8_t* p, const uint8_t* end) noexcept nogil:
-    """Convert an RFC 3339 time to ns since 1970, or return DELAY_BAD. Earlier times become 0."""
+    """Convert an RFC 3339 time to ns since 1970, or return DELAY_BAD. Times before 1970 become 0."""
     cdef int64_t year = read_digits(&p, end, 4, 4)
     cdef int64_t month = read_two_digits(&p, end, b"-")
     cdef int64_t day = read_two_digits(&p, end, b"-")
@@ -183,7 +184,7 @@ cdef JobDelay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, 
             found.delay = parse_delay(value.data, value.length)
         elif kind == EXPIRY_HEADER:
             found.ttl = parse_ttl(value.data, value.length)
-    if at == DELAY_BAD or found.delay == DELAY_BAD:  # the job becomes a dead letter at once
+    if at == DELAY_BAD or found.delay == DELAY_BAD:  # a job with an invalid delay is dead-lettered at once
         found.delay = 0
     elif at:
         if not now:

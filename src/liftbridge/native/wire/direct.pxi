@@ -3,22 +3,23 @@
 #
 # A copy begins with a mark, the field `copyOf` of its Message. Numbers are little-endian.
 #
-#   16 bytes  UUID of the stream that has taken the message
+#   16 bytes  UUID of the stream that has stored the message
 #    4        its partition
-#    8, 8     a producer id and a number, by which other streams recognise a copy that is sent again
-#    4        how many earlier copies may be sent again
+#    8, 8     a producer id and a sequence number, with which other streams deduplicate a resent copy
+#    4        the number of earlier copies that NATS has not confirmed, and that may therefore be resent
 #
 # Uses: bytes, envelope, read_cycle
 
 cdef enum:
     UNCONFIRMED_LIMIT = 8388608
     MAX_UNSENT_COPY_BYTES = 262144
-    # A message may exceed the largest one that NATS has delivered by this much, because inboxes and numbers get longer.
+    # The direct path accepts messages only up to the largest size that NATS has delivered, plus this margin, because
+    # ack inboxes and sequence numbers grow longer over time.
     SIZE_TOLERANCE = 64
-    # How long a delivery counts as evidence that NATS still delivers the subject.
+    # How long the direct path stays open after NATS last delivered a message on the partition's subject.
     DELIVERY_VALID_NS = 1000000000
 
-# How long a path stays closed after NATS has failed to deliver a copy.
+# How long the direct path stays closed after NATS has failed to deliver a copy.
 cdef int64_t DISTRUST_NS = 60 * <int64_t> DELIVERY_VALID_NS
 
 MAX_UNCONFIRMED_BYTES = UNCONFIRMED_LIMIT
@@ -145,14 +146,15 @@ cdef class NatsRepublishBuffer:
 cdef class DirectPublishState:
     """The state that decides whether a partition leader may store a message without routing it through NATS.
 
-    Each message that goes through NATS closes the path. The path opens when the last such message, recognised by its
-    inbox, has arrived. At that point no message can overtake an earlier one, and NATS is known to deliver the subject.
+    Each message that goes through NATS closes this direct path. The path opens when the last such message, recognised
+    by its ack inbox, has reached the leader. At that point no message can overtake an earlier one, and NATS is known to
+    deliver the subject.
 
     NATS does not report changes of its permissions, limits or subject mappings, so the path stays open only while NATS
     keeps delivering the copies back to the leader.
 
     Arguments:
-        producer: a random number other than 0, for the marks.
+        producer: a random nonzero producer id for the `copyOf` field of the copies.
     """
 
     def __init__(self, NatsRepublishBuffer copies not None, uint64_t producer):

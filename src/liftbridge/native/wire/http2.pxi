@@ -5,7 +5,7 @@
 # other frames go to net/rpc/connection.py, which also rejects invalid ones.
 # `ConnectionFlowControl` handles the control frames that follow each response.
 #
-# The GIL is not released: 64 KiB take a few microseconds, and reacquiring the GIL may take longer.
+# The GIL is not released: parsing 64 KiB takes a few microseconds, and reacquiring the GIL may take longer.
 #
 # Uses: bytes, grpc, read_cycle
 
@@ -18,7 +18,7 @@ cdef enum:
     FLAG_END_HEADERS = 0x4
     FLAG_PADDED = 0x8
     MAX_STREAM_ID = 0x7FFFFFFF
-    # The minimum size of a window update from a client that receives a lot of data.
+    # Flood detection allows a client one WINDOW_UPDATE frame for this many bytes of DATA sent to it.
     TYPICAL_WINDOW_UPDATE = 2048
     MAX_WINDOW = 0x7FFFFFFF
 
@@ -212,8 +212,10 @@ cdef class Http2FrameReader:
         return self.rest.length > 0
 
     def frames(self, received):
-        """Iterate over the frames that `received` completes, as (type, flags, stream id, payload), without handled DATA
-        frames. The caller must exhaust the iterator."""
+        """Parse the bytes in `received`, and iterate over the complete frames as (type, flags, stream id, payload).
+
+        Frames that the reader handles itself are omitted. The caller must exhaust the iterator.
+        """
         cdef Py_buffer* view
         cdef size_t length
         self.received = memoryview(received)
@@ -239,7 +241,10 @@ cdef class Http2FrameReader:
         return 0
 
     cdef inline bint has_header(self) noexcept:
-        """Return whether another frame header follows. After the frame in `rest`, continue with `received`."""
+        """Return whether a complete frame header is available at the read position.
+
+        Once the frame left over from the previous read (`rest`) is consumed, this switches to the new bytes.
+        """
         cdef Py_buffer* view
         if self.rest.length and self.position == self.size:
             view = PyMemoryView_GET_BUFFER(self.received)
@@ -357,7 +362,7 @@ cdef class ConnectionFlowControl:
         return change > 0 and self.account.exceeds_share(self.held)
 
     def move_to(self, SharedBufferBudget account not None) -> None:
-        """Transfer the buffered bytes of this connection to another account."""
+        """Count this connection's buffered bytes against another `SharedBufferBudget` from now on."""
         self.account.held -= self.held
         account.held += self.held
         self.writer.charge(account)
@@ -393,8 +398,8 @@ cdef class ConnectionFlowControl:
     cpdef int expect_updates(self, int64_t size, bint whole) except -1:
         """Exempt from flood detection the WINDOW_UPDATE frames that the client will send for `size` bytes of DATA.
 
-        A write of `whole` messages always earns an exemption, however small it is. A small write that the window cut
-        short earns none, so that a client cannot keep the server busy with one-byte updates.
+        If the write consists of `whole` messages, two updates are allowed however small it is. A small write that was
+        limited by the send window allows none, so a client cannot keep the server busy with one-byte updates.
         """
         self.due_updates += 2 * whole + size // TYPICAL_WINDOW_UPDATE
         self.due_ping = True

@@ -8,7 +8,7 @@
 cdef enum:
     MAX_CLOCK_STEP_BACK = 1000000000  # ns
     INITIAL_ACKS = 8  # initial size of a queue; most partitions never have more waiting acks
-    DUPLICATE_FIELD = 1002  # of Ack
+    DUPLICATE_FIELD = 1002  # a protobuf field number in Ack
     LONG_TAG_BYTES = 2  # the size of the tags of REASON_FIELD and DUPLICATE_FIELD
     BATCH_BYTES = 262144  # the maximum size of a batch, so that reads can return whole batches
     MAX_HELD = 16777216  # the maximum size of the messages that a partition holds during a leader change
@@ -19,7 +19,7 @@ cdef enum:
 
 cdef int64_t MIN_TIMESTAMP = 1 << 56
 
-# Errors for a message whose producer number is not the expected one. Clients match the ends of these texts.
+# Errors for a message whose producer sequence number is not the expected one. Clients match the ends of these texts.
 cdef const char* NUMBER_TOO_EARLY = b"earlier messages of its producer are missing"
 cdef const char* NUMBER_IN_DOUBT = b"its producer is not known any more; the message may have been stored or not"
 
@@ -114,7 +114,10 @@ cdef class AckQueue:
         return released
 
     cdef bytes deliver(self, size_t first, size_t rest, int64_t now):
-        """Give `router` this server's acks among entries `first` to `head`. Returns the other acks (`rest` bytes)."""
+        """Pass the acks for local publish calls in entries `first` to `head` to `router`.
+
+        Returns the remaining acks, which go through NATS. `rest` is their total size in bytes.
+        """
         cdef bytes others = PyBytes_FromStringAndSize(NULL, rest)
         cdef char* p = PyBytes_AS_STRING(others)
         cdef const uint8_t* data = self.data.data - self.base
@@ -248,8 +251,8 @@ cdef class PartitionSink(SubscriptionSink):
         mark: the result of `copy_mark` for this partition. NATS copies with this mark are skipped, because the
             partition has already stored them.
 
-    With a `path`, publish calls of this server add messages directly, if `admits` of the owner returns True. They call
-    `on_messages` of the owner afterwards, as the parser does.
+    If `path` is set (direct.pxi) and `owner.admits()` is true, publish calls on this server add messages directly,
+    bypassing NATS. They call `owner.on_messages()` afterwards, as the parser does.
 
     If a JetStream publisher expects another stream, `is_answered_by` is called with that stream's name and the subject.
     If it returns True, that stream sends the ack, and this one stores the message without conditions or an ack.
@@ -343,14 +346,18 @@ cdef class PartitionSink(SubscriptionSink):
         self.internal_length = len(internal)
 
     def receive_privately(self, bytes prefix, bytes mark) -> None:
-        """Strip `prefix` from private subjects, and skip the plain copies that carry `mark` (plain.pxi)."""
+        """Configure the sink for a stream with `nats-plain` (plain.pxi).
+
+        Envelopes arrive on subjects that begin with `prefix`, which is stripped. Messages whose headers contain `mark`
+        are plain copies of those envelopes, and are skipped.
+        """
         self.private, self.plain_mark = prefix, mark
         self.private_data, self.private_length = <const uint8_t*> PyBytes_AS_STRING(prefix), len(prefix)
         self.plain_data = <const uint8_t*> PyBytes_AS_STRING(mark)
 
     @property
     def holding(self) -> bool:
-        """Whether messages are kept instead of stored."""
+        """Whether messages are buffered in memory instead of stored, as during a leader change."""
         return self.keeping
 
     @holding.setter
@@ -358,7 +365,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.keeping = holding
 
     def take_held(self) -> bytes:
-        """Return the messages kept since the last call."""
+        """Return and clear the messages that were buffered while `holding` was set."""
         cdef bytes held = bytes_take(&self.held) if self.held.length else b""
         bytes_free(&self.held)
         return held
@@ -456,7 +463,7 @@ cdef class PartitionSink(SubscriptionSink):
             enveloped = status == 0
         if enveloped:
             if envelope.mark != NULL:
-                payload_length -= MARK_BYTES  # the mark does not count towards limits and metrics
+                payload_length -= MARK_BYTES  # exclude the `copyOf` field from size limits and metrics
                 if self.mark == NULL or memcmp(payload, self.mark, MARKED_START) != 0:
                     self.take_copy(&envelope)
             elif self.path is not None:
@@ -534,9 +541,10 @@ cdef class PartitionSink(SubscriptionSink):
                 self.pass_number(&envelope.numbered, now)
                 return self.add_duplicate(&envelope, subject, subject_length, first, now, True)
         if self.readonly or self.keeping:
-            envelope.numbered.producer = 0  # the producer may retry with the same number
+            envelope.numbered.producer = 0  # do not consume the sequence number, so that a retry can use it
         elif self.path is not None and not self.path.copies.enabled:
-            envelope.numbered.producer = 0  # a replica on an older release would treat the batch as corrupt
+            # Store no sequence number: a replica on an older release would treat such a batch as corrupt.
+            envelope.numbered.producer = 0
         if envelope.numbered.producer:
             place = self.known.find_number(envelope.numbered.producer, envelope.numbered.number)
             if place >= 0:
@@ -546,7 +554,8 @@ cdef class PartitionSink(SubscriptionSink):
                 if refusal != NULL:
                     return self.refuse_number(&envelope, subject, subject_length, refusal, now)
             elif place == NUMBER_PASSED:
-                envelope.numbered.producer = 0  # later numbers are already stored, so store it unnumbered
+                # Higher sequence numbers of this producer are already stored, so store this message without its number.
+                envelope.numbered.producer = 0
         if status == ACK_OK and conditional:
             status = self.check_conditions(&conditions, offset)
         if status == ACK_OK and self.check_offsets and envelope.expected_offset not in (-1, offset):
@@ -580,7 +589,8 @@ cdef class PartitionSink(SubscriptionSink):
         self.last_timestamp = now
         if self.headers.length:
             delay = find_delay(self.headers.data, self.headers.data + self.headers.length, 9, now)
-            # Ignore jobs published to another stream on the same subject: only that stream's retention matters to them.
+            # Delays are tracked to warn if retention may remove a job before it is due. Skip jobs that were published
+            # to another stream on the same subject, because they depend on that stream's retention.
             if delay.delay and not (enveloped and self.is_for_another(&envelope)):
                 self.counts.delayed(delay, offset, now)
         if envelope.numbered.producer:
@@ -604,7 +614,8 @@ cdef class PartitionSink(SubscriptionSink):
         """Prepare to store the NATS copy of a message that another partition stored directly. That partition may belong
         to a stream of the same name in another cluster."""
         envelope.stream_length = 0
-        if self.path is not None and self.path.copies.enabled:  # otherwise a replica may not support producer numbers
+        # Deduplicate by sequence number only if all servers are new enough to support that.
+        if self.path is not None and self.path.copies.enabled:
             number_copy(envelope.mark, &envelope.numbered)
 
     cdef int check_conditions(self, PublishConditions* conditions, int64_t offset) noexcept nogil:
@@ -647,15 +658,18 @@ cdef class PartitionSink(SubscriptionSink):
         return NULL if place == NUMBER_NEXT or numbered.unacked == 0 else NUMBER_TOO_EARLY
 
     cdef void pass_number(self, const ProducerNumber* numbered, int64_t now) noexcept nogil:
-        """Record that this producer number will never be stored, so that later messages do not wait for it."""
+        """Record that this sequence number will never be stored, so that later messages do not wait for it."""
         if numbered.producer:
             self.known.pass_number(numbered.producer, number_place(numbered), now)
 
     cdef int refuse_number(
         self, Envelope* envelope, const uint8_t* subject, size_t subject_length, const char* reason, int64_t now,
     ) except -1 nogil:
-        """Refuse a message because of its producer number. The negative ack waits like an ack of policy LEADER, so a
-        deposed leader cannot refuse a message that the new leader has stored."""
+        """Refuse a message because of its producer sequence number.
+
+        The negative ack is queued with the LEADER acks rather than sent at once. This keeps a deposed leader from
+        refusing a message that the new leader has stored.
+        """
         self.counts.refused(1)
         if envelope.inbox_length:
             if self.push_ack(self.leader_acks, envelope, subject, subject_length, 0, now, False, reason) < 0:

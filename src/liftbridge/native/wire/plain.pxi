@@ -1,8 +1,9 @@
 # Plain copies. If a stream has the setting `nats-plain`, NATS subscribers receive a message that was published through
 # gRPC as an ordinary NATS message, without an envelope.
 #
-# Such a message is sent twice. Its envelope goes to a private subject of its partition, which ends with the subject to
-# store (broker/partitions/plain_subjects.py). Its value and headers go to the public subject, with one more header:
+# Such a message is sent twice. Its envelope goes to a private subject, which is a prefix for its partition followed by
+# the original subject (broker/partitions/plain_subjects.py). Its value and headers go to the public subject, with one
+# more header:
 #
 #   Liftbridge-Copy-Of: <UUID of the stream>:<CRC-32C of the subject and the value>
 #
@@ -15,9 +16,9 @@ cdef extern from "string.h" nogil:
     void* memmem(const void* data, size_t length, const void* wanted, size_t wanted_length)
 
 cdef enum:
-    PLAIN_MARK = 55  # the line break before the header, its name, and its value up to the checksum
+    PLAIN_MARK = 55  # the length of `\r\nLiftbridge-Copy-Of: <UUID>:`
     PLAIN_CHECKSUM = 8
-    PLAIN_BLOCK = 12  # the version line and the end of a header block
+    PLAIN_BLOCK = 12  # the length of the fixed parts of a NATS header block: `NATS/1.0` and two line breaks
 
 INVALID_PLAIN_HEADER = (
     b"the header of a message for a stream with nats-plain has to be valid in NATS: its name cannot be empty or "
@@ -30,7 +31,7 @@ cdef class PlainNatsRoute:
     """The private subject prefix and the copy header of a stream with `nats-plain`.
 
     Arguments:
-        prefix: the start of the stream's private subjects, which the partition number follows.
+        prefix: the part of the stream's private subjects that precedes the partition number.
     """
 
     def __init__(self, bytes prefix not None, bytes stream_id not None):

@@ -1,10 +1,10 @@
 # The epoll loop of the poller (net/poller.py).
 #
-# One iteration of Trio's run loop costs more than a single message, and the next message often follows soon. So after
+# One iteration of Trio's run loop costs more than handling a message, and the next message often follows soon. So after
 # handling its events, the loop waits for more, unless Trio has a task to run, an expired deadline or a call from a
-# thread. While it waits, the loop cannot see Trio's own sockets or finishing threads, so it also returns to Trio
-# after IDLE_NS without an event, and after SLICE_NS in any case. If waits time out, it backs off and leaves the
-# waiting to Trio.
+# thread. While it waits, the loop cannot see Trio's own sockets or finishing threads, so it also returns to Trio after
+# IDLE_NS without an event, and after SLICE_NS in any case. If waits time out, it backs off and leaves the waiting to
+# Trio.
 #
 # Waking a CPU takes about as long as storing a message. While a publisher sends each message right after the
 # previous ack, the poller therefore spins, yielding to other processes, before it blocks. If a spin finds no
@@ -29,16 +29,16 @@ cdef enum:
     IDLE_NS = 2000000
     SLICE_NS = 5000000
     QUIET_NS = 1000000  # the callbacks of `ReadCycle.when_idle` run after this long without an event
-    # The maximum spin times when waiting for a publisher, for another server, and for a sync. They include the time to
-    # wake the other process; otherwise two processes that have started to block would never return to spinning.
+    # The maximum spin times when waiting for a publisher, for another server, and for a sync. Each is long enough for a
+    # sleeping peer to wake up and respond. Otherwise, once both processes sleep, every spin would time out.
     SPIN_NS = 200000
     REPLICA_SPIN_NS = 600000
     SYNC_SPIN_NS = 400000
     MAX_BACKOFF = 63
-    # A spin that overruns by DISPLACED_NS has lost its CPU to a busy process. Blocking is then faster, because
-    # a process that wakes up preempts a busy one, so the poller skips spinning for up to DISPLACED_BACKOFF
-    # waits. This backoff starts small, because a hypervisor also takes the CPU now and then, and blocking does
-    # not help against that.
+    # If a spin ends DISPLACED_NS or more after its deadline, another process has taken the CPU. Blocking is then
+    # faster, because a process that wakes up preempts a busy one, so the poller skips spinning for up to
+    # DISPLACED_BACKOFF waits. This backoff starts small, because a hypervisor also takes the CPU now and then, and
+    # blocking does not help against that.
     DISPLACED_NS = 1000000
     DISPLACED_BACKOFF = 255
 
@@ -47,9 +47,9 @@ POLLER_POSSIBLE = bool(POLL_POSSIBLE)
 
 
 cdef struct WaitBackoff:
-    int left  # the remaining waits of the current backoff
-    int waits  # the length of the backoff after the last unsuccessful wait; each successful wait reduces it
-    int penalty  # the length of the backoff after the next spin that loses its CPU
+    int left  # how many more times the wait is skipped
+    int waits  # the backoff length; it doubles when a wait times out, and shrinks when a wait gets an event
+    int penalty  # the backoff length to use when another process takes the CPU during a spin
 
 
 cdef class EpollLoop:
@@ -63,7 +63,7 @@ cdef class EpollLoop:
     cdef public bint may_spin  # whether the loop may busy-wait
     cdef readonly uint64_t spins  # how many times the loop has busy-waited
     cdef bint lingers  # whether `ReadCycle.linger` was called during this `run`
-    cdef bint direct  # whether the direct path was used since the last unsuccessful spin
+    cdef bint direct  # whether a publish has bypassed NATS (direct.pxi) since the last spin that timed out
     cdef WaitBackoff for_requests, for_syncs, for_sleeps
 
     def __cinit__(self):
@@ -150,7 +150,7 @@ cdef class EpollLoop:
         count = poll_wait(self.set, events, ns)
         if count:
             self.for_sleeps.waits = self.for_sleeps.waits * 7 // 8
-        elif ns == IDLE_NS:  # the first timeout causes no backoff, because every burst ends with one
+        elif ns == IDLE_NS:  # back off only from the second timeout on, as every burst of events ends with one
             self.for_sleeps.left = self.for_sleeps.waits
             self.for_sleeps.waits = min(2 * self.for_sleeps.waits + 1, MAX_BACKOFF)
         return count

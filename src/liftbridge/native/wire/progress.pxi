@@ -3,7 +3,7 @@
 # Uses: nothing
 
 cdef enum:
-    INITIAL_ENTRIES = 16  # of a timeline
+    INITIAL_ENTRIES = 16  # the initial capacity of an `OffsetTimeline`
     MAX_ENTRIES = 65536
     SHARED_ENTRIES = 1048576
     METER_SECONDS = 30
@@ -42,7 +42,7 @@ cdef class OffsetTimeline:
         return 0
 
     def continue_at(self, int64_t end) -> None:
-        """Forget the times of offsets from `end` on. Earlier offsets without a time stay unknown."""
+        """Set the tracked offset to `end`: discard later entries, and record skipped offsets with an unknown time."""
         while self.count and self.moves[self.count - 1].end > end:
             self.count -= 1
         self.end = self.moves[self.count - 1].end if self.count else 0

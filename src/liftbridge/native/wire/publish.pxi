@@ -67,7 +67,7 @@ cdef class PublishCall(InlineRequestHandler):
 
     @property
     def other(self) -> bytes:
-        """The name of the first other stream that sent an ack, or b""."""
+        """The name of the first stream that acked a message although it was not the destination, or b""."""
         return PyBytes_FromStringAndSize(<char*> self.other_name.data, self.other_name.length)
 
     @property
@@ -88,11 +88,11 @@ cdef class PublishCall(InlineRequestHandler):
     def use_subject(self, bytes subject, plain_recorders=()) -> None:
         """Publish to a subject instead of a stream. The first ack of any stream is the response, even a negative one.
 
-        `plain_recorders` has the `PlainNatsRoute` and the id of each partition with `nats-plain` that records the
-        subject.
+        `plain_recorders` lists (`PlainNatsRoute`, partition id) for each partition that stores this subject and whose
+        stream has the setting `nats-plain`.
         """
         self.subject_route = StreamRoute(b"", subject, 1, False)
-        self.subject_route.acked = True  # assume earlier acks, so that a NATS error reports the outcome as unknown
+        self.subject_route.acked = True  # with this flag, a publish that NATS refuses is reported as possibly stored
         if plain_recorders:
             self.subject_route.marks = b"".join([plain.mark for plain, _ in plain_recorders])
             self.subject_route.prefixes = [b"%s%d." % (plain.prefix, each) for plain, each in plain_recorders]
@@ -327,7 +327,8 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int send(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1:
         """Encode the request as a NATS PUB command. On the direct path, store it and queue the command as a copy."""
         cdef PartitionSink sink = route.sinks.get(request.partition) if route.sinks else None
-        # `DirectPublishState` recognizes a message by its inbox, but an inbox that the client chose may not be unique.
+        # The direct path reopens when a message sent through NATS reaches the partition, which recognizes it by its ack
+        # inbox. The inbox must be unique, and one that the client chose may not be.
         cdef bint traceable = layout.waits and not request.inbox_length
         cdef bint direct = (
             sink is not None and sink.path.is_open and not request.inbox_length
@@ -337,7 +338,8 @@ cdef class PublishCall(InlineRequestHandler):
         cdef size_t length = layout.size + (MARK_BYTES if direct else 0)
         cdef size_t start, payload
         cdef bytes prefix = b""
-        if layout.plain_block:  # sent first, so that NATS has the plain copy of every message stored through NATS
+        # Send the plain copy (plain.pxi) before the envelope, so that NATS has it by the time the envelope arrives.
+        if layout.plain_block:
             put_plain(b, route.subject, route.marks, &layout.plain, layout.plain_block)
             if direct:
                 self.table.copies.added()
@@ -408,7 +410,7 @@ cdef class PublishCall(InlineRequestHandler):
             put_decimal(b, <size_t> self.unacked.next_number())
 
     cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1:
-        """Return whether a message of this size may take the sink's open direct path. If so, call `store` later."""
+        """Return whether a message of this size may bypass NATS (direct.pxi). If so, call `store` later."""
         cdef DirectPublishState path = sink.path
         if self.publishes.length:
             return False  # this message's NATS copy would overtake the unsent ones in `publishes`
@@ -517,7 +519,7 @@ cdef class PublishCall(InlineRequestHandler):
         return False
 
     def deliver(self, bytes envelope) -> None:
-        """Handle a message on the ack inbox that the request of a unary call specified."""
+        """Handle a NATS message that arrived on the custom ack inbox of a unary publish request."""
         cdef const uint8_t* p = envelope
         cdef const uint8_t* ack = envelope_payload(p, len(envelope), TYPE_ACK)
         if ack == NULL or self.add_ack(ack, len(envelope) - (ack - p), 0, 0) == ACK_INVALID:
@@ -626,7 +628,7 @@ cdef class PublishCall(InlineRequestHandler):
             place.stream = number
             if place.partition >= 0:
                 concerned.add(route)
-                # If NATS refuses a plain copy, it may still deliver the envelope.
+                # With `nats-plain`, NATS may have refused only the plain copy, so the message may be stored.
                 text = reason + doubt if route.acked or route.marks is not None else reason
                 if self.fail_each(text.encode(), &place, 1, 0):
                     failed = True
@@ -635,8 +637,11 @@ cdef class PublishCall(InlineRequestHandler):
         return 0
 
     cdef uint64_t fail_each(self, bytes text, Destination* place, size_t least, uint64_t since) except? 0:
-        """Fail the unacked messages with a size of at least `least`, a number of at least `since`, and, unless it is
-        NULL, the destination `place`. Returns the number after the last failed message, or 0 if there is none."""
+        """Fail the unacked messages that have at least `least` bytes, starting at message number `since`.
+
+        If `place` is not NULL, only messages to that partition fail. Returns the number of the last failed message plus
+        one, or 0 if none failed.
+        """
         cdef uint64_t number, last = 0
         cdef SentMessage* message
         for number in range(max(since, self.unacked.first), self.unacked.next_number()):

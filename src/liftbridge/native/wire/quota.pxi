@@ -20,7 +20,7 @@ cdef class QuotaRateLimiter:
     """A rate limit per second, with a separate token bucket for each owner (a client or a stream)."""
 
     cdef readonly int64_t rate
-    cdef public int64_t slice  # how much a call may take each time it reaches the front of the queue
+    cdef public int64_t slice  # how many tokens a call may take each time it reaches the front of the queue
     cdef readonly bint counts_messages  # whether the rate is in messages rather than bytes
     cdef readonly bint of_streams  # whether the owners are streams rather than clients
     cdef readonly dict buckets

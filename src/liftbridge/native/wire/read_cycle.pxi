@@ -121,7 +121,7 @@ cdef class SendBuffer:
         return self.send(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
 
     def write_urgent(self, bytes data not None) -> None:
-        """Send `data` ahead of the bytes that wait for a full socket, but never inside an earlier write."""
+        """Send `data` ahead of the bytes queued here while the socket is full. It never splits an earlier write."""
         if self.connection is not None and self.connection.unsent.length:
             self.connection.send(<const uint8_t*> PyBytes_AS_STRING(data), len(data))
         else:
@@ -161,7 +161,7 @@ cdef class SendBuffer:
         return self.notify()
 
     def take(self) -> bytes:
-        """Remove and return the bytes that no connection has taken."""
+        """Remove and return the queued bytes that have not been passed to a connection yet."""
         self.count(-<int64_t> self.data.length)
         return bytes_take(&self.data)
 

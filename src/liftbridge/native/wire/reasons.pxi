@@ -7,7 +7,7 @@
 
 from liftbridge.protocol.reasons import reason_in_text
 
-cdef tuple ERROR_NAMES = (  # of PublishAsyncError.Code, by number
+cdef tuple ERROR_NAMES = (  # the names in the enum PublishAsyncError.Code, indexed by value
     "UNKNOWN", "BAD_REQUEST", "NOT_FOUND", "INTERNAL", "READONLY", "INCORRECT_OFFSET", "ENCRYPTION_FAILED",
     "PERMISSION_DENIED",
 )

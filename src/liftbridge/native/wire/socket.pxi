@@ -15,7 +15,8 @@ cdef enum:
     TLS_RECORD_BYTES = 16384
     # The maximum number of bytes written to a memory BIO at a time, because a BIO never shrinks.
     TLS_SLICE_BYTES = 65536
-    # The space for decrypted data. It exceeds a read, which may also complete a TLS record from the previous read.
+    # The space for decrypted data. It is larger than one read, because a read may also complete a TLS record that began
+    # in the previous one.
     PLAINTEXT_BYTES = MAX_READ_BYTES + 2 * TLS_RECORD_BYTES
 
 
@@ -93,7 +94,7 @@ cdef class NonBlockingSocket:
             try:
                 count = self.session.read(TLS_RECORD_BYTES, buffer[size:PLAINTEXT_BYTES])
             except SSLWantReadError:
-                continue  # the session keeps the beginning of a record
+                continue  # the TLS record is incomplete; the session buffers it
             except OSError as error:
                 self.end_input(error)
             else:

@@ -26,9 +26,9 @@ cdef class InlineRequestHandler:
 cdef class GrpcCallStream(InboundHttp2Stream):
     """The server side of an HTTP/2 stream, limited to the operations that do not wait.
 
-    Subclasses define `wake`, which wakes the waiting handler; `refuse_held` and `refuse_partial`, which end the
-    call of a client that makes the server hold too much; and `response_headers`, which returns the frame that
-    precedes the first response.
+    Subclasses define `wake`, which wakes the waiting handler; `refuse_held` and `refuse_partial`, which end a call
+    whose buffered requests exceed a memory limit; and `response_headers`, which returns the frame that precedes the
+    first response.
     """
 
     def __cinit__(self, ConnectionFlowControl flow not None, uint32_t stream_id, *args, **kwargs):
@@ -56,7 +56,10 @@ cdef class GrpcCallStream(InboundHttp2Stream):
                 self.wake()
 
     cdef bint take_in(self) except -1:
-        """Let `intake` handle requests while the handler waits. Returns False if the handler has to do the rest."""
+        """Pass the complete requests to the inline handler `intake`, without waking the handler task.
+
+        Returns False if the task must be woken, because a request was left unprocessed or is invalid.
+        """
         cdef MessageScan found
         cdef size_t used
         cdef const uint8_t* data = self.inbound.data + self.start

@@ -75,7 +75,8 @@ PING_INTERVAL = 5.0
 MAX_PENDING = 16 << 20
 DEFAULT_MAX_PAYLOAD = 1 << 20  # the default of nats-server
 UNLIMITED_PAYLOAD = 64 << 20  # the most that nats-server permits
-# How often `max_payload` is polled, and the minimum interval between checks that oversized messages trigger.
+# How often `max_payload` is polled. An oversized message triggers an extra check, at most once per
+# MIN_PAYLOAD_CHECK_INTERVAL.
 MAX_PAYLOAD_POLL_INTERVAL = 10.0
 MIN_PAYLOAD_CHECK_INTERVAL = 1.0
 # The backoff and the batch size for retrying refused subscriptions. NATS logs every refusal.
@@ -159,7 +160,7 @@ class NatsConnection:
         self._moving: trio.Event | None = None
         self._received = 0  # messages counted by the parsers of closed links
         self._up = trio.Event()
-        self._lost: NatsLink | None = None  # the link that was lost, until its delivery gap is reported
+        self._lost: NatsLink | None = None  # a lost link whose outage `on_gap` has yet to report
         self._limit_asked = -math.inf
         self._limit_wanted = trio.Event()
         self._limit_known = trio.Event()
@@ -691,7 +692,7 @@ class NatsConnection:
                 await self._subscriptions.wait_changed()
             if not waiting.cancelled_caught:
                 backoff.reset()
-                await trio.sleep(backoff.next_delay())  # collect refusals with one cause into one log line
+                await trio.sleep(backoff.next_delay())  # wait for related refusals, to log them in one line
             self._subscriptions.report()
             asked = [link.ping(each) for each in self._subscriptions.longest_missing(RESUBSCRIBE_BATCH_SIZE)]
             for ping in asked:
@@ -699,7 +700,7 @@ class NatsConnection:
             delay = backoff.next_delay() if asked else math.inf
 
     def _end_gap(self) -> None:
-        """Report a delivery gap if the subscriptions have just been restored after a lost connection."""
+        """After a reconnect has restored the subscriptions, report the period of possible message loss."""
         link, lost = self._link, self._lost
         if link is None or lost is None:
             return

@@ -114,7 +114,7 @@ class NatsLink:
     # -- requests
 
     def ping(self, subscription: NatsSubscription | None = None) -> PendingPing:
-        """Send a PING, whose PONG confirms all earlier commands. Request `subscription` first, if given."""
+        """Send a PING, after a SUB for `subscription` if given. Its PONG confirms all earlier commands."""
         ping = PendingPing(subscription, lost=not self.is_open)
         if ping.lost:
             ping.answered.set()
