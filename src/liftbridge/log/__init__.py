@@ -1,4 +1,9 @@
-"""The commit log of a partition: segments, indexes, recovery, retention, compaction, group commit."""
+"""The commit log of a partition. docs/internals/storage.md describes its files.
+
+A `Log` (`log.py`) consists of `writer.py`, `reader.py` and `maintenance.py`, which covers retention,
+truncation, compaction, erasure and repair. `recovery.py` opens it, and `flusher.py` syncs all logs of a
+process. `inspect.py` reads the files independently, for the command `liftbridge log`.
+"""
 
 from liftbridge._log import BatchBuilder, CorruptBatchError, ReceivedBatches, differing_digests, xxh64
 from liftbridge.log.compaction import CompactionResult

@@ -146,7 +146,7 @@ cdef class ArrowBatchBuilder:
     """A builder of Arrow record batches, which adds one row per message.
 
     Arguments:
-        columns: the `Column` objects of client/_tables/columns.py.
+        columns: the `TableColumnSpec` objects of client/_tables/columns.py.
         only: the filter for messages; None lets all pass.
         batch_bytes: the approximate size at which a record batch is full.
     """

@@ -1,1 +1,5 @@
-"""Connections to NATS servers."""
+"""Connections to NATS servers.
+
+`transport.py` performs the handshake, `link.py` reads and writes one TCP connection, and `connection.py`
+replaces links that fail. The parser is `native/wire/nats.pxi`.
+"""
