@@ -39,7 +39,9 @@ async def reports(scene: Scene) -> dict[str, str]:
     status = await cluster.status()
     partitions = partitions_of(_stream(scene), await cluster.contents([scene.stream]))
     return {
-        "/readyz": "\n".join(json.loads(MonitoringEndpoint(scene.parts).pages["/readyz"]()[2])["problems"]),
+        "/readyz": "\n".join(
+            json.loads(MonitoringEndpoint(scene.services).pages["/readyz"]()[2])["problems"]
+        ),
         "cluster status": _status(status, scene.stream),
         "stream list, stream info, top": problem_of(partitions),
         "state": state_of(partitions),
@@ -67,6 +69,6 @@ def _status(found: ClusterStatus, stream: str) -> str:
 
 def _counted(scene: Scene) -> str:
     """The causes that are counted."""
-    families = {family.name: family for family in collect(scene.parts, LoopStallMonitor())}
+    families = {family.name: family for family in collect(scene.services, LoopStallMonitor())}
     samples = families["liftbridge_partitions_with_problem"].samples
     return ",".join(labels["cause"] for _, labels, value in samples if value)

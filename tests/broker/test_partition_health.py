@@ -121,7 +121,7 @@ async def test_another_replica_leads_after_a_disk_failure(tmp_path):
             assert first.partition.problem.cause is PartitionProblemCause.WRITE_FAILED
             # Until it has heard that, and NATS that it has, the first one refuses a part of the messages.
             await until_async(lambda: first.partition.data.role.refusals is None)
-            await first.parts[ConnectionService].streams.flush()
+            await first.services[ConnectionService].streams.flush()
             await second.publish(b"meanwhile")
         await until_async(lambda: len(second.partition.model.isr) == 2)
         assert first.partition.problem is None

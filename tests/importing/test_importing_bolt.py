@@ -7,7 +7,7 @@ import random
 import pytest
 from original_files import PAGE, bolt_file, creation, stream, write_directory
 
-from liftbridge.importing.bolt import BoltError, BoltFile
+from liftbridge.importing.bolt import BoltDatabaseReader, BoltError
 from liftbridge.importing.errors import DataImportError
 from liftbridge.importing.raft_files import _crc64, read_metadata
 
@@ -15,7 +15,7 @@ ENTRIES = [(index, b"entry %d " % index * (index * 40)) for index in range(1, 30
 
 
 def items(content):
-    return list(BoltFile(memoryview(content)).items(b"logs"))
+    return list(BoltDatabaseReader(memoryview(content)).items(b"logs"))
 
 
 def test_items_come_in_order_from_all_pages():
@@ -31,7 +31,7 @@ def test_older_meta_page_serves_when_the_newer_is_damaged():
 
 def test_other_buckets_and_files_are_errors():
     with pytest.raises(BoltError, match="no bucket 'other'"):
-        list(BoltFile(memoryview(bolt_file(ENTRIES))).items(b"other"))
+        list(BoltDatabaseReader(memoryview(bolt_file(ENTRIES))).items(b"other"))
     with pytest.raises(BoltError, match="no valid meta page"):
         items(b"no database " * 1000)
 

@@ -301,7 +301,7 @@ async def stranger(
 class Bold(handshake.LinkHandshake):
     """A handshake that does not check the other server."""
 
-    def _look_at(self, other: ServerIdentity | None, wanted: str) -> None:
+    def _check_claim(self, other: ServerIdentity | None, wanted: str) -> None:
         pass
 
 

@@ -10,7 +10,7 @@ import trio
 from calls import TIMEOUT
 from harness import Nats, Server
 
-from liftbridge.util.launcher import ReadyNotification, ServerReadinessListener
+from liftbridge.util.launcher import ServerReadinessListener, ServerReadyNotification
 
 
 def test_server_reports_its_addresses_without_credentials(tmp_path):
@@ -21,7 +21,7 @@ def test_server_reports_its_addresses_without_credentials(tmp_path):
         config = {"nats.servers": [f"nats://hidden@127.0.0.1:{nats.port}"]}
         with Server(tmp_path / "server", config, embedded=False, environment=readiness.environment) as server:
             ready = readiness.wait(server.process.poll, TIMEOUT)
-            assert ready == ReadyNotification("127.0.0.1", server.grpc_port, ready.nats)
+            assert ready == ServerReadyNotification("127.0.0.1", server.grpc_port, ready.nats)
             assert ready.nats[0].endswith(f"127.0.0.1:{nats.port}") and "hidden" not in ready.nats[0]
             assert not Path(readiness.environment["NOTIFY_SOCKET"]).parent.exists()
             assert server.stop() == 0

@@ -43,7 +43,7 @@ class _BoltPage(NamedTuple):
     data: memoryview  # includes the page header
 
 
-class BoltFile:
+class BoltDatabaseReader:
     """A reader of a BoltDB file that is not being written. Its methods raise BoltError."""
 
     def __init__(self, data: memoryview) -> None:

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import ClassVar, NamedTuple, TypeAlias
 
-from liftbridge.importing.bolt import BoltError, BoltFile
+from liftbridge.importing.bolt import BoltDatabaseReader, BoltError
 from liftbridge.importing.errors import DataImportError
 
 RAFT_DIRECTORY = "raft"
@@ -92,7 +92,7 @@ def _read_log(path: Path) -> Iterator[_RaftEntry]:
         except ValueError:  # it is empty
             content = memoryview(b"")
     try:
-        for key, value in BoltFile(content).items(b"logs"):
+        for key, value in BoltDatabaseReader(content).items(b"logs"):
             entry = _decode_entry(value)
             if int.from_bytes(key, "big") != entry.index:
                 raise BoltError(f"entry {entry.index} is stored under the key of another entry")

@@ -96,6 +96,6 @@ class ImportProgress:
         self._saved = time.monotonic()
 
     def end(self) -> None:
-        """Delete the progress file, which marks the directory as complete. Raises OSError."""
+        """Mark the import as complete by deleting the progress file. Raises OSError."""
         self.path.unlink()
         sync_directory(self.path.parent)

@@ -7,8 +7,8 @@ messages, and a record waits for at most two syncs. If hundreds of logs are due,
 them, but it always includes requests without a delay, because acks are waiting for those.
 
 A sync policy only decides who requests a sync, and when. `always` requests one after every append. `interval`
-requests one with a delay, or without a delay once enough bytes wait. `never` requests one only if the log's
-`needs_sync` is true.
+requests one with a delay, or without a delay once enough bytes wait. `never` requests one only if the log has
+sealed a segment.
 
 A sync that is requested during a read cycle (the handling of one socket read, `liftbridge.net.sockets`)
 starts at the end of that cycle. Output that the callbacks produce is sent after the last callback. Between an

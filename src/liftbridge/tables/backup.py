@@ -25,7 +25,7 @@ from liftbridge.proto import api_pb2, backup_pb2
 
 
 class BackupFileSource:
-    """The `TableMessageSource` for a backup file. Raises NotFoundError and TableError."""
+    """The `TableRowSource` for a backup file. Raises NotFoundError and TableError."""
 
     def __init__(self, path: Path, query: TableQuery) -> None:
         self._path = path

@@ -33,7 +33,7 @@ from liftbridge.tables.partition_files import PartitionSegmentReader
 
 
 class DataDirectorySource:
-    """The `TableMessageSource` for a data directory. Raises NotFoundError and TableError."""
+    """The `TableRowSource` for a data directory. Raises NotFoundError and TableError."""
 
     def __init__(self, path: Path, query: TableQuery) -> None:
         self._query = query

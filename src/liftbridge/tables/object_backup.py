@@ -26,7 +26,7 @@ from liftbridge.tables.backup import frames_in_span, gap_affects
 
 
 class ObjectBackupSource:
-    """The `TableMessageSource` for a backup in object storage. Raises NotFoundError and TableError."""
+    """The `TableRowSource` for a backup in object storage. Raises NotFoundError and TableError."""
 
     def __init__(self, url: str, query: TableQuery) -> None:
         self._query = query

@@ -28,7 +28,7 @@ _POLL_SECONDS = 0.05
 
 
 @dataclass(frozen=True)
-class ReadyNotification:
+class ServerReadyNotification:
     """The addresses that a server reports when it is ready. The NATS URLs have no credentials."""
 
     host: str
@@ -57,7 +57,7 @@ class ServerReadinessListener:
         self._socket.settimeout(_POLL_SECONDS)
         self.environment = {"NOTIFY_SOCKET": path}
 
-    def wait(self, poll: Callable[[], int | None], seconds: float) -> ReadyNotification | None:
+    def wait(self, poll: Callable[[], int | None], seconds: float) -> ServerReadyNotification | None:
         """Block until the server is ready. Returns None if it exits first, or takes longer than `seconds`.
 
         `poll` returns the exit status of the server, or None while it runs.
@@ -72,7 +72,9 @@ class ServerReadinessListener:
         finally:
             self._directory.cleanup()  # remove the socket path now, so that no file is left if we are killed
 
-    async def wait_async(self, poll: Callable[[], int | None], seconds: float) -> ReadyNotification | None:
+    async def wait_async(
+        self, poll: Callable[[], int | None], seconds: float
+    ) -> ServerReadyNotification | None:
         """Like `wait`, for Trio. It can be cancelled."""
         import trio
 
@@ -93,8 +95,8 @@ class ServerReadinessListener:
         self.close()
 
 
-def _decode(message: str) -> ReadyNotification | None:
+def _decode(message: str) -> ServerReadyNotification | None:
     if not message.startswith(_FIELD):
         return None
     fields = json.loads(message.removeprefix(_FIELD))
-    return ReadyNotification(fields["host"], fields["port"], tuple(fields["nats"]))
+    return ServerReadyNotification(fields["host"], fields["port"], tuple(fields["nats"]))

@@ -19,8 +19,8 @@ from liftbridge.broker.cluster.seeding import SeedElectionRunner
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import (
     BootstrapError,
-    CreateClusterDecision,
     JoinClusterDecision,
+    NewClusterDecision,
     create_initial_journal,
     expected_refill,
 )
@@ -50,8 +50,8 @@ def decided(own="b", *, seed=False, peers=(), announced=None, strangers=None, lo
 
 def test_seed_creates_a_cluster_if_there_is_none():
     assert isinstance(decided(seed=True, looked=False), WaitForClusterDecision)
-    assert decided(seed=True) == CreateClusterDecision()
-    assert decided(seed=True, announced=announcements(a=None)) == CreateClusterDecision()
+    assert decided(seed=True) == NewClusterDecision()
+    assert decided(seed=True, announced=announcements(a=None)) == NewClusterDecision()
 
 
 def test_server_never_creates_a_second_cluster():
@@ -63,10 +63,9 @@ def test_server_never_creates_a_second_cluster():
 
 def test_first_of_several_new_servers_creates_the_cluster():
     assert (
-        decided("a", peers=("a", "b", "c"), announced=announcements(b=None, c=None))
-        == CreateClusterDecision()
+        decided("a", peers=("a", "b", "c"), announced=announcements(b=None, c=None)) == NewClusterDecision()
     )
-    assert decided("a", peers=("b", "c"), announced=announcements(b=None, c=None)) == CreateClusterDecision()
+    assert decided("a", peers=("b", "c"), announced=announcements(b=None, c=None)) == NewClusterDecision()
     for own in ("b", "c"):
         others = {name: None for name in "abc" if name != own}
         assert decided(
@@ -104,7 +103,7 @@ def test_cluster_with_another_secret_prevents_bootstrap(arguments):
     assert decided(strangers=strangers, announced=announcements(c=OTHER), **arguments) == JoinClusterDecision(
         OTHER, ("c",)
     )
-    assert decided(seed=True, strangers=announcements(a=None)) == CreateClusterDecision()
+    assert decided(seed=True, strangers=announcements(a=None)) == NewClusterDecision()
 
 
 class Hearing:
@@ -196,13 +195,13 @@ async def seeded(data, hearing, clusters, around):
 
 async def test_seed_that_is_alone_creates_the_cluster_at_once(data, autojump_clock):
     decision, asked, claim = await seeded(data, Silent(), {}, Around(sole=True, alone=True))
-    assert (decision, asked) == (CreateClusterDecision(claim), [])
+    assert (decision, asked) == (NewClusterDecision(claim), [])
     assert trio.current_time() == 0
 
 
 async def test_seed_looks_first_if_nats_cannot_say_who_is_there(data, autojump_clock):
     unknown = Around(sole=None, alone=False)
-    assert isinstance((await seeded(data, Silent(), {}, unknown))[0], CreateClusterDecision)
+    assert isinstance((await seeded(data, Silent(), {}, unknown))[0], NewClusterDecision)
     assert trio.current_time() >= 3
     late = Silent({}, announcements(a=ONE))
     assert (await seeded(data, late, {"a": ONE}, unknown))[:2] == (JoinClusterDecision(ONE, ("a",)), ["a"])
@@ -216,7 +215,7 @@ async def test_cluster_that_a_seed_only_claims_is_no_cluster_yet(data, autojump_
 
 
 def test_only_the_creator_is_a_member(data, tmp_path):
-    create_initial_journal(data, CreateClusterDecision())
+    create_initial_journal(data, NewClusterDecision())
     journal, recovered = MetadataJournal.open(data.path / "metadata")
     assert journal.cluster_id == data.cluster_id
     assert [entry.kind.name for entry in recovered.entries] == ["MEMBERS", "COMMAND"]
@@ -234,7 +233,7 @@ def test_only_the_creator_is_a_member(data, tmp_path):
 
 def test_server_without_metadata_joins_only_its_own_cluster(data):
     data.join_cluster(ONE)
-    for decision in (CreateClusterDecision(), JoinClusterDecision(uuid.UUID(int=99), ("a",))):
+    for decision in (NewClusterDecision(), JoinClusterDecision(uuid.UUID(int=99), ("a",))):
         with pytest.raises(BootstrapError, match="holds no metadata, but this server belongs to cluster"):
             create_initial_journal(data, decision)
     create_initial_journal(data, JoinClusterDecision(ONE, ("a",)))

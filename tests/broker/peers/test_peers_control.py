@@ -215,7 +215,7 @@ async def test_number_of_open_requests_is_limited(monkeypatch):
             for _ in range(3):
                 nursery.start_soon(one.peers.ask, 2, "kind", b"")
             await other.until(lambda: len([kind for _, kind, _ in other.asked if kind == "kind"]) == 3)
-            with pytest.raises(UnreachableError, match="3 questions"):
+            with pytest.raises(UnreachableError, match="3 requests"):
                 await one.peers.ask(2, "kind", b"")
             monkeypatch.setattr(link_limits, "MAX_UNANSWERED", 4)
             nursery.start_soon(one.peers.ask, 2, "kind", b"")

@@ -69,5 +69,5 @@ def test_other_program_on_the_nats_port_is_reported(greeting):
 
 def test_nats_server_that_requires_a_login_is_refused(tmp_path):
     with Nats(tmp_path, "authorization { token: secret }") as nats:
-        with pytest.raises(CommandError, match=r"wants a login.*--nats-port"):
+        with pytest.raises(CommandError, match=r"requires a login.*--nats-port"):
             running_nats(nats.port, NAMESPACE)

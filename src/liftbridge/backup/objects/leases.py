@@ -31,7 +31,7 @@ LEASE_SECONDS = {"backup": 20.0, "restore": 600.0}
 _NAME = re.compile(rf"{FOLDER}/(backup|restore)-([0-9]+)-[0-9a-f]{{16}}")
 
 
-class ForeignStorageLeaseInfo(NamedTuple):
+class ConcurrentBackupLease(NamedTuple):
     """A lease that another process holds."""
 
     kind: str
@@ -68,13 +68,13 @@ class StorageLease:
             with suppress(ObjectStoreError):  # an undeleted lease expires by itself
                 self._store.delete([self.name], hasty=True)
 
-    def others(self) -> Mapping[str, ForeignStorageLeaseInfo]:
+    def others(self) -> Mapping[str, ConcurrentBackupLease]:
         """Return all other leases by name. Raises ObjectStoreError."""
         listed = self._store.list(FOLDER)
         # Our own lease was just renewed, so the newest write time approximates the storage's clock.
         now = max((each.written for each in listed.values()), default=0.0)
         return {
-            name: ForeignStorageLeaseInfo(
+            name: ConcurrentBackupLease(
                 found[1], int(found[2]), each.written, now - each.written > LEASE_SECONDS[found[1]]
             )
             for name, each in listed.items()

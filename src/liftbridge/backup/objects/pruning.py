@@ -20,7 +20,7 @@ from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 
 from liftbridge.backup.file_format import BackupFileError
-from liftbridge.backup.objects.leases import ForeignStorageLeaseInfo, StorageLease
+from liftbridge.backup.objects.leases import ConcurrentBackupLease, StorageLease
 from liftbridge.backup.objects.manifest import (
     DATA,
     BackupManifest,
@@ -73,5 +73,5 @@ def _newest(store: ObjectStore, existing: Sequence[int], keep: int) -> set[int]:
     return {*existing[-keep:], *complete}
 
 
-def _in_use(leases: Mapping[str, ForeignStorageLeaseInfo]) -> set[int]:
+def _in_use(leases: Mapping[str, ConcurrentBackupLease]) -> set[int]:
     return {each.number for each in leases.values() if each.kind == "restore" and not each.expired}

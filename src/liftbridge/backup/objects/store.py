@@ -100,7 +100,7 @@ class StorageAddress:
         found = _ADDRESS.fullmatch(url)
         if found is None or found[1] not in _PROVIDERS or "?" in url or not url.isprintable():
             raise ObjectStoreError(
-                "write object storage as s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. "
+                "the URL must have the form s3://BUCKET/PATH, gs://BUCKET/PATH or az://CONTAINER/PATH. "
                 "Credentials and the endpoint belong in the environment, such as AWS_ENDPOINT_URL",
                 BackupFailureKind.USAGE,
             )

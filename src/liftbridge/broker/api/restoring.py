@@ -52,7 +52,7 @@ from liftbridge.broker.stream_state.description import (
     subjects_of,
     with_settings,
 )
-from liftbridge.broker.stream_state.kinds import KINDS, StreamStateAccessor
+from liftbridge.broker.stream_state.kinds import KINDS, ConsumerStateStoreSet
 from liftbridge.broker.stream_state.state import import_state, read_page
 from liftbridge.core.metadata.features import FOLLOWING_LEVEL
 from liftbridge.core.metadata.mirrors import refuse_mirror
@@ -83,7 +83,7 @@ _logger = logging.getLogger(__name__)
 class RestoreHandler:
     """The handler of `ExportStream` and of the restore RPCs. `describe` returns the offsets of partitions."""
 
-    def __init__(self, services: ServiceRegistry, stores: StreamStateAccessor, describe: Describe) -> None:
+    def __init__(self, services: ServiceRegistry, stores: ConsumerStateStoreSet, describe: Describe) -> None:
         self._config = services.config
         self._controller = services[MetadataService].controller
         self._upgrade = services[MetadataService].upgrade

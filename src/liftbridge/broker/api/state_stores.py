@@ -25,7 +25,8 @@ LIST_TIMEOUT = 4.0
 
 
 class ClusterStateStores:
-    """The server's implementation of the `StreamStateAccessor` protocol in `broker/stream_state/kinds.py`."""
+    """The server's implementation of the `ConsumerStateStoreSet` protocol in
+    `broker/stream_state/kinds.py`."""
 
     def __init__(
         self,

@@ -32,8 +32,8 @@ from liftbridge.broker.cluster.seeding import SeedElectionRunner
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.initial_journal import (
     BootstrapError,
-    CreateClusterDecision,
     JoinClusterDecision,
+    NewClusterDecision,
 )
 
 # How long a new server looks for a cluster that it can join before it reports that the only cluster it has
@@ -56,7 +56,7 @@ class WaitForClusterDecision:
     reason: str
 
 
-Decision: TypeAlias = CreateClusterDecision | JoinClusterDecision | WaitForClusterDecision
+Decision: TypeAlias = NewClusterDecision | JoinClusterDecision | WaitForClusterDecision
 
 
 @dataclass
@@ -113,7 +113,7 @@ def decide(
             )
         return WaitForClusterDecision(text)
     if seed:
-        return CreateClusterDecision() if elected else WaitForClusterDecision(_LOOKING)
+        return NewClusterDecision() if elected else WaitForClusterDecision(_LOOKING)
     if not peers:
         return WaitForClusterDecision(
             "no cluster was found; if all servers are new, start the first one of a new cluster with "
@@ -126,7 +126,7 @@ def decide(
         )
     first = min({*peers, own_id})
     return (
-        CreateClusterDecision()
+        NewClusterDecision()
         if first == own_id
         else WaitForClusterDecision(f"{first} has to bootstrap the cluster")
     )
@@ -140,7 +140,7 @@ async def find_cluster(
     *,
     seeding: SeedElectionRunner | None,
     peers: Collection[str],
-) -> CreateClusterDecision | JoinClusterDecision:
+) -> NewClusterDecision | JoinClusterDecision:
     """Wait until the server can create or join a cluster, and return which.
 
     `cluster_of` connects to a server and returns its cluster id, or an error message. `search` is updated
@@ -160,8 +160,8 @@ async def find_cluster(
             looked=elected or now >= began + SEARCH_TIMEOUT,
             elected=elected,
         )
-        if isinstance(decision, CreateClusterDecision):
-            return decision if seeding is None else CreateClusterDecision(seeding.claim)
+        if isinstance(decision, NewClusterDecision):
+            return decision if seeding is None else NewClusterDecision(seeding.claim)
         if isinstance(decision, JoinClusterDecision):
             failures = []
             for server_id in decision.servers:

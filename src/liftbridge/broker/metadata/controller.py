@@ -52,7 +52,7 @@ from liftbridge.broker.metadata.forwarding import (
 )
 from liftbridge.broker.metadata.initial_journal import (
     BootstrapError,
-    CreateClusterDecision,
+    NewClusterDecision,
     create_initial_journal,
 )
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal, RecoveredJournal, read_entries
@@ -834,7 +834,7 @@ def _open(data: DataDirectory, bootstrap: bool) -> tuple[MetadataJournal, Recove
                     f"data directory {data.path} belongs to no cluster yet; start the first server of a new "
                     "cluster with --raft-bootstrap-seed, or use `liftbridge dev` to try things out"
                 )
-            create_initial_journal(data, CreateClusterDecision())
+            create_initial_journal(data, NewClusterDecision())
         journal, recovered = MetadataJournal.open(directory)
         try:
             data.join_cluster(journal.cluster_id)

@@ -40,7 +40,7 @@ class BootstrapError(Exception):
 
 
 @dataclass(frozen=True)
-class CreateClusterDecision:
+class NewClusterDecision:
     """The bootstrap decision to create a cluster. It gets a new id if `cluster_id` is None."""
 
     cluster_id: uuid.UUID | None = None
@@ -54,9 +54,7 @@ class JoinClusterDecision:
     servers: tuple[str, ...]
 
 
-def create_initial_journal(
-    data: DataDirectory, decision: CreateClusterDecision | JoinClusterDecision
-) -> None:
+def create_initial_journal(data: DataDirectory, decision: NewClusterDecision | JoinClusterDecision) -> None:
     """Create the journal of a server that creates or joins a cluster. This blocks.
 
     Raises BootstrapError.
@@ -71,7 +69,7 @@ def create_initial_journal(
         )
     node_id = secrets.randbelow(2**64 - 1) + 1
     entries = []
-    if isinstance(decision, CreateClusterDecision):
+    if isinstance(decision, NewClusterDecision):
         cluster_id = decision.cluster_id or uuid.uuid4()
         logger.info("creating cluster %s in %s", cluster_id, data.path)
         members = encode_members(RaftMembership(voters=frozenset({node_id})))

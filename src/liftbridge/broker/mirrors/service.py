@@ -36,7 +36,7 @@ from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServerStartError, ServiceRegistry
-from liftbridge.broker.stream_state.kinds import StreamStateAccessor
+from liftbridge.broker.stream_state.kinds import ConsumerStateStoreSet
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
 from liftbridge.core.metadata.operations import Operation
 from liftbridge.core.metadata.state import Outcome
@@ -73,7 +73,7 @@ class MirrorService(BaseServerService):
             self._controller, self._sources, self.creation, ends, self._state_copiers.__len__
         )
 
-    def use_stores(self, stores: StreamStateAccessor) -> None:
+    def use_stores(self, stores: ConsumerStateStoreSet) -> None:
         """Enable the copying of consumer state, once the cursors have become available."""
         self._services.stores = stores
 

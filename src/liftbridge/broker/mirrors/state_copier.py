@@ -43,7 +43,7 @@ from liftbridge.broker.partition_health import (
 )
 from liftbridge.broker.stream_state import state
 from liftbridge.broker.stream_state.description import definition_of, settings_in_effect, subjects_of
-from liftbridge.broker.stream_state.kinds import StreamStateAccessor, kind_of
+from liftbridge.broker.stream_state.kinds import ConsumerStateStoreSet, kind_of
 from liftbridge.broker.stream_state.state import ExportedStream, ItemKey
 from liftbridge.core.metadata.erasures import MAX_AT_ONCE
 from liftbridge.core.metadata.features import FOLLOWING_LEVEL
@@ -88,7 +88,7 @@ class StateCopierDependencies:
     creation: MirrorCreator
     ends: MirrorEndOffsetFetcher
     count: Callable[[], int]
-    stores: StreamStateAccessor | None = None
+    stores: ConsumerStateStoreSet | None = None
 
 
 class MirrorStateCopier:
@@ -162,7 +162,7 @@ class MirrorStateCopier:
 
     # -- one poll ----------------------------------------------------------------------------------------
 
-    async def _copy(self, source: MirrorSourceStreamClient, stores: StreamStateAccessor) -> None:
+    async def _copy(self, source: MirrorSourceStreamClient, stores: ConsumerStateStoreSet) -> None:
         exported = await source.export()
         followed = self._followed(exported)
         # Attempt every step, so that unreadable dead letters or cursors do not hold up erasures.
@@ -224,7 +224,7 @@ class MirrorStateCopier:
 
     async def _import(
         self,
-        stores: StreamStateAccessor,
+        stores: ConsumerStateStoreSet,
         exported: ExportedStream,
         ends: Mapping[int, PartitionEnd],
         *,
@@ -264,7 +264,7 @@ class MirrorStateCopier:
     async def _erase_missed(
         self,
         source: MirrorSourceStreamClient,
-        stores: StreamStateAccessor,
+        stores: ConsumerStateStoreSet,
         exported: ExportedStream,
         ends: Mapping[int, PartitionEnd],
         followed: MirrorSyncState,
@@ -286,7 +286,7 @@ class MirrorStateCopier:
         return tuple(applied.get(number, 0) for number in range(max(applied, default=-1) + 1))
 
     async def _erase_absent(
-        self, client: lc.Client, stores: StreamStateAccessor, name: str, number: int, end: int
+        self, client: lc.Client, stores: ConsumerStateStoreSet, name: str, number: int, end: int
     ) -> None:
         text = "mirror %s/%d has missed erasures of its source, and compares all messages"
         _logger.info(text, self._stream().name, number)
@@ -333,7 +333,7 @@ class MirrorStateCopier:
             raise PermanentMirrorError(PartitionProblemCause.MIRROR_STATE_STALE, reason, advice)
 
 
-async def _own_state(stores: StreamStateAccessor, stream: StreamRecord) -> dict[ItemKey, State]:
+async def _own_state(stores: ConsumerStateStoreSet, stream: StreamRecord) -> dict[ItemKey, State]:
     """Read the mirror's current state from this cluster."""
     items, after = list[State](), b""
     while True:

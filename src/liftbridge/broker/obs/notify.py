@@ -27,7 +27,7 @@ from collections.abc import Callable, MutableMapping
 import trio
 
 from liftbridge.broker.lifecycle import ServerPhase
-from liftbridge.util.launcher import ReadyNotification
+from liftbridge.util.launcher import ServerReadyNotification
 from liftbridge.util.printable import printable
 
 SOCKET, LIMIT, PROCESS = "NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID"
@@ -72,7 +72,7 @@ class SystemdNotifier:
         elif phase is ServerPhase.STOPPING:
             self._send("STOPPING=1", "STATUS=stopping")
 
-    def announce(self, ready: ReadyNotification) -> None:
+    def announce(self, ready: ServerReadyNotification) -> None:
         """Report where the server accepts requests."""
         self._send(ready.encode())
 

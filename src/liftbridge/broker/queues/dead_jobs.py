@@ -97,8 +97,8 @@ class DeadJobManager:
     async def settled(self) -> AsyncIterator[None]:
         """Store all pending dead letters, and prevent further ones from being stored during the block.
 
-        Inside the block, every dead letter of the queue is recorded in its state, even if a previous leader
-        stored it.
+        Inside the block, the queue's state lists every message in the dead-letter stream, including those
+        that a previous partition leader wrote.
         """
         async with self._lock:
             await self._queue.stored()

@@ -44,7 +44,7 @@ class UnreadableStateError(Exception):
     """The state of the queues cannot be read. An export continues without it and reports the problem."""
 
 
-class StreamStateAccessor(Protocol):
+class ConsumerStateStoreSet(Protocol):
     """Access to the state of streams in a cluster. Methods raise RpcFailedError and MetadataError."""
 
     @property
@@ -100,7 +100,7 @@ class StreamStateHandler(ABC):
 
     @abstractmethod
     async def read(
-        self, stores: StreamStateAccessor, stream: StreamRecord, after: bytes
+        self, stores: ConsumerStateStoreSet, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
         """Return one page of items. `after` is the previous page's token, or empty for the first page."""
 
@@ -113,7 +113,9 @@ class StreamStateHandler(ABC):
         """Change an item in place so that importing it deletes that state. Returns False if unsupported."""
 
     @abstractmethod
-    async def write(self, stores: StreamStateAccessor, stream: StreamRecord, items: Sequence[State]) -> None:
+    async def write(
+        self, stores: ConsumerStateStoreSet, stream: StreamRecord, items: Sequence[State]
+    ) -> None:
         """Store items that all have the same name. This is idempotent."""
 
 
@@ -124,7 +126,7 @@ class CursorStateHandler(StreamStateHandler):
     before_messages = True  # otherwise a group that joins during the restore would start from scratch
 
     async def read(
-        self, stores: StreamStateAccessor, stream: StreamRecord, after: bytes
+        self, stores: ConsumerStateStoreSet, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
         # The page token is a 4-byte partition number of `__cursors`, followed by the last key that was read.
         # Older versions use the same format.
@@ -150,7 +152,9 @@ class CursorStateHandler(StreamStateHandler):
         item.cursor = _NO_POSITION
         return True
 
-    async def write(self, stores: StreamStateAccessor, stream: StreamRecord, items: Sequence[State]) -> None:
+    async def write(
+        self, stores: ConsumerStateStoreSet, stream: StreamRecord, items: Sequence[State]
+    ) -> None:
         await stores.put_cursors(stream, items[0].name, {each.partition: each.cursor for each in items})
 
 
@@ -160,7 +164,7 @@ class QueueStateHandler(StreamStateHandler):
     name = "queue"
 
     async def read(
-        self, stores: StreamStateAccessor, stream: StreamRecord, after: bytes
+        self, stores: ConsumerStateStoreSet, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
         def key(name: queue_state_pb2.Name) -> bytes:
             return name.partition.to_bytes(4, "big") + name.group.encode()
@@ -189,7 +193,9 @@ class QueueStateHandler(StreamStateHandler):
         item.queue.CopyFrom(backup_pb2.Queue())
         return True
 
-    async def write(self, stores: StreamStateAccessor, stream: StreamRecord, items: Sequence[State]) -> None:
+    async def write(
+        self, stores: ConsumerStateStoreSet, stream: StreamRecord, items: Sequence[State]
+    ) -> None:
         for item in items:
             fence = queue_state_pb2.Fence(
                 name=queue_state_pb2.Name(stream=stream.name, partition=item.partition, group=item.name),
@@ -199,7 +205,7 @@ class QueueStateHandler(StreamStateHandler):
             await stores.ask_queues(transfer.copy_request(fence, item.queue, _dead_stream_id(stores, stream)))
 
 
-def _dead_stream_id(stores: StreamStateAccessor, stream: StreamRecord) -> bytes:
+def _dead_stream_id(stores: ConsumerStateStoreSet, stream: StreamRecord) -> bytes:
     dead = stores.metadata.streams.get(stream.name + DEAD_LETTER_SUFFIX)
     return b"" if dead is None else dead.stream_id.bytes
 
@@ -215,7 +221,7 @@ class ErasureStateHandler(StreamStateHandler):
     of_consumers = False
 
     async def read(
-        self, stores: StreamStateAccessor, stream: StreamRecord, after: bytes
+        self, stores: ConsumerStateStoreSet, stream: StreamRecord, after: bytes
     ) -> StreamStateExportPage:
         items, size = list[State](), 0
         for partition in stream.partitions[int(after or 0) :]:
@@ -233,7 +239,9 @@ class ErasureStateHandler(StreamStateHandler):
     def clear(self, item: State) -> bool:
         return False
 
-    async def write(self, stores: StreamStateAccessor, stream: StreamRecord, items: Sequence[State]) -> None:
+    async def write(
+        self, stores: ConsumerStateStoreSet, stream: StreamRecord, items: Sequence[State]
+    ) -> None:
         for item in items:
             await stores.erase(stream, item.partition, item.erasures.offsets)
 

@@ -22,7 +22,7 @@ from liftbridge import client as lc
 from liftbridge.broker.stream_state.kinds import (
     KINDS,
     PAGE_BYTES,
-    StreamStateAccessor,
+    ConsumerStateStoreSet,
     StreamStateExportPage,
     StreamStateHandler,
     kind_of,
@@ -66,7 +66,9 @@ class ExportedStream:
 # -- in a server -----------------------------------------------------------------------------------------
 
 
-async def read_page(stores: StreamStateAccessor, stream: StreamRecord, after: bytes) -> StreamStateExportPage:
+async def read_page(
+    stores: ConsumerStateStoreSet, stream: StreamRecord, after: bytes
+) -> StreamStateExportPage:
     """Return a page of items of all kinds. The first byte of the token `after` is an index into `KINDS`."""
     kinds, items, size, problem = list(KINDS.values()), list[State](), 0, ""
     position, after = (after[0], after[1:]) if after else (0, b"")
@@ -85,7 +87,7 @@ async def read_page(stores: StreamStateAccessor, stream: StreamRecord, after: by
     return StreamStateExportPage(items, b"", problem)
 
 
-async def import_state(stores: StreamStateAccessor, stream: StreamRecord, items: Iterable[State]) -> None:
+async def import_state(stores: ConsumerStateStoreSet, stream: StreamRecord, items: Iterable[State]) -> None:
     """Store items in a stream. Raises the first error of `stores` after all writes have ended."""
     groups: defaultdict[tuple[StreamStateHandler, str], list[State]] = defaultdict(list)
     for item in items:

@@ -32,7 +32,7 @@ from liftbridge.broker.obs import logs, notify
 from liftbridge.broker.obs.endpoint import MonitoringEndpoint
 from liftbridge.broker.services import ServerStartError, ServiceRegistry, background
 from liftbridge.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
-from liftbridge.util.launcher import ReadyNotification
+from liftbridge.util.launcher import ServerReadyNotification
 from liftbridge.util.printable import hide_users, printable
 
 if sys.version_info < (3, 11):
@@ -92,7 +92,7 @@ def run_server(
             gc.freeze()
             if notifier is not None:
                 nats = tuple(map(hide_users, addresses.nats))
-                notifier.announce(ReadyNotification(addresses.grpc_host, addresses.grpc_port, nats))
+                notifier.announce(ServerReadyNotification(addresses.grpc_host, addresses.grpc_port, nats))
             started(addresses)
 
         async def serve() -> None:

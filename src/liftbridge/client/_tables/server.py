@@ -100,7 +100,7 @@ async def _for_each(partitions: Iterable[int], work: Callable[[int], Awaitable[N
 
 @dataclass
 class _ServerTableSource:
-    """The `TableMessageSource` that reads a stream from the servers.
+    """The `TableRowSource` that reads a stream from the servers.
 
     Attributes:
         router: The client's router. Scans use only its addresses and credentials.

@@ -59,7 +59,7 @@ class MessageChunk(NamedTuple):
     done: float
 
 
-class TableMessageSource(Protocol):
+class TableRowSource(Protocol):
     """A provider of a table's messages. Several threads may read it, each from the beginning."""
 
     partition_count: int
@@ -89,7 +89,7 @@ class Table:
     """
 
     def __init__(
-        self, query: TableQuery, source: TableMessageSource, check: Callable[[], None] = lambda: None
+        self, query: TableQuery, source: TableRowSource, check: Callable[[], None] = lambda: None
     ) -> None:
         """Create the table. With `value="json"` this blocks to read a sample, which `check` may abort."""
         self.missing = 0

@@ -138,7 +138,7 @@ cdef class AckQueue:
         return others
 
     cdef int refuse(self, int64_t first, PartitionSink sink, int64_t now) except -1:
-        """Replace the acks at offset `first` and above with negative acks in the sink's `refusals`."""
+        """Drop the acks at offset `first` and above, and add a negative ack for each to `sink.refusals`."""
         cdef size_t keep = self.count
         cdef size_t i
         cdef size_t end
