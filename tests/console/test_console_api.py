@@ -66,7 +66,7 @@ def test_a_stream_that_does_not_exist(console):
     [
         ("streams", {"first": "x"}, "first"),
         ("streams", {"count": 100000}, "between"),
-        ("streams", {"order": "colour"}, "order"),
+        ("streams", {"order": "colour"}, "cannot be sorted"),
         ("streams", {"search": "x" * 5000}, "longer"),
         ("stream", {}, "name"),
         ("messages", {"stream": "nothing-there"}, "nothing-there"),

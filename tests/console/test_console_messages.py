@@ -210,7 +210,7 @@ def test_values_are_decoded_with_descriptors_of_the_user(console):
     assert found == {"id": "7", "placed_at": "1970-01-01T00:00:00Z"}
     bad = base64.b64encode(b"\xff").decode()
     assert (
-        "is no shop.Order"
+        "is not a valid shop.Order"
         in console.post("decode", 400, descriptors=given, type="shop.Order", value=bad)["error"]
     )
     assert (

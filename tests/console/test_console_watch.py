@@ -65,7 +65,7 @@ def test_problems_that_begin_and_end():
     found.compare_findings((problem,), ())
     assert [(each.text, each.level) for each in found.all] == [
         ("1 partition without a leader", "bad"),
-        ("Over: 1 partition without a leader", "good"),
+        ("Resolved: 1 partition without a leader", "good"),
     ]
 
 
@@ -92,7 +92,7 @@ async def test_whoever_comes_back_ends_the_long_pause(monkeypatch):
     monkeypatch.setattr(watching, "take_partial_snapshot", glance)
     poller = ClusterPoller(ConnectionTarget((), None, 1.0))
     async with trio.open_nursery() as nursery:
-        nursery.start_soon(poller._watch, None)
+        nursery.start_soon(poller._poll_forever, None)
         for count in range(1, 4):
             await poller.latest()
             with trio.fail_after(5):

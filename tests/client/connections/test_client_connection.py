@@ -133,7 +133,7 @@ def test_goaway_fails_only_calls_beyond_its_last_id(backend):
 @pytest.mark.parametrize(
     ("frames", "text"),
     [
-        (http2.frame(http2.DATA, 0, 1, b"\1\0\0\0\1x"), "begins with 1"),
+        (http2.frame(http2.DATA, 0, 1, b"\1\0\0\0\1x"), "compression flag 1"),
         (http2.frame(http2.DATA, 0, 1, b"\0\xff\0\0\0"), "max_message_bytes"),
         (http2.frame(http2.DATA, http2.END_STREAM, 1, b"\0\0\0\0\2x"), "without a status"),
         (http2.rst_stream(1, 2), "INTERNAL_ERROR"),

@@ -265,7 +265,7 @@ def test_latest_finds_what_the_leader_has_just_acked(tmp_path, backend):
         ({"keys": []}, ValueError, "no message could pass"),
         ({"subjects": "a"}, TypeError, r"write \['a'\]"),
         ({"subjects": ["a..b"]}, ValueError, "empty token"),
-        ({"headers": {"h": "v"}}, TypeError, "a value bytes"),
+        ({"headers": {"h": "v"}}, TypeError, "values bytes"),
     ],
 )
 def test_a_wrong_filter_is_refused_at_once(current, arguments, error, text):

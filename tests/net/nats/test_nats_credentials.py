@@ -67,5 +67,5 @@ def test_login_is_read_from_a_line_or_a_credentials_file(tmp_path, seed):
     path.write_text(credentials_text(seed))
     assert read_login(str(path)) == {"user_credentials": read_credentials(str(path))}
     path.write_text("ann\n")
-    with pytest.raises(CredentialsError, match="no part 'NATS USER JWT'"):
+    with pytest.raises(CredentialsError, match="no section 'NATS USER JWT'"):
         read_login(str(path))

@@ -230,7 +230,10 @@ def test_worker_ends_when_its_right_is_revoked(files, tmp_path):
     ("policy", "complaint"),
     [
         ("p, joe, s1\n", "policy.csv line 1: a rule has 3 fields"),
-        ("p, joe, s1, Publish\nq, a, b, c\n", "policy.csv line 2: 'q' is not defined by the model"),
+        (
+            "p, joe, s1, Publish\nq, a, b, c\n",
+            "policy.csv line 2: the line type 'q' is not defined by the model",
+        ),
         (b"\xff\xfe\n", "policy.csv: it is not UTF-16-LE throughout"),
         (
             "p, joe, s1, Publish\np, joe, s1, subscribe\n",

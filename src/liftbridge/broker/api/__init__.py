@@ -4,6 +4,6 @@
   `metadata_responses.py` builds its responses about streams and brokers.
 - `queue_servicer.py` implements the service for work queues.
 - `cluster_servicer.py` implements the service for operators. It delegates to `admin.py` (elections and
-  reassignment), `stream_admin.py`, `group_admin.py` and one module for each of the other subjects.
+  reassignment), `stream_admin.py`, `group_admin.py` and one module for each other area of administration.
 - `service.py` starts the services. `server_health.py` collects the problems of all servers.
 """

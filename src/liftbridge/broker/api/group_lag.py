@@ -2,8 +2,8 @@
 
 Each server reports the positions that are stored in the partitions of `__cursors` that it leads. Exactly one
 server of a cluster therefore reports a group's lag in a given partition, whether or not the group has
-members. A partition in which the group has no position yet is reported by the server that would store its
-cursor, provided that this server holds another cursor of the group in the same stream.
+members. If the group has no cursor for a stream partition yet, the server that would store that cursor
+reports the lag, but only if it stores another of the group's cursors for the same stream.
 
 A metrics scrape must not wait for other servers, so a background task refreshes the values. Idle partitions
 of `__cursors` are paused, and the task must not keep resuming them. The positions in a paused partition

@@ -163,8 +163,8 @@ class RpcForwarder:
     def _may_forward(self, context: CallContext, server: str) -> bool:
         if metadata_value(context, FORWARDED) is not None or len(self._state.brokers) == 1:
             return False
-        # An earlier release ignores the forwarded identity. Without a client token, it would authorize the
-        # call with this server's certificate instead of the client's.
+        # A destination server of an earlier release ignores the forwarded identity. Without a client token,
+        # it would authorize the call with the forwarding server's certificate instead of the client's.
         needs_certificate = self._authorizes and metadata_value(context, AUTHORIZATION) is None
         return not (server and needs_certificate) or self.upstreams.accepts_identity(server)
 
