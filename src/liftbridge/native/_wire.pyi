@@ -49,6 +49,7 @@ class InboundHttp2Stream:
 class Http2FrameReader:
     window: int
     in_header_block: bool
+    on_whole_call: Callable[[int, bytes, bytes], bool] | None
     progress: Final[bool]
     pending: Final[bool]
     def __init__(

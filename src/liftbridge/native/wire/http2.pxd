@@ -41,10 +41,14 @@ cdef class Http2FrameReader:
     cdef public int64_t window  # how many bytes the client may send on the connection
     cdef public bint in_header_block  # set by the owner while only CONTINUATION frames may follow
     cdef readonly bint progress  # whether the last call of `frames` has completed a frame
+    # If set, called with the stream id, header block and message of a unary request that arrived as one HEADERS and one
+    # DATA frame. It must handle the HEADERS, and returns whether it handled the DATA too.
+    cdef public object on_whole_call
 
     # Internal to this part:
     cdef int fill_rest(self, size_t wanted) except -1
     cdef inline bint has_header(self) noexcept
+    cdef bint take_whole_call(self, const uint8_t* headers, size_t block_length, uint32_t stream_id) except -1
     cdef int put_data(self, InboundHttp2Stream stream, uint8_t flags, const uint8_t* data, size_t length) except -1
     cdef int notify_streams(self) except -1
     cdef int keep_rest(self) except -1

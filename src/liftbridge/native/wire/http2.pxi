@@ -18,6 +18,7 @@ cdef enum:
     FLAG_END_HEADERS = 0x4
     FLAG_PADDED = 0x8
     MAX_STREAM_ID = 0x7FFFFFFF
+    SMALLEST_WINDOW = 65535  # the smallest receive window that this server gives a stream
     # Flood detection allows a client one WINDOW_UPDATE frame for this many bytes of DATA sent to it.
     TYPICAL_WINDOW_UPDATE = 2048
     MAX_WINDOW = 0x7FFFFFFF
@@ -282,10 +283,35 @@ cdef class Http2FrameReader:
             if not stream_id and self.flow is not None and not self.in_header_block:
                 if self.flow.handle_control_frame(p):
                     continue
+            if p[3] == FRAME_HEADERS and p[4] == FLAG_END_HEADERS and self.take_whole_call(p, length, stream_id):
+                known, stream = 0, None
+                continue
             return p[3], p[4], stream_id, PyBytes_FromStringAndSize(<char*> p + FRAME_HEADER, length)
         self.keep_rest()
         self.notify_streams()
         raise StopIteration
+
+    cdef bint take_whole_call(self, const uint8_t* headers, size_t block_length, uint32_t stream_id) except -1:
+        """Call `on_whole_call` if the next frame is the only message for these HEADERS. Returns whether it did."""
+        cdef const uint8_t* p = self.p + self.position
+        cdef size_t length, left = self.size - self.position
+        if self.on_whole_call is None or self.in_header_block or left < FRAME_HEADER + GRPC_PREFIX:
+            return False
+        length = frame_length(p)
+        if p[3] != FRAME_DATA or p[4] != FLAG_END_STREAM or memcmp(p + 5, headers + 5, 4) != 0:
+            return False
+        if length > min(left - FRAME_HEADER, self.max_frame_size, SMALLEST_WINDOW) or <int64_t> length > self.window:
+            return False
+        p += FRAME_HEADER
+        if p[0] != 0 or <size_t> message_length(p) + GRPC_PREFIX != length:
+            return False
+        if self.on_whole_call(
+            stream_id, PyBytes_FromStringAndSize(<char*> headers + FRAME_HEADER, block_length),
+            PyBytes_FromStringAndSize(<char*> p + GRPC_PREFIX, length - GRPC_PREFIX),
+        ):
+            self.position += FRAME_HEADER + length
+            self.window -= length
+        return True
 
     cdef int put_data(self, InboundHttp2Stream stream, uint8_t flags, const uint8_t* data, size_t length) except -1:
         """Append a DATA frame's payload to a stream. Returns 0, with no effect, if Python must handle the frame."""

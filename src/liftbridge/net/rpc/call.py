@@ -97,21 +97,31 @@ class RpcMethod:
 
         If this returns False, nothing has happened and the caller must use `run`.
         """
-        assert self.inline is not None, f"{self._name} needs a task"
-        data, timeout = stream.only_message(stream.max_message), stream.head.timeout
-        if data is None or stream.finished or stream.final_status is not None or timeout == 0:
+        data = stream.only_message(stream.max_message)
+        if data is None or stream.finished or stream.final_status is not None:
             return False
-        call = InlineUnaryCall(stream)
+        call = InlineUnaryCall(stream.connection, stream.id, stream.head, stream)
         stream.abort_inline = call.abort
+        if not self.offer_inline(data, call, deadlines):
+            stream.abort_inline = None
+            return False
+        stream.release()
+        return True
+
+    def offer_inline(
+        self, data: bytes, call: InlineUnaryCall, deadlines: InlineCallDeadlineScheduler
+    ) -> bool:
+        """Offer a request to the inline function. If this returns False, nothing has happened."""
+        assert self.inline is not None, f"{self._name} needs a task"
         try:
-            if not self.inline(data, call):
-                stream.abort_inline = None
+            if call.timeout == 0 or not self.inline(data, call):
                 return False
         except Exception as error:
             call.fail(error)
-        if timeout is not None and not call.ended:
-            deadlines.add(stream.started + timeout, call)
-        stream.release()
+        if not call.ended:
+            stream = call.stream  # a call that waits needs one, so that the client can reset it
+            if call.timeout is not None:
+                deadlines.add(stream.started + call.timeout, call)
         return True
 
     async def _wait_admitted(

@@ -24,12 +24,14 @@ import trio
 from liftbridge.native._wire import ConnectionFlowControl, Http2FrameReader
 from liftbridge.net.sockets import SocketConnection, wait_sent
 from liftbridge.protocol import http2
+from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
 
 from . import headers
 from .call import RpcMethod, RpcMethodTable
+from .context import CallContext
 from .errors import Status, StatusCode
-from .inline_calls import InlineCallDeadlineScheduler
+from .inline_calls import InlineCallDeadlineScheduler, InlineUnaryCall
 from .limits import Http2FloodDetector, RpcLimits, SharedBufferBudget
 from .stream import Http2ServerStream
 from .timeouts import ConnectionTimeouts, TimeoutKind
@@ -81,9 +83,9 @@ class GrpcServerConnection:
         self._frames = Http2FrameReader(
             self._streams, limits.max_frame_size, limits.connection_window, partial(_too_long, limits)
         )
-        self._inline_candidates: dict[
-            int, RpcMethod
-        ] = {}  # calls opened by the current socket read, which may be served without a task
+        self._frames.on_whole_call = self._on_whole_call
+        # Calls of the current read that may be served without a task.
+        self._inline_candidates: dict[int, RpcMethod] = {}
         self._reset_streams: OrderedDict[int, None] = OrderedDict()  # streams that the server ended first
         self._highest_stream = 0
         self._accepted_stream = http2.MAX_STREAM_ID  # the highest stream id to accept; lowered by our GOAWAY
@@ -446,6 +448,64 @@ class GrpcServerConnection:
             return self._decoder.request(block)
         except headers.MalformedHeadersError as error:
             raise Http2StreamFailure(stream_id, Http2ErrorCode.PROTOCOL_ERROR, str(error)) from None
+
+    def _on_whole_call(self, stream_id: int, block: bytes, request: bytes) -> bool:
+        """Handle the HEADERS of a unary call whose request is in the next frame.
+
+        Returns whether that DATA frame is handled too. In that case, the call has no stream unless it waits.
+        """
+        limits = self.limits
+        if not (
+            self._highest_stream < stream_id <= self._accepted_stream
+            and stream_id & 1
+            and self._timeouts.has_settings
+            and not self._internal
+            and len(block) <= limits.max_header_list_size
+            and len(request) <= limits.max_request_message
+            and len(self._streams) < limits.max_concurrent_streams
+        ):
+            self._handle(http2.HEADERS, http2.END_HEADERS, stream_id, block)
+            return False
+        self._highest_stream = stream_id
+        try:
+            head = self._decode_head(stream_id, block)
+            method = self._methods.get(head.path)
+            if method is None or not method.inline or head.refusal is not None:
+                self._open(stream_id, head, last=False)
+            elif method.offer_inline(request, InlineUnaryCall(self, stream_id, head), self._deadlines):
+                self.flow.give_back(PREFIX_SIZE + len(request))
+                return True
+            else:
+                self._start(method, self.add_stream(stream_id, head, ended=False))
+        except Http2StreamFailure as failure:
+            self._fail_stream(failure)
+        return False
+
+    def respond_without_stream(self, stream_id: int, data: bytes) -> bool:
+        """Send the response of a call that has no stream. Returns False if flow control does not allow it."""
+        flow, size = self.flow, len(data)
+        if size > self._peer_initial_window or size > flow.frame_size or size > flow.send_room():
+            return False
+        flow.respond(stream_id, self.header_prefix() + headers.RESPONSE_HEADERS, data, headers.TRAILERS_OK)
+        if not self._streams:
+            self._timeouts.idle_since = self._timeouts.last_received
+        return True
+
+    def add_stream(
+        self, stream_id: int, head: headers.ParsedRequestHeaders, *, ended: bool
+    ) -> Http2ServerStream:
+        """Create the stream of a call that began without one."""
+        stream = Http2ServerStream(self.flow, stream_id, self, head, self._peer_initial_window)
+        stream.ended = ended
+        self._streams[stream_id] = stream
+        self._timeouts.idle_since = None
+        return stream
+
+    def context_of(self, head: headers.ParsedRequestHeaders, deadline: float) -> CallContext:
+        """Return the context that the handler and the guard of a call receive."""
+        return CallContext(
+            head.path, self.peer, deadline, head.metadata, self.peer_certificate, head.authority
+        )
 
     def _open(self, stream_id: int, head: headers.ParsedRequestHeaders, *, last: bool) -> None:
         """Start the handler of a new call, or reject the call immediately."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Awaitable, Callable
-from typing import Any, Protocol
+from typing import Protocol
 
 import trio
 
@@ -42,7 +42,6 @@ class Http2ConnectionProtocol(Protocol):
     limits: RpcLimits
     read_cycle: ReadCycle
     peer: str
-    peer_certificate: dict[str, Any] | None
 
     @property
     def last_received(self) -> float: ...
@@ -53,6 +52,11 @@ class Http2ConnectionProtocol(Protocol):
     def uncount(self) -> None: ...
     def start_task(self, stream: Http2ServerStream, work: Callable[[], Awaitable[None]]) -> None: ...
     def call_ended(self, stream: Http2ServerStream) -> None: ...
+    def context_of(self, head: headers.ParsedRequestHeaders, deadline: float) -> CallContext: ...
+    def respond_without_stream(self, stream_id: int, data: bytes) -> bool: ...
+    def add_stream(
+        self, stream_id: int, head: headers.ParsedRequestHeaders, *, ended: bool
+    ) -> Http2ServerStream: ...
 
 
 class Http2ServerStream(GrpcCallStream):
@@ -105,10 +109,7 @@ class Http2ServerStream(GrpcCallStream):
 
     def context(self, deadline: float) -> CallContext:
         """Return the context that the handler and the guard receive."""
-        head, owner = self.head, self.connection
-        return CallContext(
-            head.path, owner.peer, deadline, head.metadata, owner.peer_certificate, head.authority
-        )
+        return self.connection.context_of(self.head, deadline)
 
     # Receiving: called by the reader of the connection.
 
