@@ -30,7 +30,7 @@ nav:
       - guides/command-line.md
       - guides/other-languages.md
       - guides/tracing.md
-      - guides/migrating.md
+      - migrating.md
   - Operations:
       - operations/deployment.md
       - operations/cluster.md

@@ -444,7 +444,7 @@ OPERATIONS = _area(
         "1.0",
         "files appear there; the next start finds them",
         "",
-        "`liftbridge import` [takes over](../guides/migrating.md) one of the original; a server does not "
+        "`liftbridge import` [takes over](../migrating.md) one of the original; a server does not "
         "start on it",
     ),
     (

@@ -162,7 +162,7 @@ def test_documented_commands_work(page, reader, client):
 
 
 def test_commands_in_the_migration_table_work(reader, client):
-    page = (ROOT / "docs" / "guides" / "migrating.md").read_text(encoding="utf-8")
+    page = (ROOT / "docs" / "migrating.md").read_text(encoding="utf-8")
     rows = page.partition("## The same tasks with other commands")[2].split("\n| ")[2:]
     commands = [re.split(r" (?<!\\)\| ", row)[1].strip("`").replace("\\|", "|") for row in rows]
     assert len(commands) >= 30

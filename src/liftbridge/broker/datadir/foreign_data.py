@@ -34,7 +34,7 @@ def refuse_foreign_data(path: Path) -> None:
         raise DataDirectoryError(
             f"{path} has data of the original Liftbridge server, such as {found}. Copy it to a directory of "
             f"this server with `liftbridge import {path} --data-dir NEW`, and start with --data-dir NEW "
-            "(docs/guides/migrating.md)"
+            "(docs/migrating.md)"
         )
 
 

@@ -26,7 +26,7 @@ def parser() -> argparse.ArgumentParser:
     parser = CommandParser(
         prog="liftbridge import",
         description=_HELP,
-        epilog="docs/guides/migrating.md describes the whole migration.",
+        epilog="docs/migrating.md describes the whole migration.",
     )
     text = "data directory of an original server; for a cluster, give several"
     completes(
