@@ -27,7 +27,7 @@ from liftbridge.broker.config.partition_settings import partition_settings, stor
 from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.broker.partitions.pausing import PartitionLimitError, PartitionPauseManager
-from liftbridge.broker.partitions.readiness import READY
+from liftbridge.broker.partitions.readiness import READY, ready_request
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.dead_letters import extend_retention
@@ -173,11 +173,8 @@ class StreamAdmin:
             return by_leader
 
         async def ask(leader: str, partitions: list[int]) -> None:
-            request = internal_pb2.AwaitPartitions(
-                stream_id=stream.stream_id.bytes, partitions=partitions, applied=state.applied_index
-            )
             with suppress(NoResponseError):  # the loop below retries
-                await self._ask(leader, READY, request.SerializeToString())
+                await self._ask(leader, READY, ready_request(stream, partitions, state.applied_index))
                 confirmed.add(leader)
 
         with trio.move_on_after(LEADER_TIMEOUT):

@@ -17,7 +17,7 @@ from pathlib import Path
 from typing import Any, Generic, TypeAlias, TypeVar
 from urllib.parse import urlsplit
 
-from liftbridge.protocol.stream_settings import StreamSettingSpec as StreamSetting
+from liftbridge.protocol.stream_settings import StreamSettingSpec
 from liftbridge.util.printable import hide_users
 from liftbridge.util.quantities import (
     INT64_MAX,
@@ -249,7 +249,7 @@ def file_path() -> ConfigValueParser[Path | None]:
     return ConfigValueParser("a path", parse, name="file")
 
 
-def stream_setting(setting: StreamSetting, minimum: int = 0) -> ConfigValueParser[Any]:
+def stream_setting(setting: StreamSettingSpec, minimum: int = 0) -> ConfigValueParser[Any]:
     kinds: dict[str, Callable[[], ConfigValueParser[Any]]] = {
         "size": size,
         "number": lambda: integer(minimum, setting.maximum),

@@ -30,6 +30,14 @@ PROPAGATION_TIMEOUT = 1.0
 logger = logging.getLogger("liftbridge.cluster")
 
 
+def ready_request(stream: StreamRecord, partition_ids: list[int], applied: int) -> bytes:
+    """Encode a `READY` request. The receiver first applies the metadata up to the index `applied`."""
+    request = internal_pb2.AwaitPartitions(
+        stream_id=stream.stream_id.bytes, partitions=partition_ids, applied=applied
+    )
+    return request.SerializeToString()
+
+
 class LeaderReadinessWaiter:
     """A helper that waits until local and remote partition leaders are ready to receive messages.
 
@@ -95,13 +103,9 @@ class LeaderReadinessWaiter:
                         nursery.start_soon(self._wait_elsewhere, broker.id, stream, [])
 
     async def _wait_elsewhere(self, broker: str, stream: StreamRecord, partition_ids: list[int]) -> list[str]:
-        request = internal_pb2.AwaitPartitions(
-            stream_id=stream.stream_id.bytes,
-            partitions=partition_ids,
-            applied=self._controller.state.applied_index,
-        )
+        request = ready_request(stream, partition_ids, self._controller.state.applied_index)
         try:
-            response = await self._ask(broker, READY, request.SerializeToString())
+            response = await self._ask(broker, READY, request)
         except NoResponseError:
             # Stop waiting for this server. If it is down, publishers will get their own errors.
             logger.info("%s does not confirm that it knows stream %s", broker, stream.name)

@@ -143,9 +143,8 @@ class RpcMethod:
             stream.release()  # reset before the task started
             return
         head = stream.head
-        request = RpcRequest(
-            stream.id, head.scheme, head.service, head.method, stream.context(stream.deadline)
-        )
+        context = stream.connection.context_of(head, stream.deadline)
+        request = RpcRequest(stream.id, head.scheme, head.service, head.method, context)
         await stream.supervise(partial(self._invoke, stream, request))
 
     async def _invoke(self, stream: Http2ServerStream, request: RpcRequest) -> None:

@@ -75,7 +75,7 @@ class GrpcServerConnection:
         self._over_limit = over_limit
         self._on_uncount = on_uncount
         self.peer = peer
-        self.peer_certificate = (transport.session and transport.session.getpeercert()) or None
+        self._peer_certificate = (transport.session and transport.session.getpeercert()) or None
         self._transport = transport
         self._methods = methods
         self._decoder = headers.RequestHeaderDecoder(limits.max_header_list_size)
@@ -504,7 +504,7 @@ class GrpcServerConnection:
     def context_of(self, head: headers.ParsedRequestHeaders, deadline: float) -> CallContext:
         """Return the context that the handler and the guard of a call receive."""
         return CallContext(
-            head.path, self.peer, deadline, head.metadata, self.peer_certificate, head.authority
+            head.path, self.peer, deadline, head.metadata, self._peer_certificate, head.authority
         )
 
     def _open(self, stream_id: int, head: headers.ParsedRequestHeaders, *, last: bool) -> None:

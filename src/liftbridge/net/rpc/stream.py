@@ -107,10 +107,6 @@ class Http2ServerStream(GrpcCallStream):
         """The caller's deadline, on Trio's clock."""
         return math.inf if self.head.timeout is None else self.started + self.head.timeout
 
-    def context(self, deadline: float) -> CallContext:
-        """Return the context that the handler and the guard receive."""
-        return self.connection.context_of(self.head, deadline)
-
     # Receiving: called by the reader of the connection.
 
     def feed(self, data: bytes | bytearray, flow_length: int) -> None:
