@@ -221,9 +221,8 @@ class MirrorSourceStreamClient:
         self.client = Client(router, OPTIONS)
         self.users = 0
         self._creation_ns = creation_ns
-        self._cached: dict[
-            tuple[GrpcClientConnection, str], SourceStreamMetadata
-        ] = {}  # keyed by the connection and the id of the server that responded
+        # Keyed by the connection and the id of the server that responded.
+        self._cached: dict[tuple[GrpcClientConnection, str], SourceStreamMetadata] = {}
         self._locks: dict[str, trio.Lock] = {}
         self._leaders_checked_at = -math.inf
         self._leaders: dict[int, str] = {}

@@ -148,9 +148,8 @@ class PartitionReplica:
         self._state = ReplicaState.PAUSED if model.paused and not replicates_only else ReplicaState.OPENING
         self.subscribers = 0
         self.ready = _READY if model.paused else trio.Event()
-        self.closing = self.closed = (
-            self._state is ReplicaState.PAUSED
-        )  # a paused replica has no task and no log
+        # A paused replica has no task and no log.
+        self.closing = self.closed = self._state is ReplicaState.PAUSED
         self.checked = False
         self.elected = elected
         self.predecessor = ""

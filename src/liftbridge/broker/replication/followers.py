@@ -123,9 +123,8 @@ class LedPartitionRegistry:
         self.now = trio.lowlevel.current_clock().current_time  # faster than `trio.current_time`
         self._isr_to_check: dict[PartitionKey, None] = {}
         self._isr_changed = trio.Event()
-        self._awaiting_lease: dict[
-            PartitionFollowerTracker, None
-        ] = {}  # partitions whose acks may be waiting for the lease
+        # Partitions whose acks may be waiting for the lease.
+        self._awaiting_lease: dict[PartitionFollowerTracker, None] = {}
         # Partitions whose new high watermark has not been sent yet, and since when, oldest first.
         self.unsent_watermarks: dict[PartitionFollowerTracker, float] = {}
         self._timer = trio.CancelScope()  # wakes `send_delayed_watermarks`

@@ -45,9 +45,8 @@ class ConnectionPool:
         self.credentials = credentials
         self._options = options
         self._connections: dict[str, list[GrpcClientConnection]] = {}
-        self._reserved: weakref.WeakSet[GrpcClientConnection] = (
-            weakref.WeakSet()
-        )  # opened for long-lived calls
+        # Opened for long-lived calls.
+        self._reserved: weakref.WeakSet[GrpcClientConnection] = weakref.WeakSet()
         self._locks: dict[str, anyio.Lock] = {}
         self._closed = False
 

@@ -119,9 +119,8 @@ class RequestHeaderDecoder:
         self._table = _VersionedHeaderTable()
         self._decoder.header_table = self._table
         self._heads: dict[bytes, ParsedRequestHeaders] = {}
-        self._timeless: dict[
-            tuple[tuple[bytes, bytes], ...], ParsedRequestHeaders
-        ] = {}  # a cache of parsed headers, keyed by all fields except grpc-timeout
+        # A cache of parsed headers, keyed by all fields except grpc-timeout.
+        self._timeless: dict[tuple[tuple[bytes, bytes], ...], ParsedRequestHeaders] = {}
         self._state = self._table.state
 
     def request(self, block: bytes) -> ParsedRequestHeaders:

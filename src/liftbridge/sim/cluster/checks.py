@@ -404,9 +404,8 @@ class ClusterInvariantChecker:
             history.once.truncate(keep)
             history.acked = {offset: record for offset, record in history.acked.items() if offset < keep}
         last = len(exposed) - 1
-        newest = leader.epoch > max(
-            (epoch for epoch, _ in history.leader_starts[:-1]), default=0
-        )  # false if a leader of a later epoch has already started
+        # False if a leader of a later epoch has already started.
+        newest = leader.epoch > max((epoch for epoch, _ in history.leader_starts[:-1]), default=0)
         sound = history.losses_unknown or last < log.start_offset or log.record(last) == exposed[last]
         misled = newest and not sound and name in history.unaware
         if misled and (history.moved or not self._could_lead(replica, last)):

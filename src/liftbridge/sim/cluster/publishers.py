@@ -24,11 +24,12 @@ from liftbridge.sim.scheduler import MILLISECOND
 _DUPLICATE_SHARE = 0.1  # share of the messages of which a second copy is sent after some time
 _KEPT_SHARE = 0.6  # share of the other messages that are kept and resent after a leader change
 _MAX_KEPT = 20  # maximum number of messages kept to be resent after a leader change
+# Maximum delay of the second copy.
 _MAX_COPY_DELAYS = (
     5 * MILLISECOND,
     100 * MILLISECOND,
     1000 * MILLISECOND,
-)  # maximum delay of the second copy
+)
 _MAX_RETRY_DELAY = 20 * MILLISECOND  # maximum time between a refusal and the next attempt
 
 

@@ -79,9 +79,8 @@ class RaftInvariantChecker(RaftHostCallbacks):
         self._led_since: dict[int, int] = {}  # term -> tick of the election or last membership change
         # Term -> voter -> the candidate in its synced vote.
         self._ballots: dict[int, dict[NodeId, NodeId]] = {}
-        self._ever_stored: dict[
-            NodeId, set[tuple[int, int]]
-        ] = {}  # every (index, term) that a node ever stored
+        # Every (index, term) that a node ever stored.
+        self._ever_stored: dict[NodeId, set[tuple[int, int]]] = {}
         self._storages: dict[NodeId, RaftStorage] = {}
         # (term, leader, follower) -> the highest sequence number in the follower's replies.
         self._answers: dict[tuple[int, NodeId, NodeId], int] = {}

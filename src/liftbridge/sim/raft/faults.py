@@ -53,12 +53,13 @@ PROFILES: Final[dict[str, tuple[str, ...]]] = {
 }
 """The faults of each profile. `RaftFaultInjector._<name>` injects the fault `<name>`."""
 
+# Messages that depend on stored state.
 _PROMISES = (
     VoteReply,
     AppendEntriesReply,
     VoteRequest,
     SnapshotReply,
-)  # messages that depend on stored state
+)
 
 
 class RaftFaultInjector(FaultScheduler[RaftHost]):
@@ -82,9 +83,8 @@ class RaftFaultInjector(FaultScheduler[RaftHost]):
         self._weather()
         for host in cluster.hosts:
             host.on_send = self._after_send
-        self._crash_triggers: list[
-            tuple[type[RaftMessageBase], bool]
-        ] = []  # (message type that triggers a crash, whether it is a power loss)
+        # Pairs of the message type that triggers a crash, and whether that crash is a power loss.
+        self._crash_triggers: list[tuple[type[RaftMessageBase], bool]] = []
         self._later(150 * MILLISECOND, self._inject_next)
         if random.random() < 0.7:  # in every profile, a disk may be restored from a backup
             self._later(self._random_below(500) * MILLISECOND, self._back_up)
