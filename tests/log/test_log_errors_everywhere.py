@@ -95,9 +95,9 @@ def test_failed_sync_followed_by_power_loss_loses_no_acked_data(machine, scratch
         ended = machine.run(
             "script", root, how, script=script, options={"segment_max_bytes": 1 << 20}, tolerant=True
         )
-        # The log reports a failed sync of a segment. Its other files can be written again later.
+        # The log reports every failed sync except that of its start offset, which it writes again later.
         (failed,) = (event.name for event in ended.events if event.error)
-        assert ended.answer["errors"] or ".log" not in failed
+        assert ended.answer["errors"] or failed.startswith("log/start")
         for event in ended.events:
             disk.apply(event)
             history.apply(event)
