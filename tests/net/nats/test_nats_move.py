@@ -9,6 +9,7 @@ import pytest
 import trio
 from harness import freeze
 from nats_connections import SECONDS, Inbox, connected, publish, start
+from waiting import until_async
 
 from liftbridge.net.nats import link
 
@@ -63,7 +64,7 @@ async def send_numbers(connection, name, moved):
 
 
 @pytest.mark.parametrize("count", [2, 3])
-async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, log, count):
+async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, count):
     with cluster(tmp_path, count) as servers, trio.fail_after(SECONDS * 3):
         await wait_joined(servers)
         gaps = []
@@ -83,7 +84,8 @@ async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, l
                     nursery.start_soon(send, server, b"p%d" % number)
                 await inbox.wait(MESSAGES // 10)
                 servers[0].process.send_signal(signal.SIGUSR2)
-                await log.wait("moved to NATS")
+                # The log would not do: the publisher at that server moves too.
+                await until_async(lambda: connection.moves)
                 moved.set()
             expected = {b"%s %d" % (name, n) for name, total in sent.items() for n in range(total)}
             values = await inbox.wait(len(expected))

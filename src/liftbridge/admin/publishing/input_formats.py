@@ -16,7 +16,7 @@ import contextlib
 import os
 import re
 import sys
-from collections.abc import AsyncIterator, Iterator, Mapping
+from collections.abc import AsyncIterator, Mapping
 from dataclasses import dataclass
 from typing import TYPE_CHECKING, Any, NamedTuple
 
@@ -274,15 +274,16 @@ def _decode_base64(name: str, encoded: Any) -> bytes:
 _RATE_SLICES_PER_SECOND = 20
 
 
-@contextlib.contextmanager
-def open_input(file: str | None) -> Iterator[int]:
+@contextlib.asynccontextmanager
+async def open_input(file: str | None) -> AsyncIterator[int]:
     """Open a file and yield its descriptor; None and `-` mean standard input. Raises CommandError."""
     if file in (None, "-"):
         yield sys.stdin.fileno()
         return
     assert file is not None
     try:
-        descriptor = os.open(file, os.O_RDONLY)
+        # Opening a named pipe blocks until it has a writer.
+        descriptor = await anyio.to_thread.run_sync(os.open, file, os.O_RDONLY, abandon_on_cancel=True)
     except OSError as error:
         raise CommandError(f"{file}: {error.strerror}; check the path", ExitStatus.USAGE) from error
     try:

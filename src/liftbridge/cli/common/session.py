@@ -143,6 +143,7 @@ def run(
     endless: bool = False,
     retry_forever: bool = False,
     short: bool = False,
+    streaming: bool = False,
 ) -> int:
     """Connect, run `action`, and return the exit status.
 
@@ -151,6 +152,8 @@ def run(
         retry_forever: subscriptions keep reconnecting however long the servers are unavailable.
         short: the action makes a few requests and uses neither Trio nor threads. It then runs on asyncio,
             because importing Trio would take longer than the rest of the command.
+        streaming: the action blocks only in worker threads, so Ctrl-C can wait for the next checkpoint.
+            Otherwise it is raised anywhere, and may skip the exit of an `async with` block.
     """
 
     # Garbage collection during imports frees nothing and costs a tenth of a short command's run time.
@@ -163,9 +166,14 @@ def run(
                 gc.enable()
             await action(options, client, CommandOutput(as_json=options.json))
 
-    start = anyio.run if short else trio.run
+    def start() -> None:
+        if short:
+            anyio.run(connected)
+        else:
+            trio.run(connected, restrict_keyboard_interrupt_to_checkpoints=streaming)
+
     try:
-        return run_local(options, lambda: start(connected), endless=endless)
+        return run_local(options, start, endless=endless)
     finally:
         gc.enable()
 

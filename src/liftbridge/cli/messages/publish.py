@@ -172,7 +172,8 @@ def _publish(options: argparse.Namespace) -> int:
     if options.nats is not None:
         return run_local(options, lambda: trio.run(_to_nats, options))
     # Reading input needs worker threads that Ctrl-C can abandon, and therefore Trio.
-    return run(options, _to_stream if options.stream else _to_subject, short=options.value is not None)
+    action = _to_stream if options.stream else _to_subject
+    return run(options, action, short=options.value is not None, streaming=True)
 
 
 def _check(options: argparse.Namespace) -> None:
@@ -358,9 +359,12 @@ class PublishResultCounter:
         """Print acks if --json or --verbose was given, or if there is only a single message."""
         if self.output.as_json and acks:
             await self.output.stream(b"".join(as_json(_document(ack)) for ack in acks))
-        elif self.single or self.verbose:
+        elif self.verbose and acks:
+            lines = "".join(f"{_ack_line(ack)}\n" for ack in acks)
+            await self.output.stream(lines.encode(errors="backslashreplace"))
+        elif self.single:
             for ack in acks:
-                _print_ack(self.output, ack, self.name, wanted=self.verbose)
+                _print_ack(self.output, ack, self.name, wanted=False)
         await anyio.lowlevel.checkpoint()
 
     @contextlib.contextmanager
@@ -414,11 +418,15 @@ def _print_ack(output: CommandOutput, ack: Ack | None, name: str, *, wanted: boo
         output.document({"stream": name, "sent": True})
         return
     if output.terminal or wanted:
-        # The ack of a publish to a subject does not include the partition.
-        place = f", partition {ack.partition}" if ack.partition > 0 else ""
-        before = " before" if ack.duplicate else ""
-        output.line(f"stored{before} in {plain(ack.stream)}{place} at offset {ack.offset}")
+        output.line(_ack_line(ack))
     output.document(_document(ack))
+
+
+def _ack_line(ack: Ack) -> str:
+    # The ack of a publish to a subject does not include the partition.
+    place = f", partition {ack.partition}" if ack.partition > 0 else ""
+    before = " before" if ack.duplicate else ""
+    return f"stored{before} in {plain(ack.stream)}{place} at offset {ack.offset}"
 
 
 def _document(ack: Ack) -> dict[str, object]:
@@ -505,7 +513,7 @@ async def _messages(options: argparse.Namespace) -> AsyncGenerator[list[Numbered
         yield [NumberedInputMessage(1, defaults.outgoing(raw_bytes(options.value), "VALUE"))]
         return
     name = "standard input" if options.file in (None, "-") else options.file
-    with open_input(options.file) as descriptor:
+    async with open_input(options.file) as descriptor:
         if os.isatty(descriptor):
             note("reading one message per line from the terminal; press Ctrl-D to finish")
         status = os.fstat(descriptor)

@@ -101,8 +101,8 @@ def _command(options: argparse.Namespace) -> int:
     # If the command would stop by itself, Ctrl-C counts as an interruption rather than as success.
     endless = options.stop is None and options.count is None and not options.reverse
     if options.group is not None:
-        return run(options, _subscribe_as_member, endless=endless)
-    return run(options, _subscribe, endless=endless, retry_forever=options.follow)
+        return run(options, _subscribe_as_member, endless=endless, streaming=True)
+    return run(options, _subscribe, endless=endless, retry_forever=options.follow, streaming=True)
 
 
 async def _subscribe_as_member(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:

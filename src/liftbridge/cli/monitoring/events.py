@@ -38,7 +38,9 @@ def parser() -> argparse.ArgumentParser:
     chosen.add_argument("--group", metavar="ID", help="only events of this consumer group")
     add_connection(top)
     top.set_defaults(
-        run=lambda options: run(options, _print, endless=options.stop is None, retry_forever=options.follow)
+        run=lambda options: run(
+            options, _print, endless=options.stop is None, retry_forever=options.follow, streaming=True
+        )
     )
     return top
 
