@@ -37,6 +37,7 @@ SERVING = re.compile(r"serving clients on ([\d.]+):(\d+) as server (\S+)")
 NATS_UP = re.compile(r"the embedded NATS server listens on (nats://\S+)")
 
 COMMAND = (sys.executable, "-m", "liftbridge.cli.main")
+_RUN_COMMAND = "import sys; from liftbridge.cli.main import main; sys.exit(main())"
 
 # What `tests/conftest.py` changes in every server, unless the test sets the key itself. They are passed as
 # environment variables, because released servers refuse unknown keys in a file but ignore unknown variables.
@@ -106,9 +107,9 @@ def freeze(pid: int) -> None:
 
 
 @functools.cache
-def _starter(sources: str) -> Starter:
+def _starter(sources: str, preload: str) -> Starter:
     """Return the starter for the sources of a released version, or for this checkout if they are empty."""
-    return Starter(sources=sources)
+    return Starter(sources=sources, preload=preload)
 
 
 def start_command(
@@ -143,7 +144,7 @@ def _start(
 ) -> subprocess.Popen[bytes] | Process:
     environment = dict(os.environ) if environment is None else environment
     if AVAILABLE:
-        return _starter(sources).command(command[1:], environment, files, folder)
+        return _starter(sources, "").command(command[1:], environment, files, folder)
     stdin, stdout, stderr = files or (subprocess.PIPE,) * 3
     return subprocess.Popen(command, stdin=stdin, stdout=stdout, stderr=stderr, env=environment, cwd=folder)
 
@@ -196,9 +197,12 @@ class Server:
     otherwise.
 
     `config` is what goes into the YAML file on top of the defaults of this harness; `nats` the content of the
-    embedded NATS server's own file, `prefix` a command that becomes the server. Use `start`, then `stop`
-    (SIGTERM, must end with 0) or `kill` (SIGKILL); as a context manager it starts and, whatever happens,
-    leaves nothing running.
+    embedded NATS server's own file. Use `start`, then `stop` (SIGTERM, must end with 0) or `kill` (SIGKILL);
+    as a context manager it starts and, whatever happens, leaves nothing running.
+
+    `prepare` is Python code that the process runs before the server starts, for example to set a limit or to
+    shorten an interval. `prefix` is a command that becomes the server. It needs a new interpreter, which
+    takes ten times as long to start as a fork.
 
     Under pytest, a server has `TEST_SETTINGS` and does not wait for the disk, unless `real_syncs` is set.
     Benchmarks and chaos runs get the defaults of production.
@@ -214,6 +218,7 @@ class Server:
         embedded: bool = True,
         nats: str = "",
         environment: dict[str, str] | None = None,
+        prepare: str = "",
         prefix: tuple[str, ...] = (),
         real_syncs: bool = False,
     ) -> None:
@@ -231,6 +236,7 @@ class Server:
         self.embedded = embedded
         self.nats_config = nats
         self.environment = environment or {}
+        self.prepare = prepare
         self.prefix = prefix
         self.real_syncs = real_syncs
         self.process: subprocess.Popen[str] | Process | None = None
@@ -311,14 +317,18 @@ class Server:
         up = self._up = threading.Event()
         command = self.command()
         environment = {**os.environ, **self._test_environment(), **self.environment}
-        # A fork cannot preload libraries, nor import other modules than its parent.
-        special = {name for name in self.environment if name.startswith(("LD_", "PYTHON"))}
+        # A fork cannot import other modules than its parent.
+        special = {name for name in self.environment if name.startswith("PYTHON")}
         sources = self.environment.get("PYTHONPATH", "")
         if sources and Path(sources, "liftbridge").is_dir():
             special.remove("PYTHONPATH")
         if AVAILABLE and not self.prefix and not special:
-            self.process = _starter(sources).start(command[1:], environment)
+            starter = _starter(sources, self.environment.get("LD_PRELOAD", ""))
+            self.process = starter.start(command[1:], environment, self.prepare)
         else:
+            if self.prepare:
+                at = command.index("-m")
+                command[at : at + 2] = ["-c", f"{self.prepare}\n{_RUN_COMMAND}"]
             self.process = subprocess.Popen(
                 command,
                 stdout=subprocess.PIPE,

@@ -121,19 +121,23 @@ class Process:
 
 class Starter:
     """The process that forks; it starts with the first command, and ends with the tests. Or it is the one at
-    the other end of `connected`. With `sources`, it starts servers of the release in that directory."""
+    the other end of `connected`. With `sources`, it starts servers of the release in that directory. A fork
+    cannot preload libraries, so `preload` is the LD_PRELOAD of all of them."""
 
-    def __init__(self, connected: socket.socket | None = None, *, sources: str = "") -> None:
+    def __init__(
+        self, connected: socket.socket | None = None, *, sources: str = "", preload: str = ""
+    ) -> None:
         self._variables = {"PYTHONPATH": sources} if sources else {}
+        self._variables |= {"LD_PRELOAD": preload} if preload else {}
         self._asking = threading.Lock()
         self._socket = connected
 
-    def start(self, words: Sequence[str], environment: dict[str, str]) -> Process:
-        """Start the server `python WORDS`; all its output is one text."""
+    def start(self, words: Sequence[str], environment: dict[str, str], prepare: str = "") -> Process:
+        """Start the server `python WORDS`, which first runs the code `prepare`. Its output is one text."""
         read, write = os.pipe()
         nothing = os.open(os.devnull, os.O_RDONLY)
         try:
-            pid = self.fork(words, environment, (nothing, write, write))
+            pid = self.fork(words, environment, (nothing, write, write), prepare=prepare)
         finally:
             os.close(nothing)
             os.close(write)
@@ -164,9 +168,10 @@ class Starter:
         environment: dict[str, str],
         files: tuple[int, int, int],
         folder: Path | None = None,
+        prepare: str = "",
     ) -> int:
         """Start `python WORDS` on these files; returns its process id."""
-        request = json.dumps([list(words), environment, str(folder or Path.cwd())]).encode()
+        request = json.dumps([list(words), environment, str(folder or Path.cwd()), prepare]).encode()
         with self._asking:
             if self._socket is None:
                 self._socket = self._begin()
@@ -191,7 +196,7 @@ class Starter:
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,  # no terminal, so that output is buffered as in a pipe
                 pass_fds=[theirs.fileno()],
-                env={**os.environ, **self._variables, **no_sync.preload()},  # a fork cannot preload it
+                env={**os.environ, **no_sync.preload(), **self._variables},
                 **OWN_GROUP,
             )
 
@@ -312,7 +317,7 @@ def _end_with_adopter(parent: int) -> None:
     ctypes.CDLL(None).prctl(_PARENT_DEATH_SIGNAL, signal.SIGKILL, 0, 0, 0)
 
 
-def serve(words: list[str], environment: dict[str, str], folder: str, files: list[int]) -> int:
+def serve(words: list[str], environment: dict[str, str], folder: str, prepare: str, files: list[int]) -> int:
     """Be `python WORDS`; returns its exit status."""
     os.setpgid(0, 0)
     for number, each in enumerate(files):
@@ -323,6 +328,7 @@ def serve(words: list[str], environment: dict[str, str], folder: str, files: lis
     os.environ.clear()
     os.environ.update(environment)
     time.tzset()
+    exec(prepare, {})
     if words[:2] != ["-m", COMMAND] or words[2:3] == ["dev"]:
         ours, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
         if os.fork() == 0:
