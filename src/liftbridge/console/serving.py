@@ -90,8 +90,9 @@ def serve(target: ConnectionTarget, options: ConsoleOptions, started: Callable[[
         server = uvicorn.Server(config)
         logging.getLogger("uvicorn.error").addFilter(_is_not_cancellation)
         for number in (signal.SIGINT, signal.SIGTERM):
-            # After shutting down on a signal, uvicorn raises the signal again for the previous handler.
-            signal.signal(number, lambda *_: None)
+            # This handler gets the signals that arrive before uvicorn has installed its own. After shutting
+            # down on a signal, uvicorn also raises it again for this handler.
+            signal.signal(number, lambda *_: setattr(server, "should_exit", True))
         if options.descriptor is not None:
             threading.Thread(target=_exit_with_parent, args=(server,), daemon=True).start()
         started(url_of(listeners[0], secure=secure))
