@@ -7,11 +7,13 @@ that `playwright install chromium` brings.
 from __future__ import annotations
 
 import contextlib
+import itertools
 import shutil
 from collections.abc import Iterator
 from typing import Any
 
 WIDE, NARROW = (1280, 860), (390, 844)
+_TIMEOUT_MS = 60_000
 _NAMES = ("chromium", "chromium-browser", "google-chrome", "google-chrome-stable")
 
 
@@ -21,9 +23,10 @@ def missing() -> str:
         from playwright.sync_api import sync_playwright
     except ImportError:
         return "playwright is not installed: pip install --group browser"
-    with sync_playwright() as playwright:
-        if _program() is None and not shutil.which(playwright.chromium.executable_path):
-            return "there is no Chromium: apt install chromium, or playwright install chromium"
+    if _program() is None:
+        with sync_playwright() as playwright:
+            if not shutil.which(playwright.chromium.executable_path):
+                return "there is no Chromium: apt install chromium, or playwright install chromium"
     return ""
 
 
@@ -49,25 +52,86 @@ def chromium() -> Iterator[Any]:
 
 @contextlib.contextmanager
 def page_of(browser: Any, url: str, size: tuple[int, int] = WIDE, **options: Any) -> Iterator[Any]:
-    """A page on which nothing may go wrong: no error in its console, no request to another host."""
-    faults: list[str] = []
-    width, height = size
-    context = browser.new_context(viewport={"width": width, "height": height}, **options)
-    page = context.new_page()
-    page.set_default_timeout(15_000)
-    page.on("console", lambda said: faults.append(said.text) if said.type in ("error", "warning") else None)
-    page.on("pageerror", lambda error: faults.append(str(error)))
-    page.on("dialog", lambda dialog: faults.append(f"dialog: {dialog.message}"))
-    page.on(
-        "request", lambda request: None if _ours(request.url, url) else faults.append(f"asks {request.url}")
-    )
-    try:
-        page.goto(url)
-        yield page
-        assert faults == [], faults
-    finally:
-        context.close()
+    """A page in a window of its own, on which nothing may go wrong."""
+    with browser.new_context(viewport=_viewport(size), **options) as context, Tab(context, url) as tab:
+        yield tab.load()
 
 
-def _ours(asked: str, url: str) -> bool:
-    return asked.startswith((url.partition("#")[0], "data:", "blob:"))
+class Tab:
+    """A tab for the console at `url`. An error in its log or a request to another host fails the test."""
+
+    def __init__(self, context: Any, url: str) -> None:
+        self.page = context.new_page()
+        self._url = url
+        self._faults: list[str] = []
+        self._tolerated: list[int] = []
+        self._starts = itertools.count()
+        self.page.set_default_timeout(_TIMEOUT_MS)
+        self.page.on("console", self._check_log)
+        self.page.on("request", self._check_request)
+        self.page.on("pageerror", lambda error: self._faults.append(str(error)))
+        self.page.on("dialog", lambda dialog: self._faults.append(f"dialog: {dialog.message}"))
+
+    def __enter__(self) -> Tab:
+        return self
+
+    def __exit__(self, failure: object, *_: object) -> None:
+        self.page.close()
+        if failure is None:
+            assert self._faults == []
+
+    def load(self, route: str = "") -> Any:
+        """Load the document and all its files, and return the page."""
+        self.page.goto(f"{self._url}#/{route}" if route else self._url)
+        return self.page
+
+    def unmount(self) -> None:
+        """Remove the application from the document, which discards its state and stops its requests."""
+        self.page.evaluate(
+            """async () => {
+                (await import("./lib.js")).render(null, document.getElementById("app"));
+                localStorage.clear();
+            }"""
+        )
+
+    @contextlib.contextmanager
+    def at(self, route: str, size: tuple[int, int] = WIDE, color_scheme: str = "light") -> Iterator[Any]:
+        """Start the application afresh in the loaded document, and yield the page.
+
+        That takes a fifth of the time of a reload, and a twentieth of that of a new window.
+        """
+        self.resize(size)
+        self.page.emulate_media(color_scheme=color_scheme)
+        try:
+            # A module runs once for each URL.
+            self.page.evaluate(
+                "async ([route, number]) => { location.hash = route; await import(`./app.js?${number}`); }",
+                [f"#/{route}", next(self._starts)],
+            )
+            yield self.page
+        finally:
+            self.page.unroute_all(behavior="wait")
+            self.unmount()
+            faults, self._faults, self._tolerated = self._faults, [], []
+        assert faults == []
+
+    def resize(self, size: tuple[int, int]) -> None:
+        if self.page.viewport_size != _viewport(size):
+            self.page.set_viewport_size(_viewport(size))
+
+    def tolerate(self, status: int) -> None:
+        """Accept responses with this status for the rest of the test. Chromium logs each as an error."""
+        self._tolerated.append(status)
+
+    def _check_log(self, entry: Any) -> None:
+        tolerated = any(f"responded with a status of {status}" in entry.text for status in self._tolerated)
+        if entry.type in ("error", "warning") and not tolerated:
+            self._faults.append(entry.text)
+
+    def _check_request(self, request: Any) -> None:
+        if not request.url.startswith((self._url.partition("#")[0], "data:", "blob:")):
+            self._faults.append(f"requests {request.url}")
+
+
+def _viewport(size: tuple[int, int]) -> dict[str, int]:
+    return {"width": size[0], "height": size[1]}

@@ -1,8 +1,19 @@
 """One server and one console for the tests that only need names of their own."""
 
 import pytest
-from console_support import CONFIG, opened
+from console_support import CONFIG, opened, password_entry
 from harness import Server
+from waiting import TIMEOUT
+
+from liftbridge.console import events, login, messages
+
+
+@pytest.fixture(autouse=True)
+def console_constants(monkeypatch):
+    """In this process, a slow read is not cut short, and the decoy for unknown users is cheap to hash."""
+    monkeypatch.setattr(messages, "READ_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(events, "SEARCH_TIMEOUT", TIMEOUT)
+    monkeypatch.setattr(login, "with_password", lambda name, *_: (password_entry(name), ""))
 
 
 @pytest.fixture(scope="module")

@@ -3,21 +3,27 @@
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import json
 import os
 import socket
 from collections.abc import Iterator
+from pathlib import Path
 from typing import Any
 
+import httpx2 as httpx
 from harness import start_command
 from starlette.testclient import TestClient
+from waiting import TIMEOUT, until
 
 from liftbridge.admin.connection import ConnectionTarget
 from liftbridge.client import BrokerState, BrokerStatus
 from liftbridge.console.app import ConsoleSettings, make_app
-from liftbridge.console.poller import ClusterPoller
+from liftbridge.console.poller import ClusterPoller, PollFailure
+from liftbridge.protocol import token_file
 
-CONFIG = {"cursors.stream.partitions": 2, "activity.stream.enabled": True}
+CONFIG = {"cursors.stream.partitions": 2, "activity.stream.enabled": True, "groups.consumer.timeout": "1h"}
+PASSWORD = "correct horse battery"
 OURS = {"x-liftbridge-console": "1"}
 URL = "http://127.0.0.1:8292"
 
@@ -45,13 +51,44 @@ class Console:
         return self.post(f"do/{action}", status, **given)
 
 
+class _PatientPoller(ClusterPoller):
+    """A poller for which it makes no difference how long a busy machine takes for a poll."""
+
+    @property
+    def late(self) -> PollFailure | None:
+        return self.fault
+
+    async def refresh(self, seconds: float = TIMEOUT) -> None:
+        await super().refresh(TIMEOUT)
+
+
 @contextlib.contextmanager
 def opened(address: str, **settings: Any) -> Iterator[Console]:
-    """A console for the server at that address."""
-    poller = ClusterPoller(ConnectionTarget((address,), None, 10.0))
+    """A console for the server at that address, whose first poll has succeeded or failed."""
+    poller = _PatientPoller(ConnectionTarget((address,), None, TIMEOUT))
     app = make_app(poller, ConsoleSettings(**settings))
     with TestClient(app, base_url=URL, headers=OURS) as http:
+        until(lambda: poller.fault or (poller.snapshot and not poller.snapshot.partial))
         yield Console(http)
+
+
+def wait_for_cluster(url: str, http: httpx.Client | None = None) -> None:
+    """Wait until a console has polled its cluster. It prints its URL before it connects."""
+    with contextlib.nullcontext(http) if http else httpx.Client(headers=OURS, timeout=TIMEOUT) as client:
+        until(lambda: client.get(f"{url}api/streams").status_code == 200)
+
+
+def password_entry(name: str) -> token_file.TokenEntry:
+    """An entry for `PASSWORD` that takes microseconds to check, instead of a quarter of a second."""
+    salt = name.encode().ljust(16)
+    key = hashlib.scrypt(PASSWORD.encode(), salt=salt, n=2, r=1, p=1, dklen=32)
+    return token_file.TokenEntry(name, token_file.NEVER, cost=(2, 1, 1), salt=salt, key=key)
+
+
+def write_passwords(file: Path, *names: str) -> Path:
+    """Make these the users of a file for --auth-file, and return the file."""
+    token_file.change(file, lambda _: tuple(map(password_entry, names)))
+    return file
 
 
 @contextlib.contextmanager

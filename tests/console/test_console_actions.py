@@ -1,6 +1,7 @@
 """Changes: each does what its command line does, and none happens in a console that may not change
 anything."""
 
+import functools
 import shlex
 
 import pytest
@@ -14,6 +15,7 @@ from liftbridge.console.arguments import OFFERED_SETTINGS, ActionArguments, choi
 from liftbridge.console.command_line import CommandLine, quoted
 from liftbridge.console.responses import ApiError
 
+parser_of = functools.cache(_parser)
 EXAMPLES = {
     "create-stream": {
         "name": "orders",
@@ -56,16 +58,15 @@ EXAMPLES = {
 def test_each_command_line_is_one_that_exists(action):
     command = ACTIONS[action].command(ActionArguments(EXAMPLES[action]))
     words = command.words(("--server", "127.0.0.1:9292"))
-    options = _parser(words[0]).parse_args(words[1:])
+    options = parser_of(words[0]).parse_args(words[1:])
     assert options.server == ["127.0.0.1:9292"]
     assert shlex.split(command.line()) == ["liftbridge", *command.words()]
 
 
-@pytest.mark.parametrize("action", ACTIONS)
-def test_a_console_without_allow_changes_refuses_everything(shared, action):
+def test_a_console_without_allow_changes_refuses_everything(shared):
     with opened(shared.address) as console:
-        found = console.do(action, 403, **EXAMPLES[action])
-        assert "--allow-changes" in found["advice"]
+        for action in ACTIONS:
+            assert "--allow-changes" in console.do(action, 403, **EXAMPLES[action])["advice"], action
 
 
 def test_a_stream_from_its_creation_to_its_end(console, stubs):
@@ -126,9 +127,20 @@ def test_a_plan_changes_nothing(console):
     assert found["plan"] == {"count": 0, "moves": []}
 
 
+def test_a_single_server_has_nothing_to_move_or_to_elect(console, stubs):
+    name = create(stubs)
+    assert console.do("set-replicas", name=name, replicas=1)["done"].startswith("0 partitions")
+    assert console.do("rebalance")["done"] == "Nothing has to move"
+    assert console.post("preview/rebalance", end=True)["plan"] == {}
+    assert console.do("rebalance", end=True)["done"] == "No further moves will start"
+    assert console.post("preview/elect")["command"] == "liftbridge cluster elect"
+    assert "already have the requested leader" in console.do("elect", stream=name)["done"]
+
+
 def test_what_the_cluster_refuses_has_its_reason(console, shared):
     assert "nobody would be left to lead" in console.do("drain", 409, server=shared.server_id)["error"]
     assert "nobody" in console.do("drain", 404, server="nobody")["error"]
+    assert "nobody" in console.do("remove", 404, server="nobody")["error"]
 
 
 @pytest.mark.parametrize(
@@ -143,6 +155,8 @@ def test_what_the_cluster_refuses_has_its_reason(console, shared):
         ("create-stream", {"name": "a", "settings": {"compression": "zip"}}, "choose"),
         ("create-stream", {"name": "a", "settings": "all"}, "settings"),
         ("create-stream", {"name": "\ud800"}, "Unicode"),
+        ("edit-stream", {"name": "a", "reset": {"colour": "yes"}}, "colour"),
+        ("purge-stream", {"name": "a", "before": "earliest"}, "neither an offset nor a time"),
         ("pause-stream", {"name": "a", "partitions": "all"}, "list"),
         ("drain", {"server": "a", "end": "yes"}, "true nor false"),
     ],
@@ -164,7 +178,7 @@ def test_each_setting_has_a_flag(name):
     text = examples.get(OFFERED_SETTINGS[name].kind) or next(iter(choices_of(OFFERED_SETTINGS[name])))
     flag, value = setting_flag(name, text)
     words = ["create", "orders", flag] + ([] if value is None else [value])
-    assert getattr(_parser("stream").parse_args(words), name) == setting(name, text)
+    assert getattr(parser_of("stream").parse_args(words), name) == setting(name, text)
 
 
 @pytest.mark.parametrize(

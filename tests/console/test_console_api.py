@@ -1,7 +1,7 @@
 """The pages as JSON: overview, streams, one stream."""
 
 import pytest
-from calls import create
+from calls import TIMEOUT, create
 from console_support import nobody, opened
 
 from liftbridge.proto import api_pb2
@@ -10,7 +10,7 @@ from liftbridge.proto import api_pb2
 def publish(stubs, stream, count, partition=0, **fields):
     for number in range(count):
         request = api_pb2.PublishRequest(stream=stream, partition=partition, value=b"%d" % number, **fields)
-        stubs.Publish(request, timeout=10)
+        stubs.Publish(request, timeout=TIMEOUT)
 
 
 def test_the_overview_says_that_all_is_well(console, shared):
@@ -54,6 +54,18 @@ def test_one_stream_has_its_partitions_and_settings(console, stubs):
     assert row["in_sync"] == row["replicas"]
     special = console.get("stream", name="wide", troubled=1)["partitions"]["rows"]
     assert [row["id"] for row in special] == [2]
+
+
+def test_a_console_without_passwords_has_no_login(console):
+    assert "no login" in console.post("login", 404, name="ann", password="x")["error"]
+    assert console.post("logout") == {}
+
+
+def test_a_search_for_a_partition_or_a_start_that_cannot_exist(console, stubs):
+    name = create(stubs)
+    assert "no partition 7" in console.get("messages", 404, stream=name, partition=7)["error"]
+    assert "soon" in console.get("messages", 400, stream=name, start="soon")["error"]
+    assert "outside the range" in console.get("messages", 400, stream=name, start="2300-01-01")["error"]
 
 
 def test_a_stream_that_does_not_exist(console):

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import codecs
+import contextlib
 import json
 import re
 
 import pytest
-from browser import NARROW, WIDE, chromium, missing, page_of
-from calls import create, nullable, publish, read_all, until
-from console_support import started
+from browser import NARROW, WIDE, Tab, chromium, missing
+from calls import TIMEOUT, create, nullable, publish, read_all, until
+from console_support import PASSWORD, started, wait_for_cluster
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 
 from liftbridge.client import sync
@@ -19,6 +20,7 @@ from liftbridge.console.overview import finding_document
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import token_file as tokens
 
+CONNECTIONS_PER_HOST = 6
 HOSTILE = "<img src=x onerror=alert(1)>"
 PAGES = {
     "overview": "All is well",
@@ -38,12 +40,12 @@ PAGES = {
 
 
 @pytest.fixture(scope="module")
-def browser():
-    """One browser for all tests, which are skipped without one."""
+def window():
+    """One browser window for all tests, which are skipped without one."""
     if reason := missing():
         pytest.skip(reason)
-    with chromium() as running:
-        yield running
+    with chromium() as browser:
+        yield browser.new_context(reduced_motion="reduce")
 
 
 @pytest.fixture(scope="module")
@@ -59,25 +61,36 @@ def url(shared, stubs):
     position = api_pb2.SetCursorRequest(
         stream="shop-orders", partition=0, cursorId="__group:shop-readers", offset=0
     )
-    stubs.SetCursor(position, timeout=10)
+    stubs.SetCursor(position, timeout=TIMEOUT)
     with sync.connect(shared.address) as client:
         with_jobs_in_each_state(client, "shop-mails", "senders")
     with started(shared.address, "--allow-changes") as (found, _):
+        wait_for_cluster(found)
         yield found
 
 
-@pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
+@pytest.fixture(scope="module")
+def tab(window, url):
+    """The tab that most tests share."""
+    with Tab(window, url) as opened:
+        opened.load().get_by_text("All is well").first.wait_for()
+        opened.unmount()
+        yield opened
+
+
 @pytest.mark.parametrize("name", PAGES)
-def test_each_page_shows_its_data_without_an_error(browser, url, name, size):
-    with page_of(browser, f"{url}#/{name}", size) as page:
-        page.get_by_text(PAGES[name]).first.wait_for()
-        assert page.evaluate("document.documentElement.scrollWidth <= innerWidth"), "it scrolls sideways"
+def test_each_page_shows_its_data_without_an_error(tab, name):
+    with tab.at(name, NARROW) as page:
+        for size in (NARROW, WIDE):
+            tab.resize(size)
+            page.get_by_text(PAGES[name]).first.wait_for()
+            assert page.evaluate("document.documentElement.scrollWidth") <= size[0], "it scrolls sideways"
 
 
-def test_dead_jobs_of_a_queue_are_retried(browser, url, shared):
+def test_dead_jobs_of_a_queue_are_retried(tab, shared):
     with sync.connect(shared.address) as client:
         name = with_jobs_in_each_state(client, group=HOSTILE)
-    with page_of(browser, f"{url}#/queues") as page:
+    with tab.at("queues") as page:
         page.get_by_role("link", name=name).click()
         page.get_by_role("heading", name=HOSTILE).wait_for()
         page.get_by_role("button", name="Retry dead jobs").click()
@@ -88,14 +101,14 @@ def test_dead_jobs_of_a_queue_are_retried(browser, url, shared):
 
 
 @pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
-def test_dead_job_is_shown_with_its_reason_and_retried_or_dropped(browser, url, shared, size):
+def test_dead_job_is_shown_with_its_reason_and_retried_or_dropped(tab, shared, size):
     with sync.connect(shared.address) as client:
         name = filled(client, 3)
         with client.queue(name, group=GROUP) as jobs:
             for reason in (HOSTILE, "x" * 1000, "third"):
                 next(jobs).reject(reason)
         counted(client, name, dead_letters=3)
-        with page_of(browser, f"{url}#/overview", size) as page:
+        with tab.at("overview", size) as page:
             page.get_by_role("link", name=f"{name} · {GROUP}").click()
             page.get_by_role("cell", name=HOSTILE).wait_for()
             assert page.evaluate("document.documentElement.scrollWidth <= innerWidth")
@@ -115,8 +128,8 @@ def test_dead_job_is_shown_with_its_reason_and_retried_or_dropped(browser, url, 
         counted(client, name, waiting=2, dead=0, dead_letters=3, paused=False)
 
 
-def test_a_message_is_published_and_shown(browser, url):
-    with page_of(browser, f"{url}#/streams") as page:
+def test_a_message_is_published_and_shown(tab):
+    with tab.at("streams") as page:
         page.get_by_role("button", name="New stream").click()
         page.get_by_label("Name", exact=True).fill("from-the-page")
         page.get_by_text("liftbridge stream create from-the-page").wait_for()
@@ -130,9 +143,9 @@ def test_a_message_is_published_and_shown(browser, url):
 
 
 @pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
-def test_settings_are_edited_and_shown(browser, url, stubs, size):
+def test_settings_are_edited_and_shown(tab, stubs, size):
     name = create(stubs)
-    with page_of(browser, f"{url}#/stream?name={name}&tab=settings", size) as page:
+    with tab.at(f"stream?name={name}&tab=settings", size) as page:
         page.get_by_role("button", name="Change", exact=True).click()
         entry = page.get_by_role("button", name="Edit settings").first.bounding_box()
         assert 0 <= entry["x"] <= size[0] - entry["width"], "the menu is cut off"
@@ -145,8 +158,8 @@ def test_settings_are_edited_and_shown(browser, url, stubs, size):
         page.get_by_role("cell", name="1d12h", exact=True).first.wait_for()
 
 
-def test_a_chosen_theme_replaces_that_of_the_browser(browser, url):
-    with page_of(browser, url, color_scheme="dark") as page:
+def test_a_chosen_theme_replaces_that_of_the_browser(tab):
+    with tab.at("overview", color_scheme="dark") as page:
         colours = []
         for _ in ("automatic", "light", "dark"):
             theme = page.get_by_title("Change the colours")
@@ -156,7 +169,7 @@ def test_a_chosen_theme_replaces_that_of_the_browser(browser, url):
         assert colours[0] == colours[2] != colours[1]
 
 
-def test_a_problem_fits_a_narrow_screen(browser, url):
+def test_a_problem_fits_a_narrow_screen(tab):
     words = "The server does not answer the others. " * 5
     command = CommandLine("cluster remove", ("a-server-with-a-long-name.example.org",))
     problem = finding_document(HealthFinding("away", "warn", "It is away", words, words, command), ())
@@ -165,27 +178,25 @@ def test_a_problem_fits_a_narrow_screen(browser, url):
         found = route.fetch()
         route.fulfill(response=found, json=found.json() | {"level": "warn", "findings": [problem]})
 
-    with page_of(browser, url, NARROW) as page:
-        page.route("**/api/overview", add_problem)
-        page.reload()
+    tab.page.route("**/api/overview", add_problem)
+    with tab.at("overview", NARROW) as page:
         copy = page.get_by_role("button", name="Copy the command")
         copy.wait_for()
         place = copy.bounding_box()
         assert place["x"] + place["width"] <= NARROW[0]
-        page.unroute_all(behavior="wait")
 
 
-def test_text_of_users_stays_text(browser, url):
-    with page_of(browser, f"{url}#/stream?name=shop-orders") as page:
+def test_text_of_users_stays_text(tab):
+    with tab.at("stream?name=shop-orders") as page:
         page.get_by_role("button", name=HOSTILE).click()
         page.get_by_role("cell", name=HOSTILE).first.wait_for()
         assert page.locator("main img").count() == 0
 
 
-def test_binary_values_are_saved_as_they_are(browser, url, stubs, tmp_path):
+def test_binary_values_are_saved_as_they_are(tab, stubs, tmp_path):
     name, value = create(stubs), bytes(range(256)) * 100
     publish(stubs, name, value)
-    with page_of(browser, f"{url}#/message?stream={name}&partition=0&offset=0") as page:
+    with tab.at(f"message?stream={name}&partition=0&offset=0") as page:
         with page.expect_download() as download:
             page.get_by_role("button", name="Save the value").click()
         assert download.value.suggested_filename == f"{name}-0-0.bin"
@@ -200,13 +211,13 @@ def exported(page, form):
     return download.value
 
 
-def test_what_a_search_finds_is_exported(browser, url, stubs):
+def test_what_a_search_finds_is_exported(tab, stubs):
     name = create(stubs)
     values = ["Grüße 😀" * 30_000, "=1+1", "a\nb"]  # the first is cut into several chunks on its way
     for value in values:
         publish(stubs, name, value.encode(), key=b"wanted")
     publish(stubs, name, b"other")
-    with page_of(browser, f"{url}#/stream?name={name}&key=wanted&start=earliest") as page:
+    with tab.at(f"stream?name={name}&key=wanted&start=earliest") as page:
         page.get_by_role("button", name="Export").click()
         file = exported(page, "jsonl")
         assert file.suggested_filename == f"{name}.jsonl"
@@ -217,9 +228,9 @@ def test_what_a_search_finds_is_exported(browser, url, stubs):
         page.get_by_text("3 messages saved as").wait_for()
 
 
-def test_an_export_that_is_cut_off_saves_nothing(browser, url):
+def test_an_export_that_is_cut_off_saves_nothing(tab):
     half = json.dumps({"text": "{}\n", "count": 1, "scanned": 1}) + "\n"
-    with page_of(browser, f"{url}#/stream?name=shop-orders") as page:
+    with tab.at("stream?name=shop-orders") as page:
         page.route(
             "**/api/export*", lambda route: route.fulfill(body=half, content_type="application/x-ndjson")
         )
@@ -228,10 +239,10 @@ def test_an_export_that_is_cut_off_saves_nothing(browser, url):
         page.get_by_text("cut off, so nothing is saved").wait_for()
 
 
-def test_a_message_is_published_again(browser, url, stubs):
+def test_a_message_is_published_again(tab, stubs):
     name = create(stubs)
     publish(stubs, name, b"try me", headers={"Nats-Msg-Id": b"1", "Nats-TTL": b"1h"})
-    with page_of(browser, f"{url}#/stream?name={name}") as page:
+    with tab.at(f"stream?name={name}") as page:
         page.get_by_role("button", name="try me").click()
         page.get_by_role("button", name="Publish again").click()
         page.get_by_text("Its time to live, 1h, begins again").wait_for()
@@ -241,50 +252,49 @@ def test_a_message_is_published_again(browser, url, stubs):
     assert [each.value for each in read_all(stubs, name)] == [b"try me"] * 2
 
 
-def test_a_group_is_deleted(browser, url, stubs):
+def test_a_group_is_deleted(tab, stubs):
     name = create(stubs)
     cursor = {"stream": name, "cursorId": "__group:forgotten"}
-    stubs.SetCursor(api_pb2.SetCursorRequest(offset=0, **cursor), timeout=10)
-    with page_of(browser, f"{url}#/stream?name={name}&tab=readers") as page:
+    stubs.SetCursor(api_pb2.SetCursorRequest(offset=0, **cursor), timeout=TIMEOUT)
+    with tab.at(f"stream?name={name}&tab=readers") as page:
         page.get_by_role("link", name="forgotten").click()
         page.get_by_role("button", name="Delete").click()
         page.get_by_text("liftbridge group delete forgotten").wait_for()
+        tab.tolerate(404)  # the page polls the group until it has the response to the deletion
         page.get_by_role("button", name="Delete for good").click()
         page.get_by_role("link", name="shop-readers").wait_for()
         assert not page.get_by_role("link", name="forgotten").count()
-    assert stubs.FetchCursor(api_pb2.FetchCursorRequest(**cursor), timeout=10).offset == -1
+    assert stubs.FetchCursor(api_pb2.FetchCursorRequest(**cursor), timeout=TIMEOUT).offset == -1
 
 
-def test_large_numbers_are_exact_in_every_browser(browser, url, stubs):
+def test_large_numbers_are_exact_in_every_browser(window, url, stubs):
     """Some do not tell how a number was written, and round it."""
     name = create(stubs)
     publish(stubs, name, b'{"id": 12345678901234567890, "text": "\\"7\\" 1.50", "price": -1.50}')
-    context = browser.new_context()
-    context.add_init_script(
-        "const parse = JSON.parse;"
-        "JSON.parse = (text, revive) => parse(text, revive && function (key, value) {"
-        "  return revive.call(this, key, value); })"
-    )
-    try:
-        page = context.new_page()
-        page.goto(f"{url}#/message?stream={name}&partition=0&offset=0")
+    with Tab(window, url) as other:
+        other.page.add_init_script(
+            "const parse = JSON.parse;"
+            "JSON.parse = (text, revive) => parse(text, revive && function (key, value) {"
+            "  return revive.call(this, key, value); })"
+        )
+        page = other.load(f"message?stream={name}&partition=0&offset=0")
         for shown in ("12345678901234567890", r'"\"7\" 1.50"', "-1.50"):
             page.get_by_text(shown, exact=True).wait_for()
-    finally:
-        context.close()
 
 
-def test_steps_between_messages_pass_over_gaps(browser, url, console, stubs):
+def test_steps_between_messages_pass_over_gaps(tab, shared, stubs):
     """Purges, compaction and expiry leave them."""
     name = create(stubs, segmentMaxBytes=nullable(1024))
-    for number in range(60):
-        publish(stubs, name, b"%d" % number * 100, key=b"first" if number == 0 else b"k")
+    # The last messages fill further segments, so that none with the key `k` is in the active one.
+    keys = [b"first", *[b"k"] * 15, *(b"%d" % number for number in range(8))]
+    for key in keys:
+        publish(stubs, name, b"x" * 300, key=key)
+    first, second = 0, 15
     # Changed settings take effect at once, and the next compaction is minutes away.
-    console.do("edit-stream", name=name, settings={"compact_enabled": "yes"})
-    until(lambda: len(read_all(stubs, name)) < 40)
-    first, second = (message.offset for message in read_all(stubs, name)[:2])
-    assert second > first + 10
-    with page_of(browser, f"{url}#/message?stream={name}&partition=0&offset={first}") as page:
+    with sync.connect(shared.address) as client:
+        client.cluster.edit_stream(name, compact_enabled=True)
+    until(lambda: [message.offset for message in read_all(stubs, name)[:2]] == [first, second])
+    with tab.at(f"message?stream={name}&partition=0&offset={first}") as page:
         page.get_by_role("heading", name=f"Message {first}").wait_for()
         page.get_by_role("button", name="Newer message").click()
         page.get_by_text(f"next one, {second}").wait_for()
@@ -297,68 +307,67 @@ def test_steps_between_messages_pass_over_gaps(browser, url, console, stubs):
 
 
 @pytest.mark.parametrize("size", [WIDE, NARROW], ids=["wide", "narrow"])
-def test_filters_match_exactly_or_in_part(browser, url, size):
-    with page_of(browser, f"{url}#/stream?name=shop-orders&key=customer", size) as page:
+def test_filters_match_exactly_or_in_part(tab, size):
+    with tab.at("stream?name=shop-orders&key=customer", size) as page:
         page.get_by_text("searched, and none matches").wait_for()
         page.get_by_label("How filters match").select_option("part")
         page.get_by_text("customer-1").first.wait_for()
         assert page.evaluate("document.documentElement.scrollWidth") <= size[0]
 
 
-def test_new_messages_appear_by_themselves(browser, url, stubs):
-    create(stubs, "live-page")
-    with page_of(browser, f"{url}#/stream?name=live-page&live=1") as page:
-        with page.expect_response(lambda response: "/api/news" in response.url):
-            page.reload()
-        page.get_by_text("New messages appear").wait_for()
-        publish(stubs, "live-page", b"just now")
-        page.get_by_text("just now").wait_for()
+def is_live_poll(response):
+    """After the first such response, a live view misses no message."""
+    return "/api/news" in response.url
 
 
-def test_more_live_tabs_than_a_browser_has_connections(browser, url, stubs):
-    create(stubs, "live-tabs")
-    context = browser.new_context()
-    try:
-        pages = [context.new_page() for _ in range(8)]
+def test_new_messages_appear_in_more_live_tabs_than_a_browser_has_connections(window, url, tab, stubs):
+    name = create(stubs)
+    route = f"stream?name={name}&live=1"
+    with tab.at(route) as first, contextlib.ExitStack() as others:
+        first.wait_for_event("response", is_live_poll)
+        first.get_by_text("New messages appear").wait_for()
+        pages = [first]
+        for _ in range(CONNECTIONS_PER_HOST):
+            other = others.enter_context(Tab(window, url))
+            with other.page.expect_response(is_live_poll):
+                pages.append(other.load(route))
+        publish(stubs, name, b"for everybody")
         for page in pages:
-            page.goto(f"{url}#/stream?name=live-tabs&live=1")
-            page.get_by_text("New messages appear").wait_for(timeout=15_000)
-        publish(stubs, "live-tabs", b"for everybody")
-        for page in pages:
-            page.get_by_text("for everybody").wait_for(timeout=15_000)
-    finally:
-        context.close()
+            page.get_by_text("for everybody").wait_for()
 
 
-def test_marks_that_turn_the_direction_of_text_are_escaped(browser, url, stubs):
+def test_marks_that_turn_the_direction_of_text_are_escaped(tab, stubs):
     turning = "\u202egnp.exe"
     create(stubs, "turned", subject="turned")
     publish(stubs, "turned", turning.encode(), key=turning.encode())
-    with page_of(browser, f"{url}#/stream?name=turned") as page:
+    with tab.at("stream?name=turned") as page:
         page.get_by_text("\\u202egnp.exe").first.wait_for()
         assert "\u202e" not in page.inner_text("body")
 
 
-def test_keys(browser, url):
-    with page_of(browser, url) as page:
+def test_keys(tab):
+    with tab.at("overview") as page:
         page.get_by_text("All is well").first.wait_for()
         page.keyboard.press("g")
         page.keyboard.press("s")
         page.get_by_role("heading", name="Streams").wait_for()
+        page.get_by_role("link", name="shop-orders").first.wait_for()
         page.keyboard.press("/")
-        page.keyboard.type("shop-ord")
+        page.keyboard.insert_text("shop-ord")
         page.wait_for_url("**search=shop-ord")
         page.keyboard.press("Escape")
 
 
-def test_the_login(browser, shared, tmp_path):
+def test_the_login(window, shared, tmp_path):
     file = tmp_path / "people"
-    tokens.change(file, lambda _: (tokens.with_password("ann", tokens.NEVER, "correct horse battery")[0],))
-    with started(shared.address, "--auth-file", str(file)) as (url, _), page_of(browser, url) as page:
+    tokens.change(file, lambda _: (tokens.with_password("ann", tokens.NEVER, PASSWORD)[0],))
+    with started(shared.address, "--auth-file", str(file)) as (url, _), Tab(window, url) as tab:
+        page = tab.load()
         page.get_by_label("Name").fill("ann")
-        page.get_by_label("Password").fill("correct horse battery")
+        page.get_by_label("Password").fill(PASSWORD)
         page.get_by_role("button", name="Log in").click()
         page.get_by_text("All is well").first.wait_for()
         page.get_by_text("Read-only").wait_for()
+        tab.tolerate(401)  # a poll may follow the logout
         page.get_by_role("button", name="Log out").click()
         page.get_by_label("Password").wait_for()

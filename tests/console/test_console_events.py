@@ -1,7 +1,7 @@
 """Events: the activity stream in sentences, merged with what the console has seen itself."""
 
 import pytest
-from calls import create
+from calls import create, until
 
 from liftbridge.client import Message
 from liftbridge.console.events import event_of
@@ -67,16 +67,21 @@ def test_what_is_no_event():
 def test_events_of_streams_and_servers_by_time(console, stubs):
     for number in range(3):
         create(stubs, f"event-{number}")
+    # The server writes events after it has responded, and in order.
+    until(lambda: console.get("events", search="event-2")["events"])
     first = console.get("events", kind="streams", search="event-", count=2)
     assert [each["stream"] for each in first["events"]] == ["event-2", "event-1"]
     second = console.get("events", kind="streams", search="event-", count=2, before=first["before"])
     assert [each["stream"] for each in second["events"]] == ["event-0"]
     assert second["before"] is None
     assert console.get("events", kind="servers", search="event-")["events"] == []
+    of_all_kinds = console.get("events", search="event-", before=first["before"])
+    assert of_all_kinds["events"] == second["events"]
+    assert console.get("events", kind="streams", before=0)["events"] == []
 
 
 def test_streams_of_the_server_are_told_only_on_demand(console):
+    wanted = until(lambda: console.get("events", search="created __cursors")["events"])
+    assert [each["stream"] for each in wanted] == ["__cursors"]
     everything = console.get("events", count=200)["events"]
     assert not any("__" in str(each["stream"]) for each in everything)
-    wanted = console.get("events", search="created __cursors")["events"]
-    assert [each["stream"] for each in wanted] == ["__cursors"]

@@ -1,7 +1,7 @@
 """Consumer groups: members, positions, lag, and a reset with its plan."""
 
 import pytest
-from calls import create, publish
+from calls import TIMEOUT, create, publish
 
 from liftbridge.proto import api_pb2
 
@@ -13,7 +13,7 @@ def billing(stubs):
     for number in range(5):
         publish(stubs, "invoices", b"%d" % number)
     request = api_pb2.SetCursorRequest(stream="invoices", partition=0, cursorId="__group:billing", offset=1)
-    stubs.SetCursor(request, timeout=10)
+    stubs.SetCursor(request, timeout=TIMEOUT)
     return "billing"
 
 
@@ -31,7 +31,7 @@ def test_a_group_without_members_has_its_lag(console, billing):
 def test_a_member_is_shown_with_what_it_reads(console, stubs):
     create(stubs, "shared-work", partitions=2)
     request = api_pb2.JoinConsumerGroupRequest(groupId="workers", consumerId="one", streams=["shared-work"])
-    stubs.JoinConsumerGroup(request, timeout=10)
+    stubs.JoinConsumerGroup(request, timeout=TIMEOUT)
     found = console.get("group", id="workers")
     assert found["members"] == [{"id": "one", "streams": {"shared-work": [0, 1]}}]
     assert {each["member"] for each in found["positions"]} == {"one"}

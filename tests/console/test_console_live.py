@@ -4,13 +4,10 @@ import json
 
 import anyio
 import httpx2 as httpx
-from calls import TIMEOUT, create, publish, until
-from console_support import OURS, started
+from calls import TIMEOUT, create, publish, publish_many, until
+from console_support import OURS, PASSWORD, started, wait_for_cluster, write_passwords
 
 from liftbridge.console.tail import BATCH_MESSAGES, LiveTailSessionRegistry
-from liftbridge.protocol import token_file as tokens
-
-PASSWORD = "correct horse battery"
 
 
 def values(news):
@@ -34,8 +31,7 @@ def test_a_fast_stream_leaves_out_its_oldest_messages(console, stubs):
     create(stubs, "fast")
     console.get("news", stream="fast", view="a")
     count = BATCH_MESSAGES + 20
-    for number in range(count):
-        publish(stubs, "fast", b"%d" % number)
+    publish_many(stubs, "fast", [b"%d" % number for number in range(count)])
     console.get("messages", stream="fast", back=1)
     news = [console.get("news", stream="fast", view="a")]
     until(lambda: news.append(console.get("news", stream="fast", view="a")) or has(news, count))
@@ -55,18 +51,17 @@ def test_a_deleted_stream_is_told(console, stubs):
 
 def test_an_answer_without_an_end_ends_when_its_user_is_revoked(shared, stubs, tmp_path):
     create(stubs, "watched")
-    file = tmp_path / "people"
-    people = [tokens.with_password(name, tokens.NEVER, PASSWORD)[0] for name in ("ann", "bob")]
-    tokens.change(file, lambda _: tuple(people))
+    file = write_passwords(tmp_path / "people", "ann", "bob")
     with (
         started(shared.address, "--auth-file", str(file)) as (url, _),
         httpx.Client(headers=OURS, timeout=TIMEOUT) as http,
     ):
         assert http.post(f"{url}api/login", json={"name": "ann", "password": PASSWORD}).status_code == 200
+        wait_for_cluster(url, http)
         with http.stream("GET", f"{url}api/tail", params={"stream": "watched"}) as response:
             lines = response.iter_lines()
             assert json.loads(next(lines))["messages"] == []
-            tokens.change(file, lambda _: (people[1],))
+            write_passwords(file, "bob")
             assert list(lines) == []
         assert http.get(f"{url}api/news", params={"stream": "watched", "view": "a"}).status_code == 401
 

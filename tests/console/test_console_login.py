@@ -1,34 +1,22 @@
 """Names and passwords: who gets in, and for how long."""
 
 import pytest
-from console_support import URL
+from console_support import PASSWORD, URL, write_passwords
 from starlette.testclient import TestClient
 
 from liftbridge.admin.connection import ConnectionTarget
+from liftbridge.console import login as logins
 from liftbridge.console.app import ConsoleSettings, make_app
 from liftbridge.console.login import PasswordAuthenticator
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.protocol import token_file as tokens
-from liftbridge.protocol.token_file import NEVER, TokenFileError
-
-PASSWORD = "correct horse battery"
-
-
-def entry(name="ann", expires=NEVER):
-    return tokens.with_password(name, expires, PASSWORD)[0]
-
-
-@pytest.fixture(scope="module")
-def ann():
-    return entry()
+from liftbridge.protocol.token_file import TokenFileError
 
 
 @pytest.fixture
-def file(tmp_path, ann):
+def file(tmp_path):
     """A file with one name."""
-    path = tmp_path / "people"
-    tokens.change(path, lambda entries: (*entries, ann))
-    return path
+    return write_passwords(tmp_path / "people", "ann")
 
 
 @pytest.fixture
@@ -66,6 +54,28 @@ def test_a_revoked_name_is_logged_out(http, file):
     http.post("/api/login", json={"name": "ann", "password": PASSWORD})
     tokens.change(file, lambda entries: ())
     assert http.get("/api/session").json()["user"] is None
+
+
+def test_nobody_is_logged_in_while_the_file_is_missing(http, file):
+    login = {"name": "ann", "password": PASSWORD}
+    assert http.post("/api/login", json=login).status_code == 200
+    file.unlink()
+    assert http.get("/api/session").json()["user"] is None
+    response = http.post("/api/login", json=login)
+    assert response.status_code == 500
+    assert "repair the file" in response.json()["advice"]
+
+
+async def test_the_oldest_session_makes_room_for_a_new_one(file, monkeypatch):
+    monkeypatch.setattr(logins, "MAX_SESSIONS", 2)
+    authenticator = PasswordAuthenticator(file)
+    secrets = [await authenticator.login("ann", PASSWORD) for _ in range(3)]
+    assert [authenticator.user(secret) for secret in secrets] == [None, "ann", "ann"]
+
+
+def test_too_many_logins_at_once_are_refused(http, monkeypatch):
+    monkeypatch.setattr(logins, "MAX_WAITING_LOGINS", 0)
+    assert http.post("/api/login", json={"name": "ann", "password": PASSWORD}).status_code == 429
 
 
 def test_files_that_cannot_be_used(tmp_path, file):

@@ -4,7 +4,7 @@ import base64
 from itertools import chain
 
 import pytest
-from calls import create
+from calls import TIMEOUT, create
 from google.protobuf import descriptor_pb2
 
 from liftbridge.client import Message
@@ -17,7 +17,7 @@ def publish(stubs, stream, values, partition=None, **fields):
     for number, value in enumerate(values):
         place = number % 3 if partition is None else partition
         request = api_pb2.PublishRequest(stream=stream, partition=place, value=value, **fields)
-        stubs.Publish(request, timeout=10)
+        stubs.Publish(request, timeout=TIMEOUT)
 
 
 @pytest.fixture(scope="module")

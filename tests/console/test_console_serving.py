@@ -9,43 +9,54 @@ import httpx2 as httpx
 import pytest
 import trustme
 from calls import TIMEOUT, create, publish, until
-from console_support import OURS, environment, nobody, started
+from console_support import OURS, environment, nobody, started, wait_for_cluster, write_passwords
 from harness import run_command
 
 from liftbridge.admin.dev.settings import start_console_process
 from liftbridge.admin.errors import CommandError
 from liftbridge.console.serving import ConsoleOptions, ListenAddress, login_of, parse_listen_address, url_of
-from liftbridge.protocol import token_file as tokens
+
+
+@pytest.fixture(scope="module")
+def http():
+    with httpx.Client(headers=OURS, timeout=TIMEOUT) as client:
+        yield client
 
 
 def test_the_page_and_its_files_are_served_until_a_signal(shared):
-    with started(shared.address) as (url, process):
-        page = httpx.get(url)
+    with started(shared.address) as (url, process), httpx.Client(timeout=TIMEOUT) as http:
+        page = http.get(url)
         assert "<title>Liftbridge</title>" in page.text
-        assert httpx.get(f"{url}app.js").headers["content-type"].startswith("text/javascript")
-        assert httpx.get(f"{url}vendor/preact.js").status_code == 200
-        assert httpx.get(f"{url}../app.py").status_code == 404
-        session = httpx.get(f"{url}api/session", headers=OURS).json()
+        assert http.get(f"{url}app.js").headers["content-type"].startswith("text/javascript")
+        assert http.get(f"{url}vendor/preact.js").status_code == 200
+        assert http.get(f"{url}../app.py").status_code == 404
+        session = http.get(f"{url}api/session", headers=OURS).json()
         assert session["changes"] is False
         process.send_signal(signal.SIGTERM)
         assert process.wait(TIMEOUT) == 0
 
 
-def test_a_signal_ends_a_long_answer_without_a_traceback(shared, stubs):
-    with (
-        started(shared.address) as (url, process),
-        httpx.stream(
-            "GET", f"{url}api/tail", params={"stream": create(stubs)}, headers=OURS, timeout=TIMEOUT
-        ),
-    ):
+def test_a_signal_right_after_the_url_is_printed_stops_the_console(shared):
+    with started(shared.address) as (_, process):
         process.send_signal(signal.SIGTERM)
         assert process.wait(TIMEOUT) == 0
         assert b"Traceback" not in process.stderr.read()
 
 
-def test_new_messages_come_as_lines(shared, stubs):
+def test_a_signal_ends_a_long_answer_without_a_traceback(shared, stubs, http):
+    with started(shared.address) as (url, process):
+        wait_for_cluster(url, http)
+        with http.stream("GET", f"{url}api/tail", params={"stream": create(stubs)}) as response:
+            assert response.status_code == 200
+            process.send_signal(signal.SIGTERM)
+            assert process.wait(TIMEOUT) == 0
+            assert b"Traceback" not in process.stderr.read()
+
+
+def test_new_messages_come_as_lines(shared, stubs, http):
     create(stubs, "fresh", partitions=2)
-    with started(shared.address) as (url, _), httpx.Client(headers=OURS, timeout=TIMEOUT) as http:
+    with started(shared.address) as (url, _):
+        wait_for_cluster(url, http)
         wanted = {"stream": "fresh", "text": "yes"}
         with http.stream("GET", f"{url}api/tail", params=wanted) as response:
             lines = response.iter_lines()
@@ -67,7 +78,8 @@ def test_https(shared, tmp_path, own_first):
     ca.cert_pem.write_to_path(authority)
     with started(shared.address, "--https-cert", str(certificate), "--https-key", str(key)) as (url, _):
         assert url.startswith("https://127.0.0.1:")
-        assert httpx.get(url, verify=ssl.create_default_context(cafile=authority)).status_code == 200
+        context = ssl.create_default_context(cafile=authority)
+        assert httpx.get(url, verify=context, timeout=TIMEOUT).status_code == 200
 
 
 def test_a_renewed_certificate_is_used_without_a_restart(shared, tmp_path):
@@ -88,10 +100,9 @@ def test_a_renewed_certificate_is_used_without_a_restart(shared, tmp_path):
         until(lambda: ssl.get_server_certificate(("127.0.0.1", port)).split() == renewed.decode().split())
         # Half of a renewal changes nothing.
         certificate.write_bytes(trustme.CA().issue_cert("127.0.0.1").cert_chain_pems[0].bytes())
-        while b"cannot be used" not in process.stderr.readline():
-            pass
+        assert any(b"cannot be used" in line for line in process.stderr)
         context = ssl.create_default_context(cafile=authority)
-        assert httpx.get(url, verify=context).status_code == 200
+        assert httpx.get(url, verify=context, timeout=TIMEOUT).status_code == 200
 
 
 @pytest.mark.parametrize(
@@ -132,8 +143,7 @@ def test_others_need_a_login(listen, private, tmp_path):
         with pytest.raises(CommandError, match="needs a login"):
             login_of(ConsoleOptions(), place)
     assert login_of(ConsoleOptions(user_header="X-User"), place) is None
-    file = tmp_path / "people"
-    tokens.change(file, lambda _: (tokens.with_password("ann", tokens.NEVER, "correct horse battery")[0],))
+    file = write_passwords(tmp_path / "people", "ann")
     assert login_of(ConsoleOptions(auth_file=file), place) is not None
 
 
@@ -152,16 +162,10 @@ def test_a_port_in_use_is_named(shared):
         ListenAddress("127.0.0.1", shared.grpc_port).listen()
 
 
-def test_a_console_beside_a_server_ends_with_whoever_started_it(shared):
-    url, process = start_console_process([shared.address], 0)
-    with process:
-        assert httpx.get(f"{url}api/session", headers=OURS, timeout=TIMEOUT).json()["changes"] is True
-        process.stdin.close()
-        assert process.wait(TIMEOUT) == 0
-
-
-def test_a_console_beside_a_server_takes_another_port_if_its_own_is_in_use(shared):
+def test_a_console_beside_a_server_finds_a_free_port_and_ends_with_whoever_started_it(shared, http):
     url, process = start_console_process([shared.address], shared.grpc_port)
     with process:
-        assert str(shared.grpc_port) not in url
+        assert f":{shared.grpc_port}/" not in url
+        assert http.get(f"{url}api/session").json()["changes"] is True
         process.stdin.close()
+        assert process.wait(TIMEOUT) == 0

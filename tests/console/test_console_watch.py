@@ -1,10 +1,12 @@
 """What the console keeps between two looks: rates, changes, since when something is wrong."""
 
 import math
+import time
 from dataclasses import replace
+from types import SimpleNamespace
 
 import trio
-from calls import create, publish
+from calls import TIMEOUT, create, publish, until
 from console_support import server_status as server
 
 from liftbridge.admin.connection import ConnectionTarget
@@ -95,13 +97,14 @@ async def test_whoever_comes_back_ends_the_long_pause(monkeypatch):
         nursery.start_soon(poller._poll_forever, None)
         for count in range(1, 4):
             await poller.latest()
-            with trio.fail_after(5):
+            with trio.fail_after(TIMEOUT):
                 while len(looks) < count:
                     await trio.sleep(0.01)
         nursery.cancel_scope.cancel()
 
 
 def test_a_look_that_takes_too_long_is_told(monkeypatch):
+    monkeypatch.setattr(watching, "time", SimpleNamespace(time=time.time, monotonic=lambda: 100.0))
     poller = ClusterPoller(ConnectionTarget((), None, 1.0))
     poller.take(seen("a"))
     poller._begun += 1
@@ -174,10 +177,12 @@ def test_series_of_what_is_gone_are_forgotten():
 
 def test_rates_and_the_time_of_the_newest_message(console, stubs):
     create(stubs, "grows")
-    console.post("do/readonly-stream", name="grows", off=True)
-    for number in range(20):
-        publish(stubs, "grows", b"%d" % number)
-    console.post("do/readonly-stream", name="grows", off=True)  # waits for a look
-    row = console.get("stream", name="grows")["stream"]
-    assert row["in"] > 0
-    assert row["newest"]
+
+    def grow():
+        """A rate covers the time between the last two polls, so the stream has to keep growing."""
+        publish(stubs, "grows")
+        console.do("readonly-stream", name="grows", off=True)  # waits for a poll
+        row = console.get("stream", name="grows")["stream"]
+        return row["in"] > 0 and row
+
+    assert until(grow)["newest"]
