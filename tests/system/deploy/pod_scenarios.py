@@ -3,7 +3,6 @@
 A scenario ends with 0, or with the error and the last lines of each pod's log.
 """
 
-import os
 import re
 import socket
 import subprocess
@@ -12,9 +11,10 @@ import tempfile
 import threading
 from pathlib import Path
 
-import trustme
 from pods import PROGRAMS, SECONDS, Kubernetes, Volume
 from waiting import until
+
+from liftbridge.client import sync
 
 SERVER = "logs-liftbridge"
 SMALL = {"cursors.stream.partitions": 1, "activity.stream.enabled": False}
@@ -56,6 +56,8 @@ def one_three_one_three(cluster):
 
 def upgrade_with_everything_protected(cluster):
     """IPv6 only, TLS, and a login for NATS. An upgrade and a renewed certificate interrupt nobody."""
+    import trustme  # slow to import, and the short scenario does not need it
+
     authority = trustme.CA()
 
     def renew():
@@ -116,30 +118,22 @@ def clients_outside(cluster):
     """Clients outside subscribe through forwarded ports, and through the ports of nodes."""
     nodes = [f"127.0.0.5:{30000 + number}" for number in range(3)]
     external = {"type": "NodePort", "addresses": nodes}
-    cluster.install({"config": SMALL, "nats": {"replicas": 1}, "external": external})
+    config = SMALL | {"clustering.session.timeout": "15s", "busy.polling": False}  # no server dies here
+    cluster.install({"config": config, "nats": {"replicas": 1}, "external": external})
     for number in range(3):
         forward("127.0.0.1", 19292 + number, cluster.pods[f"{SERVER}-{number}"])
         forward("127.0.0.5", 30000 + number, cluster.pods[f"{SERVER}-{number}"])
-    environ = {name: text for name, text in os.environ.items() if not name.startswith("LIFTBRIDGE_")}
-
-    def outside(*command, server="localhost:19293"):
+    with sync.connect("localhost:19293") as client:
+        client.create_stream("orders", partitions=6)
+        for number in range(6):
+            client.publish("orders", b"value %d" % number, partition=number)
+    for server in ("localhost:19293", nodes[0]):
+        command = ["subscribe", "orders", "--all-partitions", "--until-end", "--server", server]
         done = subprocess.run(
-            [PROGRAMS / "liftbridge", *command, "--server", server],
-            env=environ,
-            capture_output=True,
-            text=True,
-            check=False,
-            timeout=60,
+            [PROGRAMS / "liftbridge", *command], capture_output=True, text=True, check=False, timeout=SECONDS
         )
         assert not done.returncode, done.stderr
-        return done.stdout
-
-    outside("stream", "create", "orders", "--partitions", "6")
-    for number in range(6):
-        outside("publish", "--stream", "orders", "--partition", str(number), f"value {number}")
-    for server in ("localhost:19293", nodes[0]):
-        read = outside("subscribe", "orders", "--all-partitions", "--until-end", server=server)
-        assert len(re.findall("value", read)) == 6, read
+        assert len(re.findall("value", done.stdout)) == 6, done.stdout
 
 
 def forward(host, port, pod):

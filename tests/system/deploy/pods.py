@@ -67,14 +67,14 @@ def _unshare():
 
 def in_namespaces(*arguments):
     """Run a program with Python in namespaces of its own. All that it starts ends with it."""
+    environ = {name: text for name, text in os.environ.items() if not name.startswith("LIFTBRIDGE_")}
     return subprocess.run(
         [*_unshare(), sys.executable, *map(str, arguments)],
         capture_output=True,
         text=True,
         check=False,
         timeout=SCENARIO_SECONDS,
-        env=os.environ
-        | {"PYTHONPATH": str(Path(__file__).parents[2] / "support")},  # the helpers of all tests
+        env=environ | {"PYTHONPATH": str(Path(__file__).parents[2] / "support")},  # the helpers of all tests
         umask=0o022,  # other users read the files that it writes
     )
 

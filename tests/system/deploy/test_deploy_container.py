@@ -12,6 +12,7 @@ import pytest
 import yaml
 from deploy_tools import DEPLOY
 from harness import Server
+from waiting import until
 
 from liftbridge.broker.config import load
 
@@ -120,5 +121,5 @@ def test_the_health_check_finds_the_endpoint_of_the_server(tmp_path):
 
     assert "does not serve clients" in check().stderr
     with Server(tmp_path / "server", environment=environment):
-        assert check().returncode == 0
+        until(lambda: check().returncode == 0)  # it serves clients before it is ready
     assert check().returncode == 1

@@ -6,6 +6,7 @@ import subprocess
 import pods
 import pytest
 from deploy_tools import DEPLOY, run
+from rounds import soak
 
 from liftbridge.broker.config import load
 from liftbridge.nats.embedded import find_nats_server
@@ -66,18 +67,24 @@ def test_systemd_understands_the_unit(unit):
     assert "liftbridge.service" not in run("systemd-analyze", "verify", "--man=no", unit)
 
 
-@pytest.mark.skipif(bool(pods.missing()), reason=pods.missing() or "-")
-@pytest.mark.parametrize(
-    "places",
-    [(), (":9292", "0.0.0.0"), ("0.0.0.0:9292", "127.0.0.1")],
-    ids=["as installed", "everywhere", "IPv4"],
-)
+@pytest.fixture(scope="module")
+def namespaces():
+    if reason := pods.missing():
+        pytest.skip(reason)
+
+
+PLACES = {"as installed": (), "everywhere": (":9292", "0.0.0.0"), "IPv4": ("0.0.0.0:9292", "127.0.0.1")}
+
+
+@pytest.mark.soak
+@pytest.mark.usefixtures("namespaces")
+@pytest.mark.parametrize("places", soak(["as installed", "everywhere"], list(PLACES)))
 def test_the_service_starts_under_the_restrictions_of_its_unit(places):
-    done = pods.in_namespaces(pods.INIT.with_name("unit_service.py"), *places)
+    done = pods.in_namespaces(pods.INIT.with_name("unit_service.py"), *PLACES[places])
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.skipif(bool(pods.missing()), reason=pods.missing() or "-")
+@pytest.mark.usefixtures("namespaces")
 def test_a_service_that_exits_at_its_start_is_reported_with_its_reason():
     done = pods.in_namespaces(pods.INIT.with_name("unit_service.py"), "no address")
     assert "liftbridge: listen: " in done.stderr

@@ -3,12 +3,12 @@
 import os
 import re
 import socket
-import subprocess
-import sys
 from pathlib import Path
 
+import no_sync
 import pytest
 from deploy_tools import DEPLOY
+from harness import START_SECONDS, start_command
 
 UNIT = (DEPLOY / "deb" / "debian" / "liftbridge.service").read_text()
 NO_RESTART = [
@@ -21,16 +21,19 @@ def start(directory, setting, nats="listen: 127.0.0.1:-1"):
     """Run a server whose standard error it takes for the journal. Return its status and its last line."""
     (directory / "nats.conf").write_text(nats)
     (directory / "liftbridge.yaml").write_text(setting)
-    with (directory / "journal").open("w") as journal:
+    with (directory / "journal").open("w") as journal, Path(os.devnull).open("r+") as nothing:
         file = os.fstat(journal.fileno())
-        done = subprocess.run(
-            [Path(sys.executable).with_name("liftbridge"), "-c", "liftbridge.yaml", "--nc", "nats.conf"],
-            env={"JOURNAL_STREAM": f"{file.st_dev}:{file.st_ino}"},
-            cwd=directory,
-            stderr=journal,
-            check=False,
+        process = start_command(
+            ["-c", "liftbridge.yaml", "--nc", "nats.conf"],
+            {"JOURNAL_STREAM": f"{file.st_dev}:{file.st_ino}", **no_sync.SWITCH},
+            (nothing.fileno(), nothing.fileno(), journal.fileno()),
+            directory,
         )
-    return done.returncode, (directory / "journal").read_text().splitlines()[-1]
+    try:
+        status = process.wait(START_SECONDS)
+    finally:
+        process.kill()
+    return status, (directory / "journal").read_text().splitlines()[-1]
 
 
 @pytest.mark.parametrize(

@@ -1,6 +1,7 @@
 """The Helm chart: rendered by helm, checked against the schemas of Kubernetes, and read by the server."""
 
 import contextlib
+import functools
 import json
 import re
 import subprocess
@@ -10,6 +11,7 @@ import pytest
 import yaml
 from calls import until
 from deploy_tools import DEPLOY, program, run
+from harness import run_command
 from kubernetes_api import kubernetes_api
 
 from liftbridge import __version__
@@ -80,18 +82,25 @@ VALUES = {
 TEMPLATE = ("template", "logs", CHART, "--namespace", "data", "--kube-version", KUBERNETES[-1])
 
 
-def render(tmp_path, values):
+def objects_in(text):
+    loader = getattr(yaml, "CSafeLoader", yaml.SafeLoader)
+    return [each for each in yaml.load_all(text, loader) if each]
+
+
+@functools.cache
+def template(values):
+    return run("helm", *TEMPLATE, "--values", "-", input=values)
+
+
+def render(values):
     """The objects that helm makes, by kind and name."""
-    file = tmp_path / "values.yaml"
-    file.write_text(yaml.safe_dump(values))
-    text = run("helm", *TEMPLATE, "--values", file)
-    objects = [each for each in yaml.safe_load_all(text) if each]
+    objects = objects_in(template(yaml.safe_dump(values)))
     return {(each["kind"], each["metadata"]["name"]): each for each in objects}
 
 
 @pytest.fixture(params=VALUES)
-def rendered(request, tmp_path):
-    return render(tmp_path, VALUES[request.param])
+def rendered(request):
+    return render(VALUES[request.param])
 
 
 def test_the_versions_are_those_of_the_package():
@@ -101,9 +110,11 @@ def test_the_versions_are_those_of_the_package():
 
 
 @pytest.mark.parametrize("kubernetes", KUBERNETES)
-def test_kubernetes_knows_all_fields(rendered, kubernetes):
+def test_kubernetes_knows_all_fields(kubernetes):
     validator = pytest.importorskip("kubernetes_validate", reason="pip install --group deploy")
-    for each in rendered.values():
+    # Most objects are the same for most values, and each validation loads the whole schema.
+    distinct = {repr(each): each for values in VALUES.values() for each in render(values).values()}
+    for each in distinct.values():
         validator.validate(each, kubernetes, strict=True)
 
 
@@ -115,7 +126,7 @@ def test_objects_have_valid_names_in_each_release(release):
     text = run(
         "helm", TEMPLATE[0], release, *TEMPLATE[2:], "--set-json", 'external.addresses=["a:1","b:1","c:1"]'
     )
-    for each in filter(None, yaml.safe_load_all(text)):
+    for each in objects_in(text):
         name = each["metadata"]["name"]
         assert re.fullmatch(r"[a-z]([-a-z0-9]{0,61}[a-z0-9])?", name), name
         if each["kind"] == "StatefulSet":
@@ -123,8 +134,8 @@ def test_objects_have_valid_names_in_each_release(release):
 
 
 @pytest.mark.parametrize("each", [[], ["a.example:1", "b.example:1", "c.example:1"]])
-def test_one_external_service_leads_to_all_servers(tmp_path, each):
-    objects = render(tmp_path, {"external": {"address": "logs.example:443", "addresses": each}})
+def test_one_external_service_leads_to_all_servers(each):
+    objects = render({"external": {"address": "logs.example:443", "addresses": each}})
     assert sum(name.endswith("-external") for _, name in objects) == 1 + len(each)
     spec = objects["Service", "logs-liftbridge-external"]["spec"]
     assert (spec["type"], spec["ports"][0]["port"]) == ("LoadBalancer", 443)
@@ -148,13 +159,13 @@ def stateful_set(**spec):
     return {"apiVersion": "apps/v1", "kind": "StatefulSet", "metadata": meta, "spec": spec}
 
 
-def test_an_upgrade_leaves_volumes_as_they_are(tmp_path):
+def test_an_upgrade_leaves_volumes_as_they_are():
     """Kubernetes refuses the whole upgrade otherwise."""
     volume = {"storageClassName": "fast", "resources": {"requests": {"storage": "20Gi"}}}
     found = stateful_set(volumeClaimTemplates=[{"spec": volume}])
     with kubernetes_api(found) as url:
         options = ("--dry-run=server", "--kube-apiserver", url, "--set", "persistence.size=50Gi")
-        objects = [each for each in yaml.safe_load_all(run("helm", *TEMPLATE, *options)) if each]
+        objects = objects_in(run("helm", *TEMPLATE, *options))
     (claim,) = next(
         each["spec"]["volumeClaimTemplates"]
         for each in objects
@@ -224,7 +235,7 @@ PASSWORDS = (
 
 @pytest.mark.parametrize("password", PASSWORDS)
 def test_nats_reads_each_password_as_it_is(tmp_path, password):
-    objects = render(tmp_path, VALUES["NATS with a login"])
+    objects = render(VALUES["NATS with a login"])
     text = objects["ConfigMap", "logs-liftbridge-nats"]["data"]["nats-server.conf"]
     pods = objects["StatefulSet", "logs-liftbridge-nats"]["spec"]["template"]["spec"]
     variables = environment(pods["containers"][0], "nats-0", {"user": "lift", "password": password})
@@ -241,10 +252,11 @@ def test_nats_reads_each_password_as_it_is(tmp_path, password):
         (url,) = until(lambda: _urls(ports))
         login = tmp_path / "login"
         login.write_text(f"lift:{password}\n")
-        command = ["publish", "--nats", url, "--nats-creds", login, "subject", "value"]
-        run("liftbridge", *command)
+        command = ["publish", "--nats", url, "--nats-creds", str(login), "subject", "value"]
+        done = run_command(*command)
+        assert done.status == 0, done.err
         login.write_text(f"lift:{password}x\n")
-        assert subprocess.run([program("liftbridge"), *command], capture_output=True, check=False).returncode
+        assert run_command(*command).status
     finally:
         server.kill()
         server.wait()
@@ -256,9 +268,9 @@ def _urls(ports):
         return json.loads(ports.read_text())["nats"]
 
 
-def test_settings_may_be_nested(tmp_path):
+def test_settings_may_be_nested():
     def settings(config):
-        text = render(tmp_path, {"config": config})["ConfigMap", "logs-liftbridge"]["data"]["liftbridge.yaml"]
+        text = render({"config": config})["ConfigMap", "logs-liftbridge"]["data"]["liftbridge.yaml"]
         return yaml.safe_load(text)
 
     defaults = {"cursors.stream.partitions": 8, "activity.stream.enabled": True}

@@ -20,8 +20,6 @@ from pathlib import Path
 from pods import INIT, PROGRAMS, SYSTEM_FILES, ip, other_user
 from waiting import until
 
-from liftbridge.client import sync
-
 DEB = Path(__file__).parents[3] / "deploy" / "deb"
 FAMILIES = {"AF_UNIX": 1, "AF_INET": 2, "AF_INET6": 10, "AF_NETLINK": 16}
 SECONDS = 60
@@ -46,6 +44,8 @@ def write_files(directory, listen, nats):
 
 def use(address):
     """Searches, erasures and dead letters write files that a start does not."""
+    from liftbridge.client import sync  # slow to import, and not needed if the service fails to start
+
     with sync.connect(address) as client:
         client.create_stream("jobs", segment_max_bytes=200_000)
         for number in range(8):
