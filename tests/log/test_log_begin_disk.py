@@ -4,13 +4,17 @@ It is the log as it was, or its beginning, or one without records that begins at
 none of these has damage.
 """
 
+import itertools
 import shutil
 
 import pytest
-from disk.machine import CALLS, CHANGES, Action, plan
+from disk.machine import CALLS, CHANGES, KILLS, plan
 from disk.powerloss import Disk, Order, materialise
 from disk.torture import ROUNDS, SEED, case, print_seed
 from log_helpers import numbered, numbers, open_log, read_all
+from rounds import soak
+
+pytestmark = pytest.mark.soak
 
 RECORDS = 60
 OPTIONS = {"segment_max_bytes": 700, "retention_max_messages": 40}
@@ -62,10 +66,13 @@ def check(root, before, offset):
     return kind
 
 
-@pytest.mark.parametrize(
-    "action", (Action.KILL_BEFORE, Action.KILL_AFTER, Action.KILL_TORN), ids=lambda action: action.name
-)
-@pytest.mark.parametrize("offset", PLACES)
+def places_with(faults):
+    """Each place with one of the faults in turn, and at full length with each."""
+    pairs = soak(zip(PLACES, itertools.cycle(faults)), itertools.product(PLACES, faults))
+    return [pytest.param(offset, fault, id=f"{offset}-{fault.name}") for offset, fault in pairs]
+
+
+@pytest.mark.parametrize(("offset", "action"), places_with(KILLS))
 def test_new_start_survives_a_kill_at_every_call(machine, scratch, before, offset, action):
     seen = set()
     for at in range(1, 1000):
@@ -82,8 +89,7 @@ def test_new_start_survives_a_kill_at_every_call(machine, scratch, before, offse
 
 
 @pytest.mark.timeout(100 * ROUNDS + 20)
-@pytest.mark.parametrize("order", Order, ids=lambda order: order.value)
-@pytest.mark.parametrize("offset", PLACES)
+@pytest.mark.parametrize(("offset", "order"), places_with(Order))
 def test_new_start_survives_power_loss_at_every_moment(machine, scratch, before, offset, order):
     print_seed()
     root = scratch / "root"

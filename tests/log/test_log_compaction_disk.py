@@ -6,11 +6,11 @@ record is gone, nothing of its key has come back to life.
 
 import errno
 import shutil
-from itertools import takewhile
+from itertools import count, takewhile
 
 import pytest
 from compaction_helpers import HOUR, Entry, compact, entries, open_compacted, stored
-from disk.machine import CALLS, CHANGES, Action, plan
+from disk.machine import CALLS, CHANGES, KILLS, Action, plan
 from disk.powerloss import Disk, Kind, Order, materialise
 from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.verdicts import judge
@@ -128,9 +128,6 @@ def undisturbed(machine, crash, scratch):
     return after, ended.answer["calls"]
 
 
-KILLS = (Action.KILL_BEFORE, Action.KILL_AFTER, Action.KILL_TORN)
-
-
 @pytest.mark.soak
 @pytest.mark.parametrize("action", KILLS, ids=lambda action: action.name)
 def test_compaction_survives_a_kill_at_every_call(machine, scratch, crash, action):
@@ -224,15 +221,18 @@ def test_missing_sync_in_compaction_is_detected(machine, scratch, crash, forgott
                 shutil.rmtree(scratch / "left")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("onwards", [False, True], ids=["once", "from then on"])
 @pytest.mark.parametrize("error", [errno.ENOSPC, errno.EIO], ids=["full", "broken"])
 def test_compaction_survives_an_error_at_every_call(machine, scratch, crash, error, onwards):
     final, _ = undisturbed(machine, crash, scratch)
     writing = (Kind.CREATE, Kind.WRITE, Kind.RESIZE, Kind.RENAME, Kind.SYNC)
     kinds = writing if error == errno.ENOSPC else CHANGES
-    told = at = 0
-    while True:
-        at += 1
+    told = tried = 0
+    # EIO happens once at each call. The other failures take turns.
+    in_turns = [(errno.ENOSPC, False), (errno.ENOSPC, True), (errno.EIO, True)]
+    for at in calls_of((error, onwards), in_turns) if (error, onwards) in in_turns else count(1):
+        tried += 1
         root = crash.copy(scratch / "root")
         with case(f"call {at}"):
             ended = machine.run("code", root, plan(kinds, at, Action.FAIL, error, onwards), code=RUN)
@@ -241,4 +241,4 @@ def test_compaction_survives_an_error_at_every_call(machine, scratch, crash, err
             break
         told += ended.answer["result"] is not None
     assert at > 20
-    assert told > at / 2
+    assert told > tried / 2

@@ -59,16 +59,15 @@ def flip(path, position, mask=0x41):
         file.write(bytes([byte ^ mask]))
 
 
-@pytest.mark.usefixtures("unsynced")
 @pytest.mark.slow
-def test_flipped_byte_in_an_uncleanly_closed_segment_is_detected(tmp_path):
+def test_flipped_byte_in_an_uncleanly_closed_segment_is_detected(scratch):
     """Only damage in the last batch cannot be distinguished from a torn write."""
-    positions = build(tmp_path / "log")
-    size = segments(tmp_path / "log")[0].stat().st_size
-    for index in indexes(tmp_path / "log"):
+    positions = build(scratch / "log")
+    size = segments(scratch / "log")[0].stat().st_size
+    for index in indexes(scratch / "log"):
         index.unlink()
     places = [*range(0, 68, 3), 67, 100, 1023, *range(SEGMENT_HEADER, size, 3)]
-    for place, directory in zip(places, copies(tmp_path, tmp_path / "log", len(places)), strict=True):
+    for place, directory in zip(places, copies(scratch, scratch / "log", len(places)), strict=True):
         flip(segments(directory)[0], place)
         if place >= positions[-1]:
             log = open_log(directory)
@@ -89,14 +88,13 @@ def test_flipped_byte_in_an_uncleanly_closed_segment_is_detected(tmp_path):
             log.close()
 
 
-@pytest.mark.usefixtures("unsynced")
 @pytest.mark.slow
-def test_flipped_byte_in_a_cleanly_closed_segment_is_detected(tmp_path):
+def test_flipped_byte_in_a_cleanly_closed_segment_is_detected(scratch):
     """The index contains the synced length, so even the last batch is not taken for a torn write."""
-    positions = build(tmp_path / "log", close=True)
-    size = segments(tmp_path / "log")[0].stat().st_size
+    positions = build(scratch / "log", close=True)
+    size = segments(scratch / "log")[0].stat().st_size
     places = range(SEGMENT_HEADER, size, 3)
-    for place, directory in zip(places, copies(tmp_path, tmp_path / "log", len(places)), strict=True):
+    for place, directory in zip(places, copies(scratch, scratch / "log", len(places)), strict=True):
         flip(segments(directory)[0], place)
         log = open_log(directory)
         damaged = [n for n, p in enumerate(positions) if p <= place][-1]
@@ -111,15 +109,14 @@ def test_flipped_byte_in_a_cleanly_closed_segment_is_detected(tmp_path):
         log.close()
 
 
-@pytest.mark.usefixtures("unsynced")
-def test_flipped_byte_in_a_segment_without_index_is_detected(tmp_path):
-    build(tmp_path / "log", batches=5, segment_max_bytes=SEGMENT_MAX)
-    first = segments(tmp_path / "log")[0]
+def test_flipped_byte_in_a_segment_without_index_is_detected(scratch):
+    build(scratch / "log", batches=5, segment_max_bytes=SEGMENT_MAX)
+    first = segments(scratch / "log")[0]
     size = first.stat().st_size
-    for index in indexes(tmp_path / "log"):
+    for index in indexes(scratch / "log"):
         index.unlink()
     places = [0, 20, 33, 67, *range(SEGMENT_HEADER, size, 3)]
-    for place, directory in zip(places, copies(tmp_path, tmp_path / "log", len(places)), strict=True):
+    for place, directory in zip(places, copies(scratch, scratch / "log", len(places)), strict=True):
         flip(segments(directory)[0], place)
         log = open_log(directory, segment_max_bytes=SEGMENT_MAX)
         assert [each.path for each in log.damage] == [segments(directory)[0]]
@@ -128,11 +125,10 @@ def test_flipped_byte_in_a_segment_without_index_is_detected(tmp_path):
         log.close()
 
 
-@pytest.mark.usefixtures("unsynced")
-def test_flipped_byte_in_an_index_loses_nothing(tmp_path):
-    build(tmp_path / "log", batches=5, segment_max_bytes=SEGMENT_MAX)
-    size = indexes(tmp_path / "log")[0].stat().st_size
-    for place, directory in zip(range(size), copies(tmp_path, tmp_path / "log", size), strict=True):
+def test_flipped_byte_in_an_index_loses_nothing(scratch):
+    build(scratch / "log", batches=5, segment_max_bytes=SEGMENT_MAX)
+    size = indexes(scratch / "log")[0].stat().st_size
+    for place, directory in zip(range(size), copies(scratch, scratch / "log", size), strict=True):
         flip(indexes(directory)[0], place)
         log = open_log(directory, segment_max_bytes=SEGMENT_MAX)
         assert numbers(read_all(log)) == list(range(15))
@@ -158,7 +154,6 @@ def test_flipped_byte_in_an_index_is_detected(tmp_path):
         assert not load_index(LogSegment(-1, path, 0), summary)
 
 
-@pytest.mark.usefixtures("unsynced")
 @pytest.mark.parametrize("seed", range(40))
 def test_random_damage_is_detected(tmp_path, seed):
     """Data is truncated, zeroed, repeated or randomized. Readers get no wrong record."""

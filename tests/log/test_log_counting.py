@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import errno
 import random
 import time
 
 import pytest
 from compaction_helpers import Entry, compact, entries, keyed, open_compacted
-from log_helpers import numbered, open_log, read_all
+from log_helpers import BATCH_HEADER, SEGMENT_HEADER, numbered, open_log, read_all
+from repair_helpers import spoil
 
 from liftbridge.log import counting
 from liftbridge.log.counting import count_messages
@@ -72,6 +74,30 @@ def test_long_ranges_with_gaps_are_estimated(tmp_path, monkeypatch):
     monkeypatch.setattr(counting, "MAX_BYTES", 0)
     assert 440 < count_messages(log, 100, 1000) < 460
     log.close()
+
+
+@pytest.fixture
+def expiring(tmp_path):
+    """A log of three batches of one message, which has to be read to be counted."""
+    log = open_log(tmp_path)
+    now = time.time_ns()
+    for _ in range(3):
+        log.writer.append(entries([Entry(None, b"x" * 100, expiry=now + HOUR)], now))
+    yield log
+    log.close()
+
+
+def test_damaged_batch_is_not_counted(expiring):
+    spoil(expiring.segments.active.path, SEGMENT_HEADER + BATCH_HEADER + 50)
+    assert count_messages(expiring, 0, 3) == 2
+
+
+def test_read_error_gives_no_count(expiring, monkeypatch):
+    def fail(*_):
+        raise OSError(errno.EIO, "the disk is broken")
+
+    monkeypatch.setattr(type(expiring.reader), "read_frames", fail)
+    assert count_messages(expiring, 0, 3) is None
 
 
 def test_log_may_be_truncated_meanwhile(tmp_path, monkeypatch):

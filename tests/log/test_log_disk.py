@@ -1,13 +1,11 @@
 """The simulated disk itself: recording, power loss and injected errors."""
 
 import errno
-import os
 import signal
-import subprocess
 
 import pytest
 from disk.machine import CALLS, CHANGES, Action, plan
-from disk.powerloss import Disk, Kind, Order, materialise, read_journal, tree_of
+from disk.powerloss import Disk, Kind, Order, materialise, tree_of
 from disk.workload import random_script
 
 # Every call by which Python can change a file. The content of the files says where a call went missing.
@@ -202,18 +200,7 @@ def test_unsupported_calls_are_rejected(machine, root):
         assert ended.code == -signal.SIGABRT
 
 
-def test_environment_enables_recording_for_any_program(machine, root):
-    """This is how whole servers are recorded."""
-    disk = Disk(root)
-    journal = root.with_name("journal")
-    numbers = " ".join(map(str, plan([Kind.MKDIR], 2, Action.FAIL, errno.ENOSPC)))
-    program = subprocess.run(
-        ["mkdir", root / "a", root / "b", root / "c"],
-        env={**machine.environment, "DISK_ROOT": root, "DISK_JOURNAL": journal, "DISK_PLAN": numbers},
-        stderr=subprocess.PIPE,
-        text=True,
-    )
-    assert program.returncode != 0 and os.strerror(errno.ENOSPC) in program.stderr
-    for event in read_journal(journal):
-        disk.apply(event)
-    assert disk.current() == tree_of(root) == {"a": None, "c": None}
+def test_interrupted_task_does_not_disturb_the_next_one(machine, root):
+    journal = str(root.with_name("journal"))
+    machine.begin("code", root=str(root), journal=journal, plan=plan(CALLS), code="os.read(os.pipe()[0], 1)")
+    assert machine.run("code", root, plan(CALLS), code="result = 7").answer["result"] == 7

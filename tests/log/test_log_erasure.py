@@ -12,8 +12,6 @@ from repair_helpers import LIMITS, RECORDS, build, follow, repair, spoil
 from liftbridge.log import DiskBandwidthThrottle
 from liftbridge.log.erasure import note_completed, read_completed
 
-pytestmark = pytest.mark.usefixtures("unsynced")
-
 
 def erase(log, *offsets):
     return log.maintenance.erase(offsets, DiskBandwidthThrottle())

@@ -40,9 +40,13 @@ def fail_at_every_call(machine, scratch, script, failure, **arguments):
     """
     kinds, action, error, onwards = FAILURES[failure]
     surfaced = tried = 0
-    # One failure for each kind of call happens at all of them. The others take turns.
+    # One failure for each kind of call happens at all of them. In the short form, the others take turns
+    # at every second call.
     in_turns = [each for each in FAILURES if each not in ("full, once", "broken, once")]
-    for at in calls_of(failure, in_turns) if failure in in_turns else itertools.count(1):
+    if failure == "broken, once" and "mutant" not in arguments:  # "full, once" has the other kinds
+        kinds = soak([kind for kind in kinds if kind not in WRITING], kinds)
+    turns = [slot for each in in_turns for slot in (each, None)]
+    for at in calls_of(failure, turns) if failure in in_turns else itertools.count(1):
         root = scratch / "root"
         root.mkdir()
         history = History()

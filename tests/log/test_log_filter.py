@@ -16,6 +16,7 @@ from log_helpers import (
     read_all,
     segments,
 )
+from rounds import soak
 
 from liftbridge._log import RecordFilter
 from liftbridge.log import BatchBuilder, CorruptBatchError, Log, LogOptions, MasterKeyring, summaries
@@ -81,8 +82,8 @@ def random_log(directory, rng):
     return log
 
 
-@pytest.mark.parametrize("seed", range(36))
-@pytest.mark.usefixtures("unsynced")
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(soak(12, 36)))
 def test_filters_agree_with_the_model(tmp_path, monkeypatch, seed):
     """Two thirds of these small logs get summaries, of chunks that are small, too."""
     if seed % 3:

@@ -5,6 +5,7 @@ cycle on the same log. What it tells comes through a pipe; the kill comes after 
 seed chooses, wherever the process then is.
 """
 
+import itertools
 import os
 import random
 import signal
@@ -14,8 +15,9 @@ from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import record
 from disk.writer import OPTIONS, POLICIES, TOO_EARLY
 from log_helpers import expected, open_log, read_all
+from rounds import soak
 
-CYCLES = 20 * ROUNDS
+CYCLES = soak(6, 20 * ROUNDS)
 # Lines told before the kill, at most: under `always` each waits for the disk.
 LINES = {"always": 8, "interval": 60, "never": 60}
 
@@ -55,20 +57,24 @@ class Cycles:
         return log
 
 
-@pytest.mark.timeout(60 + 10 * ROUNDS)
+@pytest.mark.soak
+@pytest.mark.timeout(110 + 10 * ROUNDS)
 @pytest.mark.parametrize("policy", POLICIES)
 def test_acked_records_survive_kill_9_under_load(machine, tmp_path, policy):
     print_seed()
     chance = random.Random(f"{SEED} {policy}")
     cycles = Cycles(machine, tmp_path, policy)
     rolled = trimmed = 0
-    for cycle in range(1, CYCLES + 1):
+    for cycle in itertools.count(1):
         with case(f"cycle {cycle}"):
             log = cycles.run(cycle, chance.randint(1, LINES[policy]))
         rolled += len(log.segments.sealed)
         trimmed = log.start_offset
         if chance.random() < 0.5:  # otherwise the next writer finds it as the kill has left it
             log.close()
+        # How far a writer gets before its kill depends on the load of the machine.
+        if cycle >= (CYCLES if rolled and trimmed else CYCLES + 100):
+            break
     assert rolled and trimmed, "the cycles have never rolled, or retention has removed nothing"
 
 

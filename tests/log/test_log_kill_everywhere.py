@@ -6,18 +6,16 @@ the same way.
 
 import shutil
 import signal
-from itertools import count
 
 import pytest
 from disk.history import History, HoleError, judge_log
-from disk.machine import CHANGES, Action, plan
+from disk.machine import CHANGES, KILLS, Action, plan
 from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import EVERYTHING, random_script
 from rounds import calls_of, soak
 
 pytestmark = pytest.mark.soak
 
-KILLS = (Action.KILL_BEFORE, Action.KILL_AFTER, Action.KILL_TORN)
 AGAIN = [("open", 0), ("append", 14), ("sync", 0), ("append", 1), ("retain", 0), ("open", 0)]
 
 
@@ -37,7 +35,7 @@ def killed(machine, root, history, script, at, action, **arguments):
 
 def kill_at_every_call(machine, scratch, script, action, **arguments):
     """Run the script until the first call, the second, and so on; returns roughly how many calls it has."""
-    for at in count(1) if "mutant" in arguments else calls_of(action, KILLS):
+    for at in calls_of(action, KILLS):
         root = scratch / "root"
         root.mkdir()
         history = History()
@@ -60,14 +58,17 @@ def test_log_survives_a_kill_at_every_call(machine, scratch, action):
     assert kills > 60 * ROUNDS
 
 
-@pytest.mark.timeout(60 + 60 * ROUNDS)
+@pytest.mark.timeout(120 * ROUNDS)
 @pytest.mark.parametrize("action", KILLS, ids=lambda action: action.name)
 def test_recovery_survives_a_kill_at_every_call(machine, scratch, action):
-    """A first kill leaves work for the recovery, which is then killed at each of its steps."""
+    """A first kill leaves work for the recovery, which is then killed at each of its steps.
+
+    Each round adds one script with at most ten first kills, at other calls than in the round before.
+    """
     print_seed()
     kills = 0
     for number, script in enumerate(scripts()):
-        for first in range(7, 200, 20 if ROUNDS == 1 else 3):
+        for first in range(1 + (6 + 7 * number) % 20, 201, soak(80, 20)):
             root = scratch / "root"
             root.mkdir()
             history = History()

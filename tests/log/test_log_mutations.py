@@ -33,6 +33,7 @@ from log_helpers import (
     read_past_damage_reverse,
     segments,
 )
+from rounds import soak
 
 from liftbridge.log import CorruptBatchError, Log, LogDamagedError, LogError
 from liftbridge.log.inspect import (
@@ -47,7 +48,7 @@ from liftbridge.proto import api_pb2
 
 ROUNDS = int(os.environ.get("LIFTBRIDGE_TORTURE_ROUNDS", "0"))
 SAMPLES = 6  # places in each region, in the short form
-SHORT = 130  # mutations of each kind that run in the short form
+SHORT = soak(70, 130)  # mutations of each kind that run in the short form
 OPTIONS = {"segment_max_bytes": 7400}
 ALLOCATED = 3000
 NAMES = ["00000000000000000000", "00000000000000000012", "00000000000000000024"]
@@ -360,17 +361,17 @@ def all_mutations(directory: Path) -> dict[str, list[Mutation]]:
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 @pytest.mark.timeout(0 if ROUNDS else 120)
-@pytest.mark.usefixtures("unsynced")
 @pytest.mark.parametrize("clean", [True, False], ids=["stopped", "killed"])
 @pytest.mark.parametrize("kind", ["bytes", "batches", "files"])
-def test_inspector_and_server_agree_on_changed_files(tmp_path, kind, clean):
-    written = build(tmp_path / "log", clean)
-    mutations = all_mutations(tmp_path / "log")[kind]
+def test_inspector_and_server_agree_on_changed_files(scratch, kind, clean):
+    written = build(scratch / "log", clean)
+    mutations = all_mutations(scratch / "log")[kind]
     assert len(mutations) >= 50
     for mutation in mutations:
-        copy = tmp_path / "copy"
-        shutil.copytree(tmp_path / "log", copy)
+        copy = scratch / "copy"
+        shutil.copytree(scratch / "log", copy)
         mutation.apply(copy)
         judge(mutation, copy, written, clean)
         shutil.rmtree(copy)

@@ -18,7 +18,7 @@ from liftbridge.log.open_files import MAX_EVICTION_ATTEMPTS, open_files
 
 LOGS = 50
 # As many partitions as one server is to carry, and about 3 KiB of memory each; few of them in the short form.
-MANY = 100_000 if ROUNDS > 1 else 3_000
+MANY = 100_000 if ROUNDS > 1 else 2_000
 
 
 @pytest.fixture

@@ -12,7 +12,7 @@ from contextlib import closing
 
 import pytest
 from disk.history import History, HoleError, judge_log
-from disk.machine import CALLS, CHANGES, Action, plan
+from disk.machine import CALLS, CHANGES, KILLS, Action, plan
 from disk.powerloss import Disk, Kind, Order, materialise
 from disk.torture import ROUNDS, SEED, case, print_seed
 from disk.workload import OPTIONS, random_script
@@ -35,6 +35,7 @@ PROFILES = {
     "batches in a segment": (list, ONE_SEGMENT),
     "batches and rolls": (list, OPTIONS),
 }
+ORDERS = list(Order)
 CASES = [
     pytest.param(profile, order, id=f"{profile}, {order.value}") for profile in PROFILES for order in Order
 ]
@@ -102,9 +103,11 @@ def moments(chance, share):
         yield chance.random() < share
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(100 * ROUNDS + 20)
 @pytest.mark.parametrize(("profile", "order"), CASES)
 def test_synced_records_survive_power_loss(machine, scratch, profile, order):
+    """The power fails after every event. In the short form, the orders take turns."""
     print_seed()
     arrange, options = PROFILES[profile]
     cuts = 0
@@ -113,11 +116,13 @@ def test_synced_records_survive_power_loss(machine, scratch, profile, order):
         script = arrange(random_script(name, 40))
         run = new_run(machine, scratch / f"run{number}", options)
         for event in run.go(script):
+            if order not in soak([ORDERS[event % len(ORDERS)]], ORDERS):
+                continue
             with case(f"round {number}, event {event}"):
                 run.lose_power(f"{name} {event}", order, scratch / "left")
             cuts += 1
         shutil.rmtree(run.root)
-    assert cuts > 50 * ROUNDS
+    assert cuts > soak(16, 50 * ROUNDS)
 
 
 AGAIN = [("open", 0), ("append", 3), ("append", 9), ("append", 2), ("open", 0), ("append", 5)]
@@ -145,7 +150,7 @@ def test_synced_records_survive_power_loss_during_recovery(machine, scratch, pro
             if not next(act):
                 continue
             second = run.after_power_loss(f"{name} {event}", order, scratch / "second")
-            again = moments(chance, 0.5)
+            again = moments(chance, soak(0.15, 0.5))
             with case(f"round {number}, event {event}"):
                 for later in second.go(arrange(AGAIN)):
                     if next(again):
@@ -153,6 +158,8 @@ def test_synced_records_survive_power_loss_during_recovery(machine, scratch, pro
                             second.lose_power(f"{name} {later}", order, scratch / "left")
                         cuts += 1
             shutil.rmtree(second.root)
+            if soak(cuts > 30, False):
+                break
         shutil.rmtree(run.root)
     assert cuts > 15 * ROUNDS
 
@@ -163,7 +170,8 @@ def test_synced_records_survive_power_loss_during_recovery(machine, scratch, pro
 def test_synced_records_survive_power_loss_after_a_kill(machine, scratch, profile, order):
     """Data that a killed process left in the page cache is synced before the next one relies on it."""
     print_seed()
-    assert sum(1 for _ in power_loss_after_kill(machine, scratch, profile, order, 8 * ROUNDS)) > 30 * ROUNDS
+    cuts = power_loss_after_kill(machine, scratch, profile, order, 8 * ROUNDS)
+    assert sum(1 for _ in itertools.islice(cuts, soak(31, None))) > 30 * ROUNDS
 
 
 def power_loss_after_kill(machine, scratch, profile, order, runs):
@@ -172,7 +180,7 @@ def power_loss_after_kill(machine, scratch, profile, order, runs):
         name = f"{SEED} {number} {profile} kill"
         chance = random.Random(name)
         run = new_run(machine, scratch / f"run{number}", options)
-        action = chance.choice((Action.KILL_BEFORE, Action.KILL_AFTER, Action.KILL_TORN))
+        action = chance.choice(KILLS)
         how = plan(CHANGES, chance.randint(1, 120), action)
         for _ in run.go(arrange(random_script(name, 40)), how):
             pass
@@ -224,6 +232,7 @@ def test_remaining_records_are_durable_before_the_next_segment(machine, scratch,
             run.lose_power(f"{event} {seed}", order, scratch / "left")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("order", Order, ids=lambda order: order.value)
 @pytest.mark.parametrize(
     ("step", "options"),
@@ -245,18 +254,19 @@ def test_interrupted_removal_is_completed_durably(machine, scratch, order, step,
         for _ in run.go(script, plan(CHANGES, at, Action.KILL_AFTER)):
             pass
         for event in run.go([("open", 0)]):
-            for seed in range(16):
+            for seed in range(soak(3, 16)):
                 with case(f"call {at}, event {event}, seed {seed}"):
                     run.lose_power(f"{at} {event} {seed}", order, scratch / "left")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("order", Order, ids=lambda order: order.value)
 def test_recovery_writes_no_index_after_unconfirmed_damage(machine, scratch, order):
     """An index file claims that everything before it was synced."""
     run = new_run(machine, scratch / "run", OPTIONS)
     for _ in run.go([("open", 0), ("append", 3), ("sync", 0), *[("append", 14)] * 6]):
         pass
-    for seed in range(10):
+    for seed in range(soak(4, 10)):
         second = run.after_power_loss(seed, order, scratch / "second")
         for event in second.go([("open", 0)]):
             second.lose_power(f"{seed} {event}", order, scratch / "left")

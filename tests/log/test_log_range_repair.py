@@ -5,7 +5,7 @@ import random
 import shutil
 
 import pytest
-from disk.machine import CHANGES, Action, plan
+from disk.machine import CHANGES, KILLS, plan
 from log_helpers import (
     SEGMENT_HEADER,
     STREAM,
@@ -64,23 +64,23 @@ def harm(chance, directory):
 
 @pytest.mark.parametrize("running", [False, True], ids=["stopped", "running"])
 @pytest.mark.parametrize("seed", range(40))
-def test_random_faults_are_repaired(tmp_path, seed, running):
+def test_random_faults_are_repaired(scratch, seed, running):
     chance = random.Random(seed)
-    leader = build(tmp_path / "leader")
-    log = follow(leader, tmp_path / "log")
+    leader = build(scratch / "leader")
+    log = follow(leader, scratch / "log")
     log.close()
     if running:
-        log = open_log(tmp_path / "log", **LIMITS)
+        log = open_log(scratch / "log", **LIMITS)
     for _ in range(chance.randint(1, 4)):
-        harm(chance, tmp_path / "log")
+        harm(chance, scratch / "log")
     if not running:
-        log = open_log(tmp_path / "log", **LIMITS)
+        log = open_log(scratch / "log", **LIMITS)
     if log.next_offset < RECORDS or log.start_offset:
         log.close()
         pytest.skip("the end of the log is lost without a trace, which replication repairs")
     repair(log, leader)
     assert (log.epochs, log.last_epoch) == (leader.epochs, leader.last_epoch)
-    check_whole(log, tmp_path / "log")
+    check_whole(log, scratch / "log")
     leader.close()
 
 
@@ -250,9 +250,6 @@ log.close()
 """
 
 
-KILLS = (Action.KILL_BEFORE, Action.KILL_AFTER, Action.KILL_TORN)
-
-
 @pytest.mark.soak
 @pytest.mark.parametrize("action", KILLS, ids=lambda action: action.name)
 def test_repair_survives_a_kill_at_every_call(machine, scratch, action):
@@ -287,19 +284,19 @@ def test_repair_survives_a_kill_at_every_call(machine, scratch, action):
 
 
 @pytest.mark.parametrize("seed", range(12))
-def test_lost_offsets_stay_known_after_truncation_inside_damage(tmp_path, seed):
+def test_lost_offsets_stay_known_after_truncation_inside_damage(scratch, seed):
     """This includes files that were written by a repair."""
     chance = random.Random(seed)
-    leader = build(tmp_path / "leader")
-    log = follow(leader, tmp_path / "log")
-    path = chance.choice(segments(tmp_path / "log"))
+    leader = build(scratch / "leader")
+    log = follow(leader, scratch / "log")
+    path = chance.choice(segments(scratch / "log"))
     spoil(path, SEGMENT_HEADER + 90)
     for offset, damage in damage_of(log):
         log.maintenance.fill(offset, copied_from(leader, damage[0].first_offset, damage[0].next_offset))
     log.close()
-    for path in segments(tmp_path / "log")[-chance.randint(1, 2) :]:
+    for path in segments(scratch / "log")[-chance.randint(1, 2) :]:
         path.unlink()
-    log = open_log(tmp_path / "log", **LIMITS)
+    log = open_log(scratch / "log", **LIMITS)
     damaged = check_past_damage(log, RECORDS)
     assert damaged
     cut = chance.randint(min(damaged), RECORDS - 1)
@@ -307,7 +304,7 @@ def test_lost_offsets_stay_known_after_truncation_inside_damage(tmp_path, seed):
     lost = {offset for offset in damaged if offset < end}
     assert check_past_damage(log, end) == lost
     log.close()
-    log = open_log(tmp_path / "log", **LIMITS)
+    log = open_log(scratch / "log", **LIMITS)
     assert check_past_damage(log, end) == lost
 
 

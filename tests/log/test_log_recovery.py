@@ -4,11 +4,10 @@ import os
 import random
 import shutil
 import signal
-import subprocess
-import sys
 from pathlib import Path
 
 import pytest
+from harness import start_python
 from log_helpers import (
     BATCH_HEADER,
     SEGMENT_HEADER,
@@ -48,18 +47,17 @@ def test_log_recovers_after_a_kill_at_any_moment(tmp_path):
     chance = random.Random(1)
     synced = 0
     for _ in range(6):
-        writer = subprocess.Popen(
-            [sys.executable, "-c", WRITER, str(directory), str(Path(__file__).parents[1] / "support")],
-            stdout=subprocess.PIPE,
-            text=True,
-        )
-        for _ in range(chance.randint(1, 30)):
-            synced = int(writer.stdout.readline())
-        writer.send_signal(signal.SIGKILL)
-        rest = writer.stdout.read().split()
+        read, write = os.pipe()
+        words = ["-c", WRITER, str(directory), str(Path(__file__).parents[1] / "support")]
+        writer = start_python(words, {}, (0, write, 2))
+        os.close(write)
+        with open(read) as output:
+            for _ in range(chance.randint(1, 30)):
+                synced = int(output.readline())
+            writer.send_signal(signal.SIGKILL)
+            rest = output.read().split()
         synced = int(rest[-1]) if rest else synced
         writer.wait()
-        writer.stdout.close()
         log = open_log(directory, segment_max_bytes=20_000)
         assert log.next_offset >= synced > 0
         assert numbers(read_all(log)) == list(range(log.next_offset))
@@ -67,16 +65,16 @@ def test_log_recovers_after_a_kill_at_any_moment(tmp_path):
         log.close()
 
 
-def test_log_recovers_from_a_torn_write_of_any_length(tmp_path):
+def test_log_recovers_from_a_torn_write_of_any_length(scratch):
     """Recovery removes the incomplete batch, and appending continues."""
-    log = open_log(tmp_path / "log")
+    log = open_log(scratch / "log")
     log.writer.append(numbered(0, 2))
     before = log.segments.active.end
     log.writer.append(numbered(2, 2))
-    whole = segments(tmp_path / "log")[0].read_bytes()
+    whole = segments(scratch / "log")[0].read_bytes()
     for length in range(before, len(whole)):
-        directory = tmp_path / "copy"
-        shutil.copytree(tmp_path / "log", directory)
+        directory = scratch / "copy"
+        shutil.copytree(scratch / "log", directory)
         os.truncate(segments(directory)[0], length)
         recovered = open_log(directory)
         assert (recovered.next_offset, recovered.truncated_bytes) == (2, length - before)

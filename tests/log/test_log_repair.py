@@ -49,24 +49,24 @@ def accept(directory):
 
 
 @pytest.mark.parametrize("seed", range(25))
-def test_repair_keeps_intact_records_and_skips_lost_ones(tmp_path, seed):
+def test_repair_keeps_intact_records_and_skips_lost_ones(scratch, seed):
     chance = random.Random(seed)
-    build(tmp_path, close=chance.random() < 0.5)
+    build(scratch, close=chance.random() < 0.5)
     for _ in range(chance.randint(1, 4)):
-        path = chance.choice(segments(tmp_path))
+        path = chance.choice(segments(scratch))
         spoil(path, chance.randrange(path.stat().st_size), chance.choice([1, 1, 400]))
     if chance.random() < 0.3:
-        chance.choice(segments(tmp_path)[1:-1]).unlink()
-    log = open_log(tmp_path, **LIMITS)
+        chance.choice(segments(scratch)[1:-1]).unlink()
+    log = open_log(scratch, **LIMITS)
     end = log.next_offset
     lost = check_past_damage(log, end)
     log.close()
-    repaired = accept(tmp_path)
-    assert {each.path for each in repaired} <= set(segments(tmp_path))
+    repaired = accept(scratch)
+    assert {each.path for each in repaired} <= set(segments(scratch))
     assert all(each.kept.exists() for each in repaired)
     kept = [offset for offset in range(end) if offset not in lost]
     for _ in range(2):
-        log = open_log(tmp_path, **LIMITS)
+        log = open_log(scratch, **LIMITS)
         assert log.damage == ()
         assert (log.start_offset, log.next_offset) == (0, end)
         assert numbers(read_all(log)) == kept
@@ -75,10 +75,10 @@ def test_repair_keeps_intact_records_and_skips_lost_ones(tmp_path, seed):
             behind = next((each for each in kept if each >= offset), end)
             assert log.reader.offset_at_or_after(1000 * offset) == behind
         log.close()
-        for index in indexes(tmp_path):
+        for index in indexes(scratch):
             index.unlink()
-    assert accept(tmp_path) == []
-    log = open_log(tmp_path, **LIMITS)
+    assert accept(scratch) == []
+    log = open_log(scratch, **LIMITS)
     assert log.writer.append(numbered(end, 3)) == end
     assert numbers(read_all(log)) == [*kept, end, end + 1, end + 2]
     log.close()

@@ -12,7 +12,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from log_helpers import BATCH_HEADER, MEMORY, STREAM, Record, batch, numbered, numbers, read_all, segments
-from rounds import ROUNDS, examples
+from rounds import ROUNDS, examples, soak
 
 from liftbridge.log import CorruptBatchError, Log, LogClosedError, LogOptions, MasterKeyring, ReceivedBatches
 from liftbridge.log.encryption_keys import MasterKey
@@ -251,7 +251,7 @@ def sent():
 
 
 @given(data=st.data())
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=soak(50, 150), deadline=None)
 def test_changed_batches_are_rejected_together(sent, data):
     payload, described = sent
     at = data.draw(st.integers(0, len(payload) - 1))

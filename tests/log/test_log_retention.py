@@ -154,7 +154,8 @@ def test_append_read_sync_and_retain_work_concurrently(tmp_path):
     def guarded(work):
         def run():
             try:
-                while not done.is_set():
+                # Without a pause, these threads hold the GIL, and each append waits for it.
+                while not done.wait(0.001):
                     work()
             except Exception as error:
                 errors.append(error)

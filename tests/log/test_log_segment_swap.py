@@ -10,6 +10,7 @@ from functools import partial
 import pytest
 from compaction_helpers import HOUR, UNTHROTTLED, Entry, compact, entries, keyed, open_compacted, stored
 from log_helpers import PREFIX, STREAM, messages, read_all, read_all_reverse, segments
+from rounds import soak
 
 import liftbridge.log.maintenance as maintenance_module
 from liftbridge.log import (
@@ -79,8 +80,8 @@ def check_recovered(directory, before, end):
     return log
 
 
-def test_swap_survives_a_crash_after_every_step(tmp_path, monkeypatch):
-    origin = tmp_path / "origin"
+def test_swap_survives_a_crash_after_every_step(scratch, monkeypatch):
+    origin = scratch / "origin"
     log = build(origin)
     before = stored(origin)
     end = {m.key: m.offset for m in read_all(log)}
@@ -88,7 +89,7 @@ def test_swap_survives_a_crash_after_every_step(tmp_path, monkeypatch):
     steps = 0
     finals = []
     while True:
-        directory = tmp_path / f"crash-{steps}"
+        directory = scratch / f"crash-{steps}"
         shutil.copytree(origin, directory)
         log = open_compacted(directory, **OPTIONS)
         with monkeypatch.context() as patch:
@@ -112,9 +113,9 @@ def test_swap_survives_a_crash_after_every_step(tmp_path, monkeypatch):
     assert not any(name.endswith(CLEANED_SUFFIX) for name in left)
 
 
-def test_swap_survives_a_crash_while_removing_old_files(tmp_path, monkeypatch):
+def test_swap_survives_a_crash_while_removing_old_files(scratch, monkeypatch):
     """Any subset of the old files may remain, and the recovery may be interrupted as well."""
-    log = build(tmp_path / "origin", segment_max_bytes=600)
+    log = build(scratch / "origin", segment_max_bytes=600)
     log.configure(LogOptions(compact=True, segment_max_bytes=10**6))  # all become one
     before = stored(log.directory)
     end = {m.key: m.offset for m in read_all(log)}
@@ -125,12 +126,12 @@ def test_swap_survives_a_crash_while_removing_old_files(tmp_path, monkeypatch):
     olds = [path for path in log.directory.iterdir() if path.suffix in (".log", ".index")]
     olds.remove(segments(log.directory)[-1])
     for number in range(len(olds)):
-        directory = tmp_path / f"crash-{number}"
+        directory = scratch / f"crash-{number}"
         shutil.copytree(log.directory, directory)
         for path in olds[:number]:
             (directory / path.name).unlink()
         for after in range(4):
-            again = tmp_path / f"crash-{number}-{after}"
+            again = scratch / f"crash-{number}-{after}"
             shutil.copytree(directory, again)
             synced = []
             with monkeypatch.context() as patch:
@@ -144,6 +145,8 @@ def test_swap_survives_a_crash_while_removing_old_files(tmp_path, monkeypatch):
                 else:
                     finish_swaps(again, STREAM, 3)
             check_recovered(again, before, end)
+            shutil.rmtree(again)
+        shutil.rmtree(directory)
     assert len(olds) > 5
     log.close()
 
@@ -321,9 +324,9 @@ def test_reader_does_not_open_a_replaced_file(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-def test_closing_during_a_compaction_ends_it(tmp_path):
+def test_closing_during_a_compaction_ends_it(scratch):
     """After closing, the compaction changes no file of the log."""
-    log = build(tmp_path / "origin")
+    log = build(scratch / "origin")
     before = stored(log.directory)
     end = {m.key: m.offset for m in read_all(log)}
     log.close()
@@ -337,8 +340,8 @@ def test_closing_during_a_compaction_ends_it(tmp_path):
             self.left -= 1
 
     for pieces in range(1000):
-        directory = tmp_path / str(pieces)
-        shutil.copytree(tmp_path / "origin", directory)
+        directory = scratch / str(pieces)
+        shutil.copytree(scratch / "origin", directory)
         log = open_compacted(directory, **OPTIONS)
         throttle = Closing()
         throttle.left = pieces
@@ -373,6 +376,7 @@ def test_closing_waits_until_files_are_in_their_places(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
+@pytest.mark.soak
 def test_append_read_search_retain_and_compact_work_concurrently(tmp_path):
     """Each later read returns the same records of a key or fewer, but at least one."""
     log = open_compacted(
@@ -385,7 +389,8 @@ def test_append_read_search_retain_and_compact_work_concurrently(tmp_path):
     def guarded(work):
         def run():
             try:
-                while not done.is_set():
+                # Without a pause, the readers hold the GIL, and each system call of the others waits for it.
+                while not done.wait(0.002):
                     work()
             except BaseException as error:
                 errors.append(error)
@@ -419,7 +424,7 @@ def test_append_read_search_retain_and_compact_work_concurrently(tmp_path):
     threads = [guarded(work) for work in (read, read_back, search, clean)]
     for thread in threads:
         thread.start()
-    for n in range(0, 6000, 5):
+    for n in range(0, soak(3000, 6000), 5):
         if n % 300 == 0:
             cleaned.clear()
             if not done.is_set():

@@ -36,7 +36,7 @@ def on_disk(directory) -> int:
 
 
 @pytest.mark.parametrize("limit", LIMITS)
-def test_limit_is_spread_over_segments(tmp_path, unsynced, limit):
+def test_limit_is_spread_over_segments(tmp_path, limit):
     log = open_log(tmp_path, **limit)
     filled = []
     log.writer.on_segment_full = lambda: filled.append(log.next_offset)
@@ -48,7 +48,7 @@ def test_limit_is_spread_over_segments(tmp_path, unsynced, limit):
 
 
 @pytest.mark.parametrize("limit", SMALL_LIMITS)
-def test_limit_below_the_smallest_segment_keeps_the_newest_messages(tmp_path, unsynced, limit):
+def test_limit_below_the_smallest_segment_keeps_the_newest_messages(tmp_path, limit):
     log = open_log(tmp_path, **limit)
     fill(log, 40)
     for _ in range(100):
@@ -59,7 +59,7 @@ def test_limit_below_the_smallest_segment_keeps_the_newest_messages(tmp_path, un
 
 
 @pytest.mark.parametrize("limit", [*SMALL_LIMITS, {"retention_max_bytes": 1}, {"retention_max_messages": 1}])
-def test_new_limit_shortens_the_active_segment(tmp_path, unsynced, limit):
+def test_new_limit_shortens_the_active_segment(tmp_path, limit):
     log = open_log(tmp_path)
     fill(log, 500)
     log.configure(LogOptions(**limit))
@@ -78,7 +78,7 @@ def test_new_limit_shortens_the_active_segment(tmp_path, unsynced, limit):
     log.close()
 
 
-def test_follower_shortens_its_segment_to_the_start_of_the_leader(tmp_path, unsynced):
+def test_follower_shortens_its_segment_to_the_start_of_the_leader(tmp_path):
     log = open_log(tmp_path)
     fill(log, 100)
     assert not log.maintenance.ends_before(71)
@@ -89,7 +89,7 @@ def test_follower_shortens_its_segment_to_the_start_of_the_leader(tmp_path, unsy
     log.close()
 
 
-def test_crash_at_any_step_of_shortening_leaves_a_whole_log(tmp_path, unsynced, monkeypatch):
+def test_crash_at_any_step_of_shortening_leaves_a_whole_log(tmp_path, monkeypatch):
     directory, copies = tmp_path / "log", []
     log = open_log(directory, retention_max_messages=40)
     fill(log, 100)
@@ -114,7 +114,7 @@ def test_crash_at_any_step_of_shortening_leaves_a_whole_log(tmp_path, unsynced, 
     assert starts == [0, 0, 70]
 
 
-def test_shortening_on_a_full_disk_loses_nothing(tmp_path, unsynced, monkeypatch):
+def test_shortening_on_a_full_disk_loses_nothing(tmp_path, monkeypatch):
     def full(*arguments):
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
@@ -131,7 +131,7 @@ def test_shortening_on_a_full_disk_loses_nothing(tmp_path, unsynced, monkeypatch
 
 
 @pytest.mark.parametrize("erased", [False, True])
-def test_encrypted_segment_with_epochs_and_gaps_is_shortened(tmp_path, unsynced, erased):
+def test_encrypted_segment_with_epochs_and_gaps_is_shortened(tmp_path, erased):
     options = LogOptions(encryption=True, retention_max_messages=40)
     keyring = MasterKeyring(MasterKey.of(b"sixteen bytes ok", "key"))
     reopen = partial(Log.open, tmp_path, stream_id=STREAM, partition=3, options=options, keyring=keyring)

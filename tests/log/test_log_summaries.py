@@ -14,7 +14,6 @@ from liftbridge.log import BatchBuilder, CorruptBatchError, Log, LogOptions, Mas
 from liftbridge.log.encryption_keys import MasterKey
 from liftbridge.log.search import FilteredLogReader
 
-pytestmark = pytest.mark.usefixtures("unsynced")
 COUNT = 20_000
 RARE = (7, 4321, 13_000, COUNT - 1)
 

@@ -9,6 +9,7 @@ from errno import EIO
 from pathlib import Path
 
 import pytest
+from disk.machine import build
 
 pytestmark = pytest.mark.skipif(platform.libc_ver()[0] != "glibc", reason="it replaces functions of glibc")
 
@@ -25,12 +26,8 @@ print(json.dumps(thread.end()))
 
 
 @pytest.fixture(scope="module")
-def library(tmp_path_factory):
-    path = tmp_path_factory.mktemp("sync") / "sync_faults.so"
-    subprocess.run(
-        ["cc", "-shared", "-fPIC", Path(__file__).with_name("sync_faults.c"), "-o", path], check=True
-    )
-    return path
+def library():
+    return build(Path(__file__).with_name("sync_faults.c"))
 
 
 @pytest.fixture

@@ -11,8 +11,7 @@
  * each time (/proc/self/fd, fstat), so duplicates, forks and reused descriptors need no bookkeeping. What would change a
  * file in a way that is not recorded ends the process with a message, so that no test believes half a journal.
  *
- * A process is watched from its start when DISK_ROOT, DISK_JOURNAL and, to break something, DISK_PLAN are set: five
- * numbers, the arguments of disk_plan. One that is running calls disk_start, disk_plan and disk_note itself.
+ * Nothing is watched until the process calls disk_start. It also calls disk_plan and disk_note itself.
  */
 #define _GNU_SOURCE
 #include <dlfcn.h>
@@ -219,6 +218,15 @@ void disk_start(const char *directory, const char *journal_path)
     pthread_mutex_unlock(&lock);
 }
 
+/* Nothing is watched any more. */
+void disk_stop(void)
+{
+    pthread_mutex_lock(&lock);
+    close(journal);
+    journal = -1;
+    pthread_mutex_unlock(&lock);
+}
+
 /* From now on, counting from 1, the call number `at` of these kinds meets the action; with `onwards` all after it do. */
 void disk_plan(unsigned kinds, long at, int action, int error, int onwards)
 {
@@ -250,22 +258,6 @@ void disk_note(const char *text, size_t length)
     pthread_mutex_lock(&lock);
     record(NOTE, 0, 0, 0, NULL, 0, text, length);
     pthread_mutex_unlock(&lock);
-}
-
-__attribute__((constructor)) static void start_from_environment(void)
-{
-    const char *directory = getenv("DISK_ROOT"), *path = getenv("DISK_JOURNAL"), *numbers = getenv("DISK_PLAN");
-    unsigned kinds;
-    long at;
-    int action, error, onwards;
-    if (directory == NULL || path == NULL)
-        return;
-    disk_start(directory, path);
-    if (numbers == NULL)
-        return;
-    if (sscanf(numbers, "%u %ld %d %d %d", &kinds, &at, &action, &error, &onwards) != 5)
-        die("DISK_PLAN is not five numbers");
-    disk_plan(kinds, at, action, error, onwards);
 }
 
 /* ---- opening ---- */

@@ -1,7 +1,7 @@
-"""The process on the simulated disk: warmed up once, it does each task in a fork of itself.
+"""The process on the simulated disk: warmed up once, it does tasks in a fork of itself, or directly.
 
 `machine.py` starts it with the shim preloaded. Tasks come as lines of JSON on standard input; for each
-two lines go back: the process id of the fork, and how it ended. A task is a function here; what it returns
+two lines go back: the id of its process, and how it ended. A task is a function here; what it returns
 goes back with the second line, an exception in it as text.
 """
 
@@ -19,6 +19,8 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any
 
+import compaction_helpers  # noqa: F401 - for `run_code`, which would import it in every fork
+import repair_helpers  # noqa: F401
 import trio
 from log_helpers import MEMORY, numbered, open_log
 
@@ -211,19 +213,44 @@ TASKS: dict[str, Callable[..., Any]] = {
 # ---- the loop ----
 
 
-def in_fork(task: str, arguments: dict[str, Any], results: int) -> None:
-    """Do a task and end the process, with a code and, in `results`, what it returned or what was wrong."""
-    code = WRONG
+def attempt(task: str, arguments: dict[str, Any]) -> tuple[int, Any]:
+    """Do a task. Return an exit code, and what the task returned or what was wrong."""
     try:
-        answer = TASKS[task](**arguments)
-        code = 0
+        return 0, TASKS[task](**arguments)
     except LogDamagedError as error:
-        code, answer = REFUSED, [str(error.path), error.position, error.reason]
+        return REFUSED, [str(error.path), error.position, error.reason]
     except BaseException:
-        answer = traceback.format_exc()
-    with os.fdopen(results, "w") as pipe:
-        json.dump(answer, pipe)
-    os._exit(code)
+        return WRONG, traceback.format_exc()
+
+
+def in_fork(task: str, arguments: dict[str, Any]) -> tuple[int, Any]:
+    """Do a task in a fork. The code is minus the signal if that is killed."""
+    reader, writer = os.pipe()
+    pid = os.fork()
+    if pid == 0:
+        os.close(reader)
+        code, answer = attempt(task, arguments)
+        with os.fdopen(writer, "w") as pipe:
+            json.dump(answer, pipe)
+        os._exit(code)
+    os.close(writer)
+    print(json.dumps(pid), flush=True)
+    with os.fdopen(reader) as pipe:
+        text = pipe.read()
+    _, status = os.waitpid(pid, 0)
+    return os.waitstatus_to_exitcode(status), json.loads(text) if text else None
+
+
+def directly(task: str, arguments: dict[str, Any]) -> tuple[int, Any]:
+    """Do a task in this process, and undo `start_disk`."""
+    print(json.dumps(os.getpid()), flush=True)
+    clock = time.time_ns
+    try:
+        return attempt(task, arguments)
+    finally:
+        _SHIM.disk_stop()
+        time.time_ns = clock
+        gc.collect()  # closes the files of logs that were left open
 
 
 def warm_up() -> None:
@@ -242,18 +269,8 @@ def main() -> None:
     warm_up()
     for line in sys.stdin:
         request = json.loads(line)
-        reader, writer = os.pipe()
-        pid = os.fork()
-        if pid == 0:
-            os.close(reader)
-            in_fork(request["task"], request["arguments"], writer)
-        os.close(writer)
-        print(json.dumps(pid), flush=True)
-        with os.fdopen(reader) as pipe:
-            text = pipe.read()
-        _, status = os.waitpid(pid, 0)
-        answer = json.loads(text) if text else None
-        print(json.dumps({"code": os.waitstatus_to_exitcode(status), "answer": answer}), flush=True)
+        code, answer = (in_fork if request["fork"] else directly)(request["task"], request["arguments"])
+        print(json.dumps({"code": code, "answer": answer}), flush=True)
 
 
 if __name__ == "__main__":
