@@ -16,6 +16,7 @@ import pytest
 from google.protobuf.message import DecodeError
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from rounds import soak
 
 from liftbridge.client._tables.columns import TableColumnSpec, columns_of, of_schema
 from liftbridge.client._tables.inference import JsonTypeInferrer
@@ -31,7 +32,7 @@ from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.subjects import matches
 
-seeded = settings(derandomize=True, deadline=None, max_examples=150)
+seeded = settings(derandomize=True, deadline=None, max_examples=soak(40, 150))
 
 
 class Scan:

@@ -1,11 +1,13 @@
 """Parsing of NATS messages and envelopes into stored records and acks, in chunks of any size."""
 
+import itertools
 import uuid
 
 import pytest
 from callers import Caller, upstream
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from rounds import soak
 
 from liftbridge._log import BatchBuilder, crc32c
 from liftbridge.log import Log, LogOptions
@@ -73,6 +75,13 @@ class Receiver:
         sent += self.sink.leader_acks.release(self.log.next_offset, NOW + 5)
         sent += self.sink.commit_acks.release(self.log.next_offset, NOW + 5)
         return published_acks(sent)
+
+
+@pytest.fixture(scope="module")
+def new_directory(tmp_path_factory):
+    """Return a function that names a directory for each example. `mktemp` would list all earlier ones."""
+    parent, numbers = tmp_path_factory.mktemp("examples"), itertools.count()
+    return lambda: parent / str(next(numbers))
 
 
 def read_all(log):
@@ -519,7 +528,7 @@ def test_invalid_nats_protocol_raises_an_error(receiver, data):
 
 
 @pytest.mark.usefixtures("unsynced")
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=soak(50, 200), deadline=None)
 @given(
     st.lists(
         st.one_of(
@@ -536,11 +545,11 @@ def test_invalid_nats_protocol_raises_an_error(receiver, data):
     ),
     st.lists(st.integers(1, 5000), max_size=30),
 )
-def test_log_does_not_depend_on_chunk_boundaries(tmp_path_factory, parts, cuts):
+def test_log_does_not_depend_on_chunk_boundaries(new_directory, parts, cuts):
     whole = b"".join(parts)
-    at_once = Receiver(tmp_path_factory.mktemp("whole"))
+    at_once = Receiver(new_directory())
     at_once.receive(whole)
-    in_pieces = Receiver(tmp_path_factory.mktemp("pieces"))
+    in_pieces = Receiver(new_directory())
     position = 0
     for cut in [*cuts, len(whole)]:
         in_pieces.receive(whole[position : position + cut])
@@ -553,14 +562,14 @@ def test_log_does_not_depend_on_chunk_boundaries(tmp_path_factory, parts, cuts):
 
 
 @pytest.mark.usefixtures("unsynced")
-@settings(max_examples=500, deadline=None)
+@settings(max_examples=soak(125, 500), deadline=None)
 @given(st.binary(max_size=80), st.booleans())
-def test_garbage_in_an_envelope_is_stored_or_decoded_as_protobuf_does(tmp_path_factory, body, with_crc):
+def test_garbage_in_an_envelope_is_stored_or_decoded_as_protobuf_does(new_directory, body, with_crc):
     if with_crc:
         data = b"\xb9\x0e\x43\xb4\x00\x0c\x01\x00" + crc32c(body).to_bytes(4, "big") + body
     else:
         data = b"\xb9\x0e\x43\xb4\x00\x08\x00\x00" + body
-    receiver = Receiver(tmp_path_factory.mktemp("garbage"))
+    receiver = Receiver(new_directory())
     receiver.receive(msg(data))
     (message,) = receiver.messages()
     try:
@@ -572,7 +581,7 @@ def test_garbage_in_an_envelope_is_stored_or_decoded_as_protobuf_does(tmp_path_f
     receiver.log.close()
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=soak(75, 300), deadline=None)
 @given(st.binary(max_size=200))
 def test_garbage_from_nats_raises_an_error_or_is_a_control_line(data):
     parser = NatsParser(chunk=4096)
@@ -667,7 +676,7 @@ def test_message_with_invalid_ttl_is_refused(tmp_path, text):
     assert (inbox, ack.ackError) == ("acks", api_pb2.Ack.UNKNOWN)
 
 
-@settings(max_examples=200)
+@settings(max_examples=soak(50, 200))
 @given(st.binary(max_size=40))
 def test_random_ttl_header_is_handled(data):
     parser = NatsParser()

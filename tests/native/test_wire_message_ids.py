@@ -6,6 +6,7 @@ import random
 import uuid
 
 import pytest
+from rounds import soak
 from test_wire_ingest import NOW, Receiver, envelope, published_acks
 
 from liftbridge._log import DeduplicationState
@@ -154,7 +155,9 @@ class Model:
         return found[-1] if found else None
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.soak
+@pytest.mark.usefixtures("unsynced")
+@pytest.mark.parametrize("seed", range(soak(1, 4)))
 def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, seed):
     """Truncated messages free their ids. A start reads the rest from the log."""
     draw, model, now = random.Random(seed), Model(), NOW

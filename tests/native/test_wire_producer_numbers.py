@@ -8,6 +8,7 @@ import time
 import uuid
 
 import pytest
+from rounds import soak
 from test_wire_ingest import NOW, Receiver, envelope, msg, published_acks
 
 from liftbridge._log import DeduplicationState
@@ -227,8 +228,11 @@ def test_memory_holds_many_producers_and_then_forgets_the_oldest(tmp_path):
     ids = DeduplicationState()
     receiver = Receiver(tmp_path / "log", known=ids)
     most = 1 << 17
-    for producer in range(1, most + 101):
-        receiver.receive(msg(envelope(stream="orders", producer=producer, number=0)), NOW + producer)
+    first = [msg(envelope(stream="orders", producer=each, number=0)) for each in range(1, most + 101)]
+    for producer, message in enumerate(first[:200], 1):
+        receiver.receive(message, NOW + producer)
+    for start in range(200, len(first), 1000):
+        receiver.receive(b"".join(first[start : start + 1000]), NOW + start + 1)
     assert ids.producers_count == most
     assert publish(receiver, 101, 0, now=NOW + most) == 100
     assert publish(receiver, 100, 0, now=NOW + most, age=1000) == IN_DOUBT
@@ -245,8 +249,10 @@ def test_producers_of_refused_messages_do_not_fill_the_memory(tmp_path):
     assert known.producers_count == most
 
 
+@pytest.mark.soak
+@pytest.mark.usefixtures("unsynced")
 @pytest.mark.parametrize("compression", ["none", "lz4"])
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(soak(1, 3)))
 def test_table_agrees_with_a_list_through_truncations_and_restarts(tmp_path, seed, compression):
     draw = random.Random(seed)
     options = LogOptions(segment_max_bytes=20_000, compression=compression)

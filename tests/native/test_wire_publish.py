@@ -6,6 +6,7 @@ import pytest
 from callers import Caller, upstream
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from rounds import soak
 
 from liftbridge.native._wire import (
     AckRouter,
@@ -329,7 +330,7 @@ def test_many_calls_share_the_router(owner):
         assert answer.ack.offset == number
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=soak(100, 300), deadline=None)
 @given(st.binary(max_size=100))
 def test_random_requests_are_refused_or_published(data):
     owner = Owner()

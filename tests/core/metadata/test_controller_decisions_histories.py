@@ -202,7 +202,7 @@ steps = st.one_of(
     st.integers(1, 3),
     st.booleans(),
 )
-@settings(max_examples=soak(70, 200))
+@settings(max_examples=soak(40, 200))
 def test_eligible_broker_leads_when_faults_end(history, survivors, min_isr, unclean):
     story = Story(min_isr=min_isr, unclean_election=unclean)
     for step in history:

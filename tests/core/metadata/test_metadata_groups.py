@@ -9,6 +9,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, consumes, invariant, multiple, rule
 from metadata_cases import copy_of, create
+from rounds import soak
 
 from liftbridge.core.metadata import groups as limits
 from liftbridge.core.metadata.assignment import RebalanceBudget, assign
@@ -137,7 +138,7 @@ subscriptions = st.dictionaries(
 sizes = st.dictionaries(st.sampled_from(STREAMS), st.integers(1, 9))
 
 
-@settings(max_examples=100)
+@settings(max_examples=soak(50, 100))
 @given(subscriptions, sizes, sizes)
 def test_any_change_gives_a_balanced_assignment(wanted, before, after):
     """The previous assignment is empty, or has other numbers of partitions."""
@@ -459,7 +460,7 @@ class GroupMachine(RuleBasedStateMachine):
 
 
 TestGroupMachine = pytest.mark.slow(GroupMachine.TestCase)
-TestGroupMachine.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
+TestGroupMachine.settings = settings(max_examples=soak(20, 60), stateful_step_count=40, deadline=None)
 
 ids = st.text(max_size=6)
 group_operations = (

@@ -11,7 +11,7 @@ from metadata_cases import BROKERS, cluster_histories, copy_of, create, historie
 
 from liftbridge.core.metadata.operations import DeleteStreamOperation, decode
 from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement
-from liftbridge.core.metadata.state import DELETED_IDS_KEPT, DELETIONS_KEPT, ClusterState, SnapshotError
+from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
@@ -157,17 +157,19 @@ def test_paused_and_readonly_survive_a_snapshot_and_paused_does_not_count():
     assert copy_of(state).snapshot() == state.snapshot()
 
 
-def test_only_the_most_recently_deleted_ids_are_kept():
+def test_only_the_most_recently_deleted_ids_are_kept(monkeypatch):
+    most = 50
+    monkeypatch.setattr("liftbridge.core.metadata.state.DELETED_IDS_KEPT", most)
     state = ClusterState()
     index = 0
-    for number in range(DELETED_IDS_KEPT + 2):
+    for number in range(most + 2):
         state.apply(index + 1, create("orders", number))
         state.apply(index + 2, DeleteStreamOperation("orders", uuid.UUID(int=number)))
         index += 2
     kept = list(state.deleted_ids)
-    assert len(kept) == DELETED_IDS_KEPT
+    assert len(kept) == most
     assert kept[0] == uuid.UUID(int=2)
-    assert kept[-1] == uuid.UUID(int=DELETED_IDS_KEPT + 1)
+    assert kept[-1] == uuid.UUID(int=most + 1)
 
 
 @given(st.binary(max_size=100))
@@ -207,16 +209,17 @@ def test_index_of_the_last_deletion_is_kept_per_name():
     assert state.deletion_of("s") == deleted  # an older broker has deleted it, and noted nothing
 
 
-@pytest.mark.slow
-def test_only_the_latest_deleted_names_are_kept():
+def test_only_the_latest_deleted_names_are_kept(monkeypatch):
+    kept = 50
+    monkeypatch.setattr("liftbridge.core.metadata.state.DELETIONS_KEPT", kept)
     state = replayed([create("here", 0), DeleteStreamOperation("here", uuid.UUID(int=0), noted=True)])
     state = replayed([create("here", 1)], state)
     since = state.deletion_of("here")
-    for number in range(2, DELETIONS_KEPT + 4):
+    for number in range(2, kept + 4):
         name = f"s{number}"
         state = replayed(
             [create(name, number), DeleteStreamOperation(name, uuid.UUID(int=number), noted=True)], state
         )
-    assert len(internal_pb2.ClusterSnapshot.FromString(state.snapshot()).deletions) == DELETIONS_KEPT
+    assert len(internal_pb2.ClusterSnapshot.FromString(state.snapshot()).deletions) == kept
     assert state.deletion_of("s2") == state.deletion_of("s3") == 0 < state.deletion_of("s4")
     assert state.deletion_of("here") == since > 0  # a stream that exists knows it by itself

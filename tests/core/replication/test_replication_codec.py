@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
+from rounds import soak
 
 from liftbridge.core.replication.codec import MAX_NUMBER, CodecError, FollowerCodec, LeaderCodec
 from liftbridge.core.replication.messages import (
@@ -235,7 +236,7 @@ def test_follower_rejects_invalid_messages(message, words):
         _follower().decode(message)
 
 
-@settings(max_examples=300, deadline=None)
+@settings(max_examples=soak(100, 300), deadline=None)
 @given(st.binary(max_size=200), st.binary(max_size=3), st.integers(0, 200))
 def test_random_bytes_raise_only_codec_error(junk, inserted, position):
     valid = _first_data()

@@ -108,7 +108,9 @@ class Publisher:
     def next_messages(self) -> Iterator[tuple[int, bytes]]:
         """Numbers and values to send, as acks make room for them, until the publisher is told to end."""
         for count in itertools.count(1):
-            self._room.acquire()
+            # NATS drops what arrives before the server has subscribed, and those messages free no room.
+            while not self._room.acquire(timeout=PAUSE) and self.first_ack.is_set():
+                pass
             if self._stopping:
                 return
             yield self.history.send()

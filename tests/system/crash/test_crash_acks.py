@@ -22,7 +22,7 @@ ROUNDS = int(os.environ.get("LIFTBRIDGE_CRASH_ROUNDS") or 1)
 # The kill comes so long after every publisher has its first ack, at most.
 LATEST_KILL_SECONDS = 0.2
 # A server that is killed while it starts lives so long, at most; by then it has opened its logs.
-START_SECONDS = 0.8
+START_SECONDS = 0.3
 
 
 class Cluster:
@@ -43,8 +43,8 @@ class Cluster:
         api.channel.close()
         self.extra = ""
 
-    def live_and_die(self) -> None:
-        """Publish, kill the server at a random moment, sometimes again while it starts, and start it."""
+    def live_and_die(self, *, also_at_start: bool) -> None:
+        """Publish, kill the server at a random moment, perhaps again while it starts, and start it."""
         publishers = [start(self.server, self.histories[s]) for s, start in self.publishers.items()]
         try:
             for publisher in publishers:
@@ -55,7 +55,7 @@ class Cluster:
             self.server.kill()
             for publisher in publishers:
                 publisher.stop()
-        if self.moments.random() < 0.2:
+        if also_at_start:
             self.server.spawn()
             time.sleep(self.moments.uniform(0, START_SECONDS))
             self.server.kill()
@@ -83,14 +83,17 @@ class Cluster:
 @pytest.mark.timeout(600 * ROUNDS)
 @pytest.mark.parametrize(
     "policy, embedded, kills",
-    [
-        ("always", False, soak(4, 13)),
-        ("interval", False, soak(4, 11)),
-        ("never", False, soak(4, 11)),
-        ("always", True, soak(2, 5)),
-        ("interval", True, soak(2, 5)),
-        ("never", True, soak(2, 5)),
-    ],
+    soak(
+        [("always", False, 3), ("interval", False, 2), ("never", False, 2), ("interval", True, 2)],
+        [
+            ("always", False, 13),
+            ("interval", False, 11),
+            ("never", False, 11),
+            ("always", True, 5),
+            ("interval", True, 5),
+            ("never", True, 5),
+        ],
+    ),
 )
 def test_acked_messages_survive_crashes(tmp_path, policy, embedded, kills):
     print(f"LIFTBRIDGE_CRASH_SEED={SEED}")
@@ -101,8 +104,8 @@ def test_acked_messages_survive_crashes(tmp_path, policy, embedded, kills):
         with Server(tmp_path / "server", config, embedded=embedded, real_syncs=True) as server:
             server.nats_url = server.nats_url or nats.url
             cluster = Cluster(server, random.Random(f"{SEED} {policy} {embedded}"))
-            for _ in range(kills * ROUNDS):
-                cluster.live_and_die()
+            for life in range(kills * ROUNDS):
+                cluster.live_and_die(also_at_start=life % 5 == 1)
                 cluster.check()
             acked = {stream: len(history.acked) for stream, history in cluster.histories.items()}
             print(f"acked: {acked}")

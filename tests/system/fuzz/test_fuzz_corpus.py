@@ -14,6 +14,8 @@ import kept_inputs
 import pytest
 from fuzz_targets import NAMES
 
+pytestmark = pytest.mark.usefixtures("unsynced")
+
 REGRESSIONS = Path(__file__).parent / "regressions"
 KEPT = 1_200_000  # bytes
 
