@@ -18,22 +18,53 @@ from liftbridge.proto import api_pb2
 # A server that is starting, or does not know a stream yet, answers with errors.
 until = functools.partial(waiting.until, retry_on=grpc.RpcError)
 
-# For clusters in which no server dies: one that the machine starves of processor time stays a member.
+# A server that the machine starves of processor time stays a member. So does a killed one, unless the test
+# uses `Servers.crash`. Under pytest, these servers run with `steady_member.py`.
 NO_FAILOVER = {"clustering.session.timeout": "15s"}
+_STEADY_MEMBER = str(Path(__file__).with_name("steady_member.py"))
+
+
+def constants(module: str, **values: float) -> str:
+    """Return code for `Server.prepare` that changes constants of the module `liftbridge.MODULE`."""
+    lines = [f"import liftbridge.{module} as module"]
+    for name, value in values.items():
+        lines += [f"assert hasattr(module, {name!r})", f"module.{name} = {value!r}"]
+    return "\n".join([*lines, ""])
+
+
+class _Member(Server):
+    """A server of `Servers`."""
+
+    def spawn(self) -> None:
+        own = self.prepare
+        # A prefix or another PYTHONPATH may run other code than that of this checkout.
+        ordinary = self.under_pytest and not self.prefix and "PYTHONPATH" not in self.environment
+        if ordinary and NO_FAILOVER.items() <= self.config.items():
+            arguments = f"{str(self.directory.parent)!r}, {self.server_id!r}"
+            self.prepare = f"import runpy; runpy.run_path({_STEADY_MEMBER!r})['adapt']({arguments})\n{own}"
+        try:
+            super().spawn()
+        finally:
+            self.prepare = own
 
 
 class Servers:
     """Servers of one cluster, by number; the first begins it, the others join.
+
+    `config` and `prepare` apply to every server.
 
     Attributes:
         all: the servers, running or not.
         nats: the NATS server that they share.
     """
 
-    def __init__(self, directory: Path, count: int, config: dict[str, Any] | None = None) -> None:
+    def __init__(
+        self, directory: Path, count: int, config: dict[str, Any] | None = None, *, prepare: str = ""
+    ) -> None:
         self.nats = Nats(directory / "nats")
         self._directory = directory
         self._config = config or {}
+        self._prepare = prepare
         self._apis: dict[tuple[str, object], Api] = {}
         self.all = [self._make(number) for number in range(count)]
 
@@ -44,7 +75,7 @@ class Servers:
             "logging.level": "info",
             **self._config,
         }
-        server = Server(self._directory / f"server{number}", config, embedded=False)
+        server = _Member(self._directory / f"server{number}", config, embedded=False, prepare=self._prepare)
         server.server_id = f"s{number}"
         return server
 
@@ -57,6 +88,20 @@ class Servers:
         self.all.append(self._make(len(self.all)))
         self._start(self.all[-1])
         return self.all[-1]
+
+    def crash(self, *servers: Server) -> None:
+        """Kill servers. With `NO_FAILOVER`, their sessions expire at once."""
+        for server in servers:
+            server.kill()
+        for server in servers:
+            (self._directory / f"{server.server_id}.crashed").touch()
+
+    def start_together(self, *servers: Server) -> None:
+        """Start servers that need each other for a majority."""
+        for server in servers:
+            server.spawn()
+        for server in servers:
+            server.wait_up()
 
     def __enter__(self) -> Servers:
         self.nats.start()
@@ -100,8 +145,13 @@ class Servers:
     def wait_members(self, count: int) -> None:
         """Wait until every running server knows of so many that take part."""
         for server in self.running():
-            api = server.api()
+            api = self._api(server)
             until(lambda api=api: len(metadata(api).brokers) == count, alive=self.alive)
+
+    def wait_in_sync(self, stream: str, count: int, partition: int = 0) -> None:
+        """Wait until every running server knows of so many in-sync replicas."""
+        for api in [self._api(server) for server in self.running()]:
+            until(lambda api=api: len(described(api, stream, partition).isr) == count, alive=self.alive)
 
     def any_api(self) -> Api:
         """Stubs to one that runs."""
