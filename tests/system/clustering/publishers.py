@@ -6,7 +6,9 @@ noticed but a delay.
 
 from __future__ import annotations
 
+import contextlib
 import itertools
+import queue
 import threading
 import time
 from collections import Counter
@@ -15,15 +17,23 @@ from typing import Any
 
 from calls import TIMEOUT, NatsClient, ack_of, envelope
 from rounds import soak
-from servers import Servers, until, values
+from servers import Servers, constants, until, values
 
 from liftbridge.proto import api_pb2
 
 POLICIES = (api_pb2.LEADER, api_pb2.ALL)
 WINDOW = 64  # messages of the pipelining client without an ack
-# Behind each message. Hundreds are sent in a second, so that some are on their way whatever moves, and the
-# servers have the processor.
-PAUSE = soak(0.012, 0.004)
+# The delays after each message. They leave the processor to the servers. gRPC publishers are blocked during a
+# leadership transfer, while messages from NATS must arrive in the middle of one.
+PAUSE = soak(0.05, 0.004)
+NATS_PAUSE = soak(0.02, 0.004)
+# For `Server.prepare`: a stopping server does not give up on its handover because a process is starved.
+PATIENT_STOP = (
+    constants("broker.partitions.leadership_transfer", SHUTDOWN_TRANSFER_TIMEOUT=10)
+    + constants("broker.cluster.cluster", TRANSFER_TIMEOUT=12)
+    + constants("broker.api.publish_servicer", SHUTDOWN_ACK_TIMEOUT=8)
+    + constants("broker.api.service", SHUTDOWN_GRACE_PERIOD=10)
+)
 
 
 class Publishers:
@@ -44,6 +54,7 @@ class Publishers:
         self._api, self._stream = api, stream
         self._began: dict[bytes, float] = {}
         self._over = threading.Event()
+        self._nats_done = threading.Event()
         self._lock = threading.Lock()
         self._nats = NatsClient(nats_url)
         self._inbox = f"acks.{stream}"
@@ -56,6 +67,11 @@ class Publishers:
     def __enter__(self) -> Publishers:
         for thread in self._threads:
             thread.start()
+        try:
+            until(lambda: self.errors or all(self.acked[b"%s 0" % kind.encode()] for kind in self.sent))
+        except BaseException:
+            self.__exit__()
+            raise
         return self
 
     def __exit__(self, *args: object) -> None:
@@ -96,7 +112,7 @@ class Publishers:
         for number, value in enumerate(self._values("unary")):
             request = api_pb2.PublishRequest(stream=self._stream, value=value, ackPolicy=POLICIES[number % 2])
             self._ack(value, self._api.Publish(request, timeout=TIMEOUT).ack)
-            time.sleep(PAUSE)
+            self._over.wait(PAUSE)
 
     def _async(self) -> None:
         room = threading.Semaphore(WINDOW)
@@ -107,7 +123,7 @@ class Publishers:
                 yield api_pb2.PublishRequest(
                     stream=self._stream, value=value, correlationId=value.decode(), ackPolicy=api_pb2.ALL
                 )
-                time.sleep(PAUSE)
+                self._over.wait(PAUSE)
 
         for response in self._api.PublishAsync(requests()):
             room.release()
@@ -125,20 +141,19 @@ class Publishers:
                 ackPolicy=POLICIES[number % 2],
             )
             self._nats.publish(self._stream, envelope(message))
-            time.sleep(PAUSE)
+            self._over.wait(NATS_PAUSE)
+        self._nats_done.set()
 
     def _acks_of_nats(self) -> None:
         deadline = float("inf")
         while time.monotonic() < deadline:
             if self._over.is_set():
                 deadline = min(deadline, time.monotonic() + TIMEOUT)
-                if all(self.acked[value] for value in self.sent["nats"]):
+                if self._nats_done.is_set() and all(self.acked[value] for value in self.sent["nats"]):
                     return
-            if not self._arrived.empty():
-                ack = ack_of(self._arrived.get().data)
+            with contextlib.suppress(queue.Empty):
+                ack = ack_of(self._arrived.get(timeout=PAUSE).data)
                 self._ack(ack.correlationId.encode(), ack)
-            else:
-                time.sleep(PAUSE)
 
 
 def all_stored_once(servers: Servers, publishers: Publishers) -> None:

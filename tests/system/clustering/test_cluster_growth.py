@@ -8,7 +8,7 @@ import grpc
 import pytest
 from calls import TIMEOUT, create
 from operating import Operator
-from servers import Servers, described, metadata, until
+from servers import NO_FAILOVER, Servers, described, metadata, until
 
 from liftbridge.proto import api_pb2
 
@@ -19,6 +19,7 @@ OWN = {"__activity": 1, "__cursors": 2}
 def one(tmp_path):
     """A server with cursors and events, alone."""
     config = {
+        **NO_FAILOVER,
         "cursors.stream.partitions": OWN["__cursors"],
         "cursors.stream.replication.factor": 3,
         "activity.stream.enabled": True,
@@ -65,7 +66,7 @@ def test_cursors_and_events_get_replicas_on_new_servers(one):
     until(lambda: in_sync(api) == [3, 3, 3])
     set_cursor(one, names[0], 100)
 
-    one[0].kill()
+    one.crash(one[0])
     other = one[1].api()
     assert [cursor(one, name) for name in names] == [100, *range(1, 8)]
 
@@ -77,6 +78,6 @@ def test_cursors_and_events_get_replicas_on_new_servers(one):
     operator.wait_still()
     operator.RemoveBroker(broker="s0")
     assert one[0].wait_end(60) == 0
-    assert in_sync(other) == [2, 2, 2]
-    assert len(metadata(other).brokers) == 2
+    until(lambda: in_sync(other) == [2, 2, 2])
+    until(lambda: len(metadata(other).brokers) == 2)
     assert cursor(one, names[0]) == 100

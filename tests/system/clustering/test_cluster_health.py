@@ -7,7 +7,7 @@ import urllib.request
 from calls import TIMEOUT
 from operating import Operator
 from ports import free_port
-from servers import Servers, until
+from servers import NO_FAILOVER, Servers, constants, until
 
 
 def readiness(port: int) -> tuple[int, dict]:
@@ -24,12 +24,13 @@ def warnings(server, text: str) -> list[str]:
 
 
 def test_lost_server_and_lost_majority_are_reported_until_they_return(tmp_path):
-    servers, port = Servers(tmp_path, 3), free_port()
+    often = constants("broker.cluster.health", POLL_INTERVAL=0.2)
+    servers, port = Servers(tmp_path, 3, NO_FAILOVER, prepare=often), free_port()
     servers[0].config["http.listen"] = f"127.0.0.1:{port}"
     with servers:
         last = servers[0]
         until(lambda: all(each.votes for each in Operator(last).Status().brokers))
-        servers[2].kill()
+        servers.crash(servers[2])
         for server in last, servers[1]:
             until(lambda server=server: warnings(server, "server s2 is down"))
         until(lambda: readiness(port)[0] == 200)
@@ -54,7 +55,7 @@ def test_lost_server_and_lost_majority_are_reported_until_they_return(tmp_path):
 
 
 def test_server_is_found_where_it_listens_or_its_address_is_named(tmp_path):
-    servers, wrong = Servers(tmp_path, 2), free_port()
+    servers, wrong = Servers(tmp_path, 2, NO_FAILOVER), free_port()
     for server in servers.all:
         server.config |= {"host": "127.0.0.1", "port": wrong}
     with servers:

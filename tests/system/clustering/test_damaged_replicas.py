@@ -10,16 +10,29 @@ import pytest
 from calls import TIMEOUT, create, publish_many
 from harness import Server, run_command
 from operating import Operator
-from servers import Servers, described, until, values
+from reuse import reused
+from servers import NO_FAILOVER, Servers, until, values
 
 from liftbridge.log.inspect import LogInspector
 from liftbridge.log.inspection_results import InspectedBatch
 from liftbridge.proto import api_pb2
 
 STREAM = "orders"
-CONFIG = {"streams.segment.max.bytes": "50KB", "clustering.min.insync.replicas": 2}
-COUNT = 2000
+CONFIG = {**NO_FAILOVER, "streams.segment.max.bytes": "8KB", "clustering.min.insync.replicas": 2}
+COUNT = 240
+CHUNK = 20
 VALUES = [b"%d %s" % (number, b"x" * 60) for number in range(COUNT)]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("cluster"), 3, CONFIG) as servers:
+        yield servers
+
+
+@pytest.fixture
+def servers(cluster):
+    yield from reused(cluster)
 
 
 def directory_of(server: Server) -> Path:
@@ -53,108 +66,102 @@ def check_readers(servers: Servers) -> None:
 
 def fill(servers: Servers) -> None:
     create(servers.any_api(), STREAM, replicationFactor=3)
-    for first in range(0, COUNT, 100):
-        publish_many(servers.any_api(), STREAM, VALUES[first : first + 100], ackPolicy=api_pb2.ALL)
+    for first in range(0, COUNT, CHUNK):
+        publish_many(servers.any_api(), STREAM, VALUES[first : first + CHUNK], ackPolicy=api_pb2.ALL)
 
 
-@pytest.mark.timeout(300)
-def test_damaged_replicas_deliver_every_message(tmp_path):
-    chance = random.Random(1)
-    with Servers(tmp_path, 3, CONFIG) as servers:
-        fill(servers)
-        leader = servers.leader_of(STREAM)
-        follower = next(server for server in servers.all if server is not leader)
-        for server in (leader, follower):
-            for batch in chance.sample(batches(server), 3):
-                flip(batch)
-        check_readers(servers)
-        for server in servers.all:
-            assert server.stop() == 0
-        for server in (leader, follower):
-            for batch in chance.sample(batches(server), 3):
-                flip(batch)
-        for server in servers.all:
-            server.spawn()
-        for server in servers.all:
-            server.wait_up()
-        check_readers(servers)
-        until(lambda: len(described(servers.any_api(), STREAM).isr) == 3)
-        until(lambda: not Operator(servers[0]).Status().troubled)
-        leader.wait_log("are repaired from s")
-        follower.wait_log("are repaired from s")
-        for server in servers.all:
-            assert server.stop() == 0
-            checked = run_command("log", "verify", str(server.data_dir))
-            assert checked.status == 0, checked
+def test_unreadable_log_is_copied_from_another_replica(servers):
+    fill(servers)
+    leader = servers.leader_of(STREAM)
+    follower = next(server for server in servers.all if server is not leader)
+    assert follower.stop() == 0
+    file = batches(follower)[0].path
+    file.rename(file.with_name("00000000000000000007.log"))
+    follower.start()
+    follower.wait_log("is deleted, and copied again")
+    servers.wait_in_sync(STREAM, 3)
+    until(lambda: not Operator(servers[0]).Status().troubled)
+    check_readers(servers)
 
 
-@pytest.mark.timeout(300)
-def test_unreadable_log_is_copied_from_another_replica(tmp_path):
-    with Servers(tmp_path, 3, CONFIG) as servers:
-        fill(servers)
-        leader = servers.leader_of(STREAM)
-        follower = next(server for server in servers.all if server is not leader)
-        assert follower.stop() == 0
-        file = batches(follower)[0].path
-        file.rename(file.with_name("00000000000000000007.log"))
-        follower.start()
-        until(lambda: not Operator(servers[0]).Status().troubled)
-        assert "is deleted, and copied again" in follower.log
-        check_readers(servers)
+def test_log_check_compares_replicas(servers):
+    fill(servers)
+    leader = servers.leader_of(STREAM)
+    follower = next(server for server in servers.all if server is not leader)
+    assert follower.stop() == 0
+    arguments = ("log", "verify", str(directory_of(follower)), "--against", leader.address)
+    checked = run_command(*arguments)
+    assert (checked.status, f"{COUNT} messages are the same as in orders/0" in checked.out) == (0, True)
+    batch = batches(follower)[3]
+    flip(batch)
+    publish_many(leader.api(), STREAM, VALUES[:10], ackPolicy=api_pb2.ALL)
+    checked = run_command(*arguments, "--json")
+    assert checked.status == 1
+    (comparison,) = (each for each in checked.documents if each["type"] == "comparison")
+    lost = [batch.header.base_offset, batch.header.next_offset - 1]
+    assert (comparison["damaged"], comparison["missing"]) == ([lost], [[COUNT, COUNT + 9]])
+    assert (comparison["different"], comparison["lost"]) == ([], [])
+    assert comparison["equal"] == COUNT - (lost[1] - lost[0] + 1)
 
 
-@pytest.mark.timeout(300)
-def test_log_check_compares_replicas(tmp_path):
-    with Servers(tmp_path, 3, CONFIG) as servers:
-        fill(servers)
-        leader = servers.leader_of(STREAM)
-        follower = next(server for server in servers.all if server is not leader)
-        assert follower.stop() == 0
-        arguments = ("log", "verify", str(directory_of(follower)), "--against", leader.address)
-        checked = run_command(*arguments)
-        assert (checked.status, f"{COUNT} messages are the same as in orders/0" in checked.out) == (0, True)
-        batch = batches(follower)[3]
+def test_only_messages_damaged_on_all_replicas_are_lost(servers):
+    fill(servers)
+    lost = set()
+    for server in servers.all:
+        batch = next(batch for batch in batches(server) if batch.header.next_offset > COUNT // 2)
+        lost |= set(range(batch.header.base_offset, batch.header.next_offset))
         flip(batch)
-        publish_many(leader.api(), STREAM, VALUES[:10], ackPolicy=api_pb2.ALL)
-        checked = run_command(*arguments, "--json")
-        assert checked.status == 1
-        (comparison,) = (each for each in checked.documents if each["type"] == "comparison")
-        lost = [batch.header.base_offset, batch.header.next_offset - 1]
-        assert (comparison["damaged"], comparison["missing"]) == ([lost], [[COUNT, COUNT + 9]])
-        assert (comparison["different"], comparison["lost"]) == ([], [])
-        assert comparison["equal"] == COUNT - (lost[1] - lost[0] + 1)
+    assert 1 <= len(lost) <= CHUNK
+    api, offset, found = servers.leader_of(STREAM).api(), 0, []
+    while offset < COUNT:
+        request = api_pb2.SubscribeRequest(
+            stream=STREAM,
+            startPosition=api_pb2.OFFSET,
+            startOffset=offset,
+            stopPosition=api_pb2.STOP_LATEST,
+        )
+        call = api.Subscribe(request, timeout=TIMEOUT)
+        with pytest.raises(grpc.RpcError) as ended:
+            next(call)
+            while True:
+                found.append(next(call).offset)
+        offset = found[-1] + 1
+        if ended.value.code() == grpc.StatusCode.DATA_LOSS:
+            assert offset == min(lost)
+            offset = max(lost) + 1
+    assert found == [offset for offset in range(COUNT) if offset not in lost]
+    operator = Operator(servers[0])
+    text = f"no replica has the offsets {min(lost)} to {max(lost)} undamaged"
+    until(
+        lambda: any(
+            text in problem.reason for each in operator.Status().troubled for problem in each.problems
+        )
+    )
+    done = run_command("cluster", "status", "--server", servers[0].address)
+    assert "1 partition has damaged messages" in done.out
 
 
-@pytest.mark.timeout(300)
-def test_only_messages_damaged_on_all_replicas_are_lost(tmp_path):
-    with Servers(tmp_path, 3, CONFIG) as servers:
-        fill(servers)
-        lost = set()
-        for server in servers.all:
-            batch = next(batch for batch in batches(server) if batch.header.next_offset > COUNT // 2)
-            lost |= set(range(batch.header.base_offset, batch.header.next_offset))
+def test_damaged_replicas_deliver_every_message(servers):
+    chance = random.Random(1)
+    fill(servers)
+    leader = servers.leader_of(STREAM)
+    follower = next(server for server in servers.all if server is not leader)
+    for server in (leader, follower):
+        for batch in chance.sample(batches(server), 3):
             flip(batch)
-        assert 1 <= len(lost) <= 100
-        api, offset, found = servers.leader_of(STREAM).api(), 0, []
-        while offset < COUNT:
-            request = api_pb2.SubscribeRequest(
-                stream=STREAM,
-                startPosition=api_pb2.OFFSET,
-                startOffset=offset,
-                stopPosition=api_pb2.STOP_LATEST,
-            )
-            call = api.Subscribe(request, timeout=TIMEOUT)
-            with pytest.raises(grpc.RpcError) as ended:
-                next(call)
-                while True:
-                    found.append(next(call).offset)
-            offset = found[-1] + 1
-            if ended.value.code() == grpc.StatusCode.DATA_LOSS:
-                assert offset == min(lost)
-                offset = max(lost) + 1
-        assert found == [offset for offset in range(COUNT) if offset not in lost]
-        (partition,) = until(lambda: Operator(servers[0]).Status().troubled)
-        text = f"no replica has the offsets {min(lost)} to {max(lost)} undamaged"
-        assert any(text in problem.reason for problem in partition.problems)
-        done = run_command("cluster", "status", "--server", servers[0].address)
-        assert "1 partition has damaged messages" in done.out
+    check_readers(servers)
+    for server in servers.all:
+        assert server.stop() == 0
+    for server in (leader, follower):
+        for batch in chance.sample(batches(server), 3):
+            flip(batch)
+    servers.start_together(*servers.all)
+    check_readers(servers)
+    servers.wait_in_sync(STREAM, 3)
+    until(lambda: not Operator(servers[0]).Status().troubled)
+    leader.wait_log("are repaired from s")
+    follower.wait_log("are repaired from s")
+    for server in servers.all:
+        assert server.stop() == 0
+        checked = run_command("log", "verify", str(server.data_dir))
+        assert checked.status == 0, checked

@@ -1,4 +1,4 @@
-"""After rolling restarts, any server may die, whatever the partitions did meanwhile."""
+"""Clients miss no message during rolling restarts, and afterwards any server may die."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ import pytest
 from calls import TIMEOUT, create
 from operating import Operator
 from rounds import soak
-from servers import Servers, metadata, until
+from servers import NO_FAILOVER, Servers, metadata, until
 from traffic import STREAM, Traffic, findings
 
 import liftbridge.client as lc
@@ -17,8 +17,8 @@ from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
 ROUNDS = soak(1, 2)
-MORE = 20
-CONFIG = {"cursors.stream.partitions": 1, "cursors.stream.auto.pause.time": "1s"}
+MORE = soak(6, 50)  # messages that have to be acked before it goes on
+CONFIG = {**NO_FAILOVER, "cursors.stream.partitions": 1, "cursors.stream.auto.pause.time": "1s"}
 
 
 class Member:
@@ -56,7 +56,8 @@ def is_well(servers: Servers) -> bool:
 @pytest.mark.timeout(900)
 @pytest.mark.soak
 def test_any_server_may_die_after_rolling_restarts(tmp_path):
-    """Busy, idle and paused streams, cursors and groups go on each time."""
+    """Busy, idle and paused streams, cursors and groups go on each time. Acked messages are stored, and each
+    message is read once without a gap in offsets."""
     with Servers(tmp_path, 3, CONFIG) as servers:
         create(servers.any_api(), STREAM, replicationFactor=3, minIsr=api_pb2.NullableInt32(value=2))
         for stream in ("idle", "paused"):
@@ -81,11 +82,13 @@ def test_any_server_may_die_after_rolling_restarts(tmp_path):
 
             everything_works()
             for server in servers.all * ROUNDS:
+                traffic.wait_acked(MORE)
                 assert server.stop() == 0
+                traffic.wait_acked(MORE)  # the others go on
                 server.start()
                 until(lambda: is_well(servers))
             for server in servers.all:
-                server.kill()
+                servers.crash(server)
                 everything_works()
                 server.start()
                 until(lambda: is_well(servers))

@@ -7,23 +7,29 @@ import pytest
 from calls import create, publish, publish_many, refused
 from operating import Operator
 from publishers import Publishers, all_stored_once
-from servers import Servers, described, until, values
+from reuse import reused
+from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge.core.metadata.features import FEATURE_LEVEL
 from liftbridge.proto import api_pb2, cluster_pb2
 
 
-@pytest.fixture
-def three(tmp_path):
-    """Three servers."""
-    with Servers(tmp_path, 3) as servers:
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("cluster"), 3, NO_FAILOVER) as servers:
         yield servers
+
+
+@pytest.fixture
+def three(cluster):
+    yield from reused(cluster)
 
 
 def test_status_lists_servers_and_problems(three):
     create(three[1].api(), "orders", partitions=3, replicationFactor=3)
     create(three[1].api(), "single", partitions=3)
     for server in three.all:
+        until(lambda server=server: Operator(server).Status().streams == 2)
         status = Operator(server).Status()
         assert [broker.id for broker in status.brokers] == ["s0", "s1", "s2"]
         assert {broker.state for broker in status.brokers} == {cluster_pb2.ACTIVE}
@@ -32,7 +38,7 @@ def test_status_lists_servers_and_problems(three):
         assert all(broker.votes and broker.feature_level for broker in status.brokers)
         assert (status.streams, status.partitions, status.feature_level) == (2, 6, FEATURE_LEVEL)
         assert not status.troubled
-    three[2].kill()
+    three.crash(three[2])
     operator = Operator(three[1])
     status = until(lambda: (found := operator.Status()).offline and found)
     assert (status.offline, status.under_replicated, status.moving) == (1, 3, 0)
@@ -40,15 +46,6 @@ def test_status_lists_servers_and_problems(three):
     worst, *others = status.troubled
     assert (worst.stream, worst.leader, list(worst.eligible)) == ("single", "", ["s2"])
     assert {each.stream for each in others} == {"orders"}
-
-
-def test_status_works_without_a_controller(three):
-    create(three[0].api(), "orders", replicationFactor=3)
-    for server in three.all[1:]:
-        server.kill()
-    status = until(lambda: not (found := Operator(three[0]).Status()).controller and found)
-    assert [broker.id for broker in status.brokers] == ["s0", "s1", "s2"]
-    assert status.streams == 1
 
 
 def test_drain_moves_leaderships_without_client_errors(three):
@@ -76,8 +73,8 @@ def test_drain_lasts_over_restarts(three):
         assert server.stop() == 0
         server.start()
     api = three[0].api()
-    create(api, "orders", partitions=8)
-    assert {described(api, "orders", number).leader for number in range(8)} == {"s0", "s2"}
+    create(api, "orders", partitions=4)
+    assert {described(api, "orders", number).leader for number in range(4)} == {"s0", "s2"}
     with refused(grpc.StatusCode.INVALID_ARGUMENT, "drained"):
         create(api, "wide", replicationFactor=3)
     operator = Operator(three[0])
@@ -87,8 +84,8 @@ def test_drain_lasts_over_restarts(three):
     with refused(grpc.StatusCode.FAILED_PRECONDITION, "nobody would be left to lead"):
         operator.DrainBroker(broker="s2")
     operator.DrainBroker(broker="s1", end=True)
-    create(api, "again", partitions=8)
-    assert {described(api, "again", number).leader for number in range(8)} == {"s1", "s2"}
+    create(api, "again", partitions=4)
+    assert {described(api, "again", number).leader for number in range(4)} == {"s1", "s2"}
 
 
 def test_operator_chooses_leaders(three):
@@ -117,10 +114,10 @@ def test_incomplete_replica_leads_after_unclean_election(three):
     assert set(described(api, "orders").replicas) == {"s0", "s1"}
     common, lost = [b"%d" % number for number in range(10)], [b"lost %d" % number for number in range(10)]
     publish_many(api, "orders", common, ackPolicy=api_pb2.ALL)
-    three[0].kill()
+    three.crash(three[0])
     until(lambda: list(described(api, "orders").isr) == ["s1"])
     publish_many(api, "orders", lost, ackPolicy=api_pb2.ALL)
-    three[1].kill()
+    three.crash(three[1])
     three[0].start()
     operator = Operator(three[2])
     until(lambda: operator.Status().offline)

@@ -7,81 +7,123 @@ import signal
 import threading
 
 import pytest
-from calls import create
-from servers import Servers, described, until, values
+from calls import TIMEOUT, create
+from harness import freeze
+from reuse import reused
+from rounds import soak
+from servers import NO_FAILOVER, Servers, described, until, values
 
-from liftbridge.client import AckPolicy, sync
+from liftbridge.client import AckPolicy, Options, sync
 
-MESSAGES = 2_000
+pytestmark = pytest.mark.soak
+
 BATCH = 20
+OPTIONS = Options(timeout=TIMEOUT, ack_timeout=1)
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("cluster"), 3, NO_FAILOVER) as servers:
+        yield servers
+
+
+@pytest.fixture
+def three(cluster):
+    yield from reused(cluster)
 
 
 class Publisher(threading.Thread):
-    """Publishes numbers from 0 on, and keeps what went wrong."""
+    """Publishes numbers from 0 on until it is `over`, and keeps what went wrong."""
 
     def __init__(self, servers: Servers, name: str) -> None:
         super().__init__(name=name)
         self.addresses = [server.address for server in servers.all]
-        self.acked = 0
+        self.sent: list[bytes] = []
+        self.rounds = 0
+        self.pause = 0.05
+        self.over = threading.Event()
         self.errors = []
 
     def run(self) -> None:
-        with sync.connect(*self.addresses) as client:
-            try:
+        try:
+            with sync.connect(*self.addresses, options=OPTIONS) as client:
                 if self.name == "single":
-                    for number in range(MESSAGES // 10):
-                        client.publish("orders", b"single %d" % number, ack_policy=AckPolicy.ALL)
-                        self.acked += 10
+                    for (value,) in self._batches(1):
+                        client.publish("orders", value, ack_policy=AckPolicy.ALL)
                 else:
-                    self._publish_many(client)
-            except Exception as error:
-                self.errors.append(error)
+                    with client.publisher("orders", ack_policy=AckPolicy.ALL, max_in_flight=200) as publisher:
+                        for batch in self._batches(BATCH):
+                            publisher.send_batch(batch)[0].result()
+        except Exception as error:
+            self.errors.append(error)
 
-    def _publish_many(self, client) -> None:
-        with client.publisher("orders", ack_policy=AckPolicy.ALL, max_in_flight=200) as publisher:
-            for number in range(0, MESSAGES, BATCH):
-                batch = [b"many %d" % each for each in range(number, number + BATCH)]
-                for future in publisher.send_batch(batch)[:1]:
-                    future.result()
-                self.acked += BATCH
-
-
-@pytest.mark.parametrize("fault", ["killed", "stopped", "frozen"])
-def test_messages_are_stored_once_and_in_order_while_leaders_are(tmp_path, fault):
-    publish_during(tmp_path, fault)
+    def _batches(self, size: int):
+        while not self.over.wait(self.pause):
+            self.sent += [b"%s %d" % (self.name.encode(), len(self.sent) + each) for each in range(size)]
+            yield self.sent[-size:]
+            self.rounds += 1
 
 
-def test_messages_are_stored_once_and_in_order_while_nats_restarts(tmp_path):
-    publish_during(tmp_path, "without NATS")
+def wait_rounds(publishers: list[Publisher], count: int) -> None:
+    for each, wanted in [(each, each.rounds + count) for each in publishers]:
+        until(lambda each=each, wanted=wanted: each.errors or each.rounds >= wanted)
+        assert not each.errors
 
 
-def publish_during(tmp_path, fault):
+def test_messages_are_stored_once_and_in_order_while_leaders_are_frozen(tmp_path):
+    """The default session timeout detects it."""
     with Servers(tmp_path, 3) as servers:
-        create(servers.any_api(), "orders", replicationFactor=3)
-        publishers = [Publisher(servers, "single"), Publisher(servers, "many")]
+        publish_during(servers, "frozen")
+
+
+@pytest.mark.parametrize("fault", ["killed", "stopped"])
+def test_messages_are_stored_once_and_in_order_while_leaders_are(three, fault):
+    publish_during(three, fault)
+
+
+def test_messages_are_stored_once_and_in_order_while_nats_restarts(three):
+    publish_during(three, "without NATS")
+
+
+def publish_during(servers, fault):
+    create(servers.any_api(), "orders", replicationFactor=3)
+    publishers = [Publisher(servers, "single"), Publisher(servers, "many")]
+    for publisher in publishers:
+        publisher.start()
+    try:
+        for _ in range(soak(1, 2)):
+            interrupt(servers, publishers, fault)
+            servers.wait_in_sync("orders", 3)
+            wait_rounds(publishers, 3)
+    finally:
         for publisher in publishers:
-            publisher.start()
-        for third in (1, 2):
-            until(lambda third=third: min(each.acked for each in publishers) >= third * MESSAGES // 4)
-            leader = servers.leader_of("orders")
-            if fault == "without NATS":
-                servers.nats.stop()
-                servers.nats.start()
-            elif fault == "frozen":
-                os.kill(leader.process.pid, signal.SIGSTOP)
-                other = next(each for each in servers.all if each is not leader).api()
-                until(lambda old=leader, api=other: described(api, "orders").leader != old.server_id)
-                os.kill(leader.process.pid, signal.SIGCONT)
-            else:
-                leader.kill() if fault == "killed" else leader.stop()
-                leader.start()
-            until(lambda: len(described(servers.any_api(), "orders").isr) == 3)
-        for publisher in publishers:
+            publisher.over.set()
             publisher.join()
-            assert not publisher.errors
-        count = MESSAGES + MESSAGES // 10
-        stored = values(servers.leader_of("orders").api(), "orders", count)
-        for name, number in (("many", MESSAGES), ("single", MESSAGES // 10)):
-            assert [each for each in stored if each.startswith(name.encode())] == [
-                b"%s %d" % (name.encode(), each) for each in range(number)
-            ]
+    stored = values(servers.leader_of("orders").api(), "orders", sum(len(each.sent) for each in publishers))
+    for publisher in publishers:
+        assert not publisher.errors
+        assert [each for each in stored if each.startswith(publisher.name.encode())] == publisher.sent
+
+
+def interrupt(servers, publishers, fault):
+    """Cause a fault while messages are in flight, and repair it."""
+    leader = servers.leader_of("orders")
+    for publisher in publishers:
+        publisher.pause = 0
+    wait_rounds(publishers, soak(5, 25))
+    {
+        "without NATS": servers.nats.stop,
+        "frozen": lambda: freeze(leader.pid),
+        "killed": leader.kill,
+        "stopped": leader.stop,
+    }[fault]()
+    for publisher in publishers:
+        publisher.pause = 0.05
+    if fault == "without NATS":
+        servers.nats.start()
+    elif fault == "frozen":
+        other = next(each for each in servers.all if each is not leader).api()
+        until(lambda: described(other, "orders").leader != leader.server_id)
+        os.kill(leader.pid, signal.SIGCONT)
+    else:
+        leader.start()

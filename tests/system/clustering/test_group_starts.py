@@ -2,23 +2,38 @@
 
 from __future__ import annotations
 
-import sys
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 from calls import TIMEOUT, create, publish_many, until
 from servers import NO_FAILOVER, Servers
 
 from liftbridge.proto import api_pb2
 
+# Leaders report their offsets only when the file LATE_OFFSETS exists. They first create one with the suffix
+# `.asked`.
+LATE_OFFSETS = """
+import os, pathlib, trio
+from liftbridge.broker.api.partition_offsets import PartitionOffsetLookup
+
+bounds_of = PartitionOffsetLookup.bounds_of
+
+async def bounds_later(self, places):
+    found, go = await bounds_of(self, places), pathlib.Path(os.environ["LATE_OFFSETS"])
+    go.with_suffix(".asked").touch()
+    while not go.exists():
+        await trio.sleep(0.01)
+    return found
+
+PartitionOffsetLookup.bounds_of = bounds_later
+"""
+
 
 def test_start_never_replaces_a_position(tmp_path):
     """The coordinator decides late where the group begins. A member has handled messages meanwhile."""
     go = tmp_path / "go"
     asked = go.with_suffix(".asked")
-    servers = Servers(tmp_path, 2, {**NO_FAILOVER, "cursors.stream.partitions": 1})
+    servers = Servers(tmp_path, 2, {**NO_FAILOVER, "cursors.stream.partitions": 1}, prepare=LATE_OFFSETS)
     for server in servers.all:
-        server.prefix = (sys.executable, str(Path(__file__).with_name("late_offsets.py")))
         server.environment = {"LATE_OFFSETS": str(go)}
     with servers, ThreadPoolExecutor(1) as threads:
         api = servers.any_api()

@@ -10,7 +10,7 @@ import uuid
 import pytest
 from calls import create, nullable, publish, publish_many
 from harness import Nats, Server, freeze, run_command
-from servers import Servers, until, values
+from servers import NO_FAILOVER, Servers, constants, until, values
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
@@ -48,7 +48,8 @@ def test_copy_of_a_server_starts_only_after_the_original_stops(tmp_path, nats):
     with Server(tmp_path / "original", config, embedded=False) as original:
         create(original.api(), "orders")
         original.kill()
-        copy = Server(tmp_path / "copy", config, embedded=False)
+        patient = constants("broker.cluster.duplicate_ids", PROBE_TIMEOUT=30)
+        copy = Server(tmp_path / "copy", config, embedded=False, prepare=patient)
         shutil.copytree(original.data_dir, copy.data_dir)
         original.start()
         copy.spawn()
@@ -101,7 +102,8 @@ def test_logs_of_a_lost_cluster_are_kept_and_restored(tmp_path):
 
 def test_server_without_its_logs_does_not_lead(tmp_path):
     """Its metadata still says that it is in sync."""
-    with Servers(tmp_path, 2) as servers:
+    often = constants("broker.cluster.cluster", INVENTORY_INTERVAL=0.1)
+    with Servers(tmp_path, 2, NO_FAILOVER, prepare=often) as servers:
         create(servers.any_api(), "orders", replicationFactor=2)
         publish_many(servers.any_api(), "orders", VALUES, ackPolicy=api_pb2.ALL)
         leader = servers.leader_of("orders")
@@ -109,10 +111,7 @@ def test_server_without_its_logs_does_not_lead(tmp_path):
         for server in servers.all:
             server.kill()
         shutil.rmtree(leader.data_dir / "streams")
-        for server in servers.all:
-            server.spawn()
-        for server in servers.all:
-            server.wait_up()
+        servers.start_together(*servers.all)
         leader.wait_log("has lost the logs of 1 partitions")
         assert values(servers.leader_of("orders").api(), "orders", len(VALUES)) == VALUES
         until(lambda: len(files(leader)) == 1)
@@ -130,10 +129,7 @@ def test_data_directory_of_another_cluster_is_reported_on_both_sides(tmp_path, n
     with Server(tmp_path / "one", config, embedded=False) as server:
         wrong.spawn()
         assert wrong.wait_end(90) == 1
-        assert (
-            f"belongs to cluster {cluster_id}, of which no other server was found, and server one"
-            in wrong.log
-        )
+        wrong.wait_log(f"belongs to cluster {cluster_id}, of which no other server was found, and server one")
         wrong.wait_log("If the directory holds no streams, move it away")
         server.wait_log(f"server two at {wrong.address.partition(':')[0]}:")
         assert f"belongs to cluster {cluster_id} and this one to" in server.log
@@ -149,8 +145,9 @@ def test_copy_stops_when_the_suspended_original_returns(tmp_path, nats):
         shutil.copytree(original.data_dir, copy.data_dir)
         original.start()
         freeze(original.pid)
+        copy.prepare = constants("broker.cluster.duplicate_ids", PROBE_TIMEOUT=0.3)
         with copy:
-            assert "has not answered for 1.5 s: it counts as gone" in copy.log
+            assert "has not answered for 0.3 s: it counts as gone" in copy.log
             os.kill(original.pid, signal.SIGCONT)
             assert copy.wait_end(90) == 1
             copy.wait_log(f"server one runs already, at {original.address} since ")

@@ -6,7 +6,7 @@ import pytest
 from calls import create
 from harness import Nats, Server
 from operating import Operator
-from servers import Servers, until
+from servers import NO_FAILOVER, Servers, constants, until
 
 SECRET, TYPO = "the secret of the cluster", "the sceret of the cluster"
 
@@ -27,6 +27,7 @@ def server(tmp_path, nats, name: str, secret: str | None = None, **config) -> Se
 
 def test_wrong_secret_does_not_create_a_second_cluster(tmp_path, nats):
     wrong = server(tmp_path, nats, "two", TYPO)
+    wrong.prepare = constants("broker.cluster.bootstrap", SEARCH_TIMEOUT=0.3)
     with server(tmp_path, nats, "one", SECRET) as one:
         wrong.spawn()
         assert wrong.wait_end(90) == 1
@@ -86,6 +87,6 @@ def test_unknown_server_gets_no_vote_in_a_single_server_cluster(tmp_path, nats):
 
 def test_three_servers_survive_the_loss_of_any_one(tmp_path):
     """The second server gets its vote together with the third."""
-    with Servers(tmp_path, 3) as three:
-        three[0].kill()
-        until(lambda: create(three.any_api(), "orders"))
+    with Servers(tmp_path, 3, NO_FAILOVER) as three:
+        three.crash(three[0])
+        until(lambda: create(three.any_api()))

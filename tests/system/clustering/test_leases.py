@@ -6,10 +6,11 @@ import os
 import queue
 import signal
 import threading
+import time
 
 from calls import TIMEOUT, RequestQueue, create
 from harness import freeze
-from servers import Servers, described, until
+from servers import NO_FAILOVER, Servers, described, until
 
 from liftbridge.proto import api_pb2
 
@@ -17,13 +18,13 @@ from liftbridge.proto import api_pb2
 def test_waiting_acks_are_sent_when_the_lease_is_renewed(tmp_path):
     """Of two replicas one is gone, and without a majority of servers the other one acks nothing by itself.
     Nothing more is published then, and no follower says anything."""
-    with Servers(tmp_path, 3) as three:
+    with Servers(tmp_path, 3, NO_FAILOVER) as three:
         create(three.any_api(), "orders", replicationFactor=2, minIsr=api_pb2.NullableInt32(value=2))
         leader = three.leader_of("orders")
         replicas = set(described(leader.api(), "orders").replicas)
         (other,) = (server for server in three.all if server.server_id not in replicas)
         (follower,) = (server for server in three.all if server not in (leader, other))
-        follower.kill()
+        three.crash(follower)
         until(lambda: list(described(leader.api(), "orders").isr) == [leader.server_id])
         requests, acks = RequestQueue(), queue.Queue()
 
@@ -53,3 +54,4 @@ def _publish_until_silence(requests: RequestQueue, acks: queue.Queue[str]) -> st
             assert acks.get(timeout=1.0) == str(number)
         except queue.Empty:
             return str(number)
+        time.sleep(0.1)

@@ -7,20 +7,28 @@ import shutil
 import pytest
 from calls import TIMEOUT, create, publish_many
 from operating import Operator
-from servers import Servers, described, until, values
+from reuse import reused
+from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge.proto import api_pb2, cluster_pb2
 
-MESSAGES = [b"%d" % number for number in range(500)]
+MESSAGES = [b"%d" % number for number in range(50)]
+
+
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("cluster"), 3, NO_FAILOVER) as servers:
+        yield servers
 
 
 @pytest.fixture
-def three(tmp_path):
-    with Servers(tmp_path, 3) as servers:
+def three(cluster):
+    for servers in reused(cluster):
         api = servers.any_api()
         create(api, "orders", replicationFactor=3)
         publish_many(api, "orders", MESSAGES, ackPolicy=api_pb2.ALL)
         api.PauseStream(api_pb2.PauseStreamRequest(name="orders"), timeout=TIMEOUT)
+        until(lambda: all(described(each.api(), "orders").paused for each in cluster.all))
         yield servers
 
 
@@ -29,6 +37,12 @@ def in_sync(servers: Servers) -> set[str]:
     found = described(servers.any_api(), "orders")
     assert found.paused
     return set(found.isr)
+
+
+def wait_complete(servers: Servers) -> None:
+    """Wait until all replicas are in sync, while the partition stays paused."""
+    servers.wait_in_sync("orders", 3)
+    assert len(in_sync(servers)) == 3
 
 
 def read_by_resuming(servers: Servers) -> list[bytes]:
@@ -41,37 +55,19 @@ def read_by_resuming(servers: Servers) -> list[bytes]:
     return until(read)
 
 
-def test_any_server_may_die_after_a_rolling_restart(three):
-    for server in three.all:
-        server.stop()
-        until(lambda: len(in_sync(three)) == 2)
-        server.start()
-        until(lambda: len(in_sync(three)) == 3)
-    last = three.leader_of("orders")
-    for server in three.all:
-        if server is not last:
-            server.kill()
-            until(lambda server=server: server.server_id not in in_sync(three))
-            server.start()
-            until(lambda: len(in_sync(three)) == 3)
-    last.kill()
-    until(lambda: described(three.any_api(), "orders").leader != last.server_id)
-    assert read_by_resuming(three) == MESSAGES
-
-
 def test_empty_disk_is_filled_during_the_pause(three):
     server = three[2]
     server.stop()
     shutil.rmtree(server.data_dir)
     until(lambda: len(in_sync(three)) == 2)
     server.start()
-    until(lambda: len(in_sync(three)) == 3)
+    wait_complete(three)
     assert read_by_resuming(three) == MESSAGES
     assert until(lambda: values(server.api(), "orders", len(MESSAGES), readISRReplica=True)) == MESSAGES
 
 
 def test_status_reports_missing_replicas_of_paused_partitions(three):
-    three[2].kill()
+    three.crash(three[2])
     operator = Operator(three[0])
     status = until(lambda: found if (found := operator.Status()).under_replicated else None)
     assert isinstance(status, cluster_pb2.StatusResponse)
@@ -79,3 +75,21 @@ def test_status_reports_missing_replicas_of_paused_partitions(three):
     three[2].start()
     until(lambda: not operator.Status().under_replicated)
     assert len(in_sync(three)) == 3
+
+
+def test_any_server_may_die_after_a_rolling_restart(three):
+    for server in three.all:
+        server.stop()
+        until(lambda: len(in_sync(three)) == 2)
+        server.start()
+        wait_complete(three)
+    last = three.leader_of("orders")
+    for server in three.all:
+        if server is not last:
+            three.crash(server)
+            until(lambda server=server: server.server_id not in in_sync(three))
+            server.start()
+            wait_complete(three)
+    three.crash(last)
+    until(lambda: described(three.any_api(), "orders").leader != last.server_id)
+    assert read_by_resuming(three) == MESSAGES

@@ -12,16 +12,23 @@ import pytest
 from calls import create, publish, publish_many, refused
 from operating import Operator
 from publishers import Publishers, all_stored_once
-from servers import Servers, described, until, values
+from reuse import reused
+from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge.proto import api_pb2
 
 
-@pytest.fixture
-def four(tmp_path):
-    """Four servers."""
-    with Servers(tmp_path, 4) as servers:
+@pytest.fixture(scope="module")
+def cluster(tmp_path_factory):
+    with Servers(
+        tmp_path_factory.mktemp("cluster"), 4, {**NO_FAILOVER, "clustering.raft.snapshot.threshold": 1}
+    ) as servers:
         yield servers
+
+
+@pytest.fixture
+def four(cluster):
+    yield from reused(cluster)
 
 
 def files(server, partition: int = 0) -> list[str]:
@@ -81,18 +88,13 @@ def test_paused_partition_moves_and_stays_paused(four):
     assert publish(api, "orders", b"more", ackPolicy=api_pb2.ALL).offset == 10
 
 
-def test_replica_moved_during_an_outage_is_deleted_at_return(tmp_path):
+def test_replica_moved_during_an_outage_is_deleted_at_return(four):
     """The server learns of the move from an operation, or from a snapshot."""
-    with Servers(tmp_path, 4, {"clustering.raft.snapshot.threshold": 1}) as four:
-        moves_while_away(four)
-
-
-def moves_while_away(four):
     api, operator = four[3].api(), Operator(four[3])
     create(api, "orders", replicationFactor=2)
     publish_many(api, "orders", [b"x"] * 10, ackPolicy=api_pb2.ALL)
     absent = next(server for server in four.all[:2] if server is not four.leader_of("orders"))
-    absent.kill()
+    four.crash(absent)
     assert files(absent)
     until(lambda: len(described(api, "orders").isr) == 1)
     leader = described(api, "orders").leader

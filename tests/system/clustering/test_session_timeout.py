@@ -7,7 +7,7 @@ import time
 from calls import create, publish
 from harness import freeze
 from operating import Operator
-from servers import Servers, described, until
+from servers import NO_FAILOVER, Servers, constants, described, until
 
 from liftbridge.broker.timeouts import MIN_SESSION_SECONDS, FailureDetectionTimeouts
 
@@ -32,13 +32,17 @@ def test_stall_shorter_than_the_session_timeout_changes_nothing(tmp_path):
 
 
 def test_servers_with_different_timeouts_fail_over_and_leadership_moves_back(tmp_path):
-    servers = Servers(tmp_path, 3, {"clustering.leader.rebalance.enabled": True})
+    soon = constants("core.metadata.controller_decisions", _MIN_UPTIME=0.1)
+    servers = Servers(tmp_path, 3, {"clustering.leader.rebalance.enabled": True}, prepare=soon)
     servers[1].config["clustering.session.timeout"] = "4s"
     servers[2].config["clustering.session.timeout"] = "60s"
     with servers:
         create(servers.any_api(), "orders", replicationFactor=3, partitions=3)
         victim = servers[2]
-        (partition,) = (each for each in range(3) if servers.leader_of("orders", each) is victim)
+        (partition,) = (
+            each for each in range(3) if described(servers.any_api(), "orders", each).replicas[0] == "s2"
+        )
+        until(lambda: servers.leader_of("orders", partition) is victim)
         victim.kill()
         assert servers.leader_of("orders", partition) is not victim
         victim.start()
@@ -46,7 +50,7 @@ def test_servers_with_different_timeouts_fail_over_and_leadership_moves_back(tmp
 
 
 def test_leadership_moves_back_on_request(tmp_path):
-    with Servers(tmp_path, 2) as servers:
+    with Servers(tmp_path, 2, NO_FAILOVER) as servers:
         create(servers.any_api(), "orders", replicationFactor=2)
         preferred = servers.leader_of("orders")
         preferred.stop()

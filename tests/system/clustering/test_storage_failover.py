@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import pytest
 from calls import create, publish
-from servers import Servers, described, until
+from rounds import soak
+from servers import NO_FAILOVER, Servers, constants, described, until
 
 from liftbridge.proto import api_pb2
 
@@ -12,9 +13,11 @@ from liftbridge.proto import api_pb2
 FULL = {"streams.disk.min.free": "900TB"}
 
 
-@pytest.mark.parametrize("full", [(0,), (0, 1)])
+@pytest.mark.soak
+@pytest.mark.parametrize("full", soak([(0, 1)], [(0,), (0, 1)]))
 def test_partitions_are_led_where_messages_can_be_stored(tmp_path, full):
-    servers = Servers(tmp_path, 3)
+    often = constants("broker.cluster.storage_failover", PROBE_INTERVAL=0.3)
+    servers = Servers(tmp_path, 3, NO_FAILOVER, prepare=often)
     for number in full:
         servers[number].config.update(FULL)
     with servers:
@@ -28,7 +31,7 @@ def test_partitions_are_led_where_messages_can_be_stored(tmp_path, full):
 
 
 def test_leader_stays_if_no_disk_has_room(tmp_path):
-    with Servers(tmp_path, 2, FULL) as servers:
+    with Servers(tmp_path, 2, NO_FAILOVER | FULL) as servers:
         api = servers[0].api()
         create(api, "orders", partitions=2, replicationFactor=2)
         for server in servers.all:

@@ -20,7 +20,7 @@ STREAM = "orders"
 PRODUCERS = 3
 EACH = 20  # messages through a server before the next one is taken
 # Between two messages of a producer, which leaves the servers and other tests some of the processor.
-PAUSE = soak(0.025, 0.005)
+PAUSE = soak(0.06, 0.005)
 
 
 class Traffic:
@@ -52,9 +52,9 @@ class Traffic:
         for thread in self._producers:
             thread.join(TIMEOUT)
         leader = self._servers.leader_of(STREAM).api()
-        count: int = described(leader, STREAM).newestOffset + 1
-        until(lambda: len(self.history.read) == count)
-        return count
+        # A message whose publisher has given up may still be stored.
+        until(lambda: len(self.history.read) == described(leader, STREAM).newestOffset + 1)
+        return len(self.history.read)
 
     def wait_acked(self, count: int) -> None:
         """Wait until so many more messages are acked, and read."""
