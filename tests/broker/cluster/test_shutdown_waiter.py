@@ -1,0 +1,32 @@
+"""How long a stopping server waits for an absent one when its other peer does not respond."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from liftbridge.broker.cluster.stop_wait import SafeShutdownWaiter
+from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
+from liftbridge.core.metadata.brokers import BrokerState
+
+
+@pytest.mark.parametrize(
+    ("error", "waited"),
+    [(ResponseLostError, 0), (UnreachableError, 20)],
+    ids=["the peer has gone", "the peer is an older release"],
+)
+async def test_server_waits_only_while_a_peer_stays(autojump_clock, caplog, error, waited):
+    async def ask_broker(broker: str, kind: str, payload: bytes) -> bytes:
+        raise error
+
+    states = {"s0": BrokerState.ACTIVE, "s1": BrokerState.ACTIVE, "s2": BrokerState.FENCED}
+    brokers = {name: SimpleNamespace(id=name, state=state) for name, state in states.items()}
+    cluster = SimpleNamespace(removal="", ask_broker=ask_broker, is_linked=lambda broker: broker == "s1")
+    controller = SimpleNamespace(broker="s0", state=SimpleNamespace(brokers=brokers))
+
+    began = trio.current_time()
+    await SafeShutdownWaiter(cluster, controller).wait(20)
+    assert trio.current_time() - began == waited
+    assert ("stopping after 20 seconds although s2 is down" in caplog.text) == bool(waited)
