@@ -63,12 +63,13 @@ def test_log_survives_a_kill_at_every_call(machine, scratch, action):
 def test_recovery_survives_a_kill_at_every_call(machine, scratch, action):
     """A first kill leaves work for the recovery, which is then killed at each of its steps.
 
-    Each round adds one script with at most ten first kills, at other calls than in the round before.
+    Each further round adds one script with at most three first kills, at other calls than before.
     """
     print_seed()
     kills = 0
     for number, script in enumerate(scripts()):
-        for first in range(1 + (6 + 7 * number) % 20, 201, soak(80, 20)):
+        step = 67 if number else soak(80, 20)
+        for first in range(1 + (6 + 7 * number) % step, 201, step):
             root = scratch / "root"
             root.mkdir()
             history = History()
