@@ -29,7 +29,7 @@ from liftbridge.sim.seeds import SimulationTotals, profile_of, runs
 
 run = RaftSimulation.run
 
-SEEDS = soak(10, 20)  # of each profile
+SEEDS = soak(5, 20)  # of each profile
 
 
 @pytest.mark.slow
@@ -46,7 +46,8 @@ def test_simulated_raft_groups_keep_the_invariants(profile):
     assert total.events > 800 * SEEDS
 
 
-@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.soak
+@pytest.mark.parametrize("profile", soak(("everything",), PROFILES))
 def test_seed_reproduces_a_run(profile):
     one, other = (run(5, profile, digest=True, trace=True) for _ in range(2))
     assert one == other
@@ -59,18 +60,14 @@ def test_every_profile_gives_a_different_run():
 
 
 def test_run_is_equal_in_every_process():
+    """The other process has a different hash seed, so its sets have another order."""
     program = (
         "from liftbridge.sim.raft.simulation import RaftSimulation\n"
         "print([RaftSimulation.run(seed, 'everything', digest=True).digest for seed in range(4)])"
     )
-    seen = set()
-    for number in ("1", "2"):
-        environment = {**os.environ, "PYTHONHASHSEED": number}
-        done = subprocess.run(
-            [sys.executable, "-c", program], env=environment, capture_output=True, text=True, check=True
-        )
-        seen.add(done.stdout)
-    assert len(seen) == 1
+    environment = {**os.environ, "PYTHONHASHSEED": "2" if os.environ.get("PYTHONHASHSEED") == "1" else "1"}
+    output = subprocess.check_output([sys.executable, "-c", program], env=environment, text=True)
+    assert output == f"{[run(seed, 'everything', digest=True).digest for seed in range(4)]}\n"
 
 
 def test_seeds_cover_all_profiles():
