@@ -1,4 +1,4 @@
-"""A stream that commits nothing: it requires two in-sync replicas, and the server of one of them is dead."""
+"""A stream that commits nothing: it requires two in-sync replicas, and one of their servers has stopped."""
 
 from __future__ import annotations
 
@@ -23,6 +23,6 @@ def create_uncommitted(server: Server, directory: Path, **fields: Any) -> str:
     name = ""
     while not name or described(api, name).leader == follower.server_id:  # they lead equally many
         name = create(api, replicationFactor=2, minIsr=api_pb2.NullableInt32(value=2), **fields)
-    follower.kill()
+    assert follower.stop() == 0  # unlike a kill, this needs no session timeout to be noticed
     until(lambda: len(described(api, name).isr) == 1)
     return name

@@ -9,6 +9,13 @@ import pytest
 MIB = 1 << 20
 DISK_BYTES = 64 * MIB
 
+_ENTER = """
+import ctypes
+with open("/proc/{pid}/ns/mnt") as namespace:
+    if ctypes.CDLL(None, use_errno=True).setns(namespace.fileno(), 0):
+        raise OSError(ctypes.get_errno(), "setns")
+"""
+
 
 class Disk:
     """A tmpfs that only its own processes see under `mounted`; everybody else gets at it by `path`."""
@@ -29,6 +36,7 @@ class Disk:
             reason = self._holder.communicate()[1].strip()
             pytest.skip(f"no file system can be mounted here: {reason}")
         self.prefix = ("nsenter", "--target", str(self._holder.pid), "--mount")
+        self.prepare = _ENTER.format(pid=self._holder.pid)  # the same for `Server(prepare=...)`
         self.path = Path(f"/proc/{self._holder.pid}/root{directory}")
         self._filler = self.path / "filler"
 

@@ -7,6 +7,7 @@ original's shows.
 from __future__ import annotations
 
 import itertools
+import time
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -128,6 +129,25 @@ def first_answer(api: Api, stream: str, **fields: Any) -> Any:
     answer = next(call)
     call.cancel()
     return answer
+
+
+def delivers_nothing(api: Api, stream: str, *positions: dict[str, Any]) -> bool:
+    """Whether subscriptions with these fields are accepted, and get no message before a short deadline."""
+    assert not any(first_answer(api, stream, **fields).ByteSize() for fields in positions)
+    requests = [api_pb2.SubscribeRequest(stream=stream, **fields) for fields in positions]
+    ends = [drain(call) for call in [api.Subscribe(each, timeout=NOTHING_SECONDS) for each in requests]]
+    # On a busy machine, the deadline can precede the handshake.
+    return all(end in (([], EXPIRED), ([api_pb2.Message()], EXPIRED)) for end in ends)
+
+
+def unacked(api: Api, stream: str, value: bytes, offset: int) -> Any:
+    """Publish with the policy ALL, and return the call, whose message is stored at `offset` but not acked."""
+    request = api_pb2.PublishRequest(stream=stream, value=value, ackPolicy=api_pb2.ALL)
+    call = api.Publish.future(request, timeout=TIMEOUT)
+    until(lambda: partition_metadata(api, stream).newestOffset == offset)
+    time.sleep(NOTHING_SECONDS)
+    assert not call.done()
+    return call
 
 
 def history(api: Api, stream: str, partition: int = 0) -> list[Any]:

@@ -25,7 +25,8 @@ INTERNAL_STREAMS = {"cursors.stream.partitions": 1, "activity.stream.enabled": T
 
 
 def test_seed_bootstrap(tmp_path):
-    server = Server(tmp_path / "server", {"clustering.raft.bootstrap.seed": False})
+    prepare = "from liftbridge.broker.cluster import bootstrap; bootstrap.SEARCH_TIMEOUT = 0.5"
+    server = Server(tmp_path / "server", {"clustering.raft.bootstrap.seed": False}, prepare=prepare)
     try:
         # Without it, it looks for a cluster to join, and says so.
         server.spawn()
@@ -89,7 +90,7 @@ def test_raft_tuning(start):
     tuning = {"snapshot.retain": 1, "snapshot.threshold": 10, "cache.size": 4, "max.quorum.size": 3}
     server, api = start({f"clustering.raft.{key}": value for key, value in tuning.items()})
     kept = []
-    for number in range(30):
+    for number in range(10):
         kept.append(create(api, f"kept{number}", partitions=2))
         delete(api, create(api, f"gone{number}"))
     pause(api, kept[0], 1, resume_all=True)

@@ -160,8 +160,7 @@ def test_load_counts_per_broker(start):
     until(lambda: counts() == (2, 2))
 
 
-@pytest.mark.parametrize("end", ["stop", "kill"])
-def test_cursors(start, end):
+def test_cursors(start):
     server, api = start({"cursors.stream.partitions": 3})
     assert fetch_cursor(api, "c") == -1
     for offset in (5, 3, 0, 2**63 - 1, 7):
@@ -171,14 +170,14 @@ def test_cursors(start, end):
     set_cursor(api, "c", 1, stream="others")
     set_cursor(api, "c", 2, partition=9)
     set_cursor(api, "d", 3)
-    for _ in range(2):
+    for end in (server.stop, server.kill):
+        end()
+        api = Api(server.start())
         assert fetch_cursor(api, "c") == 7
         assert fetch_cursor(api, "c", stream="others") == 1
         assert fetch_cursor(api, "c", partition=9) == 2
         assert fetch_cursor(api, "d") == 3
-        getattr(server, end)()
-        server.start()
-        api = Api(server)
+
     # They are in the stream where the original has them: by CRC-32 of the key, which has commas.
     set_cursor(api, "abc", 4, stream="foo", partition=2)
     (found,) = [each for each in history(api, CURSORS, 850748977 % 3) if each.key == b"abc,foo,2"]
@@ -188,8 +187,6 @@ def test_cursors(start, end):
             fetch_cursor(api, **fields)
         with refused(INVALID):
             set_cursor(api, **fields, offset=1)
-    if end == "kill":
-        return
     _, off = start(name="off")
     with refused(INTERNAL):
         fetch_cursor(off, "c")
@@ -373,27 +370,32 @@ def test_activity_stream(start):
     assert (entry.subject, sorted(entry.partitions)) == ("liftbridge-default.activity", [0])
 
 
+def events_of(api, name, count):
+    """The first events that mention a stream or group. Those of other tests can come between them."""
+    call = subscribe(api, ACTIVITY, startPosition=api_pb2.EARLIEST)
+    found = take((event for event in map(event_of, call) if f'"{name}"' in str(event)), count)
+    call.cancel()
+    return found
+
+
 def test_readonly_events(api):
-    running = subscribe(api, ACTIVITY)
     name = create(api, partitions=2)
     set_readonly(api, name, 1)
     set_readonly(api, name, readonly=False)
-    _, on, off = map(event_of, take(running, 3))
+    _, on, off = events_of(api, name, 3)
     assert on.op == off.op == api_pb2.SET_STREAM_READONLY
     detail = api_pb2.SetStreamReadonlyOp
     assert on.setStreamReadonlyOp == detail(stream=name, partitions=[1], readonly=True)
     assert off.setStreamReadonlyOp == detail(stream=name, partitions=[0, 1], readonly=False)
-    running.cancel()
 
 
 def test_group_events(api, start):
     name, group = create(api), fresh("g")
-    running = subscribe(api, ACTIVITY)
+
     join(api, group, "c1", name)
     join(api, group, "c2", name)
     leave(api, group, "c1")
-    first, second, left = map(event_of, take(running, 3))
-    running.cancel()
+    first, second, left = events_of(api, group, 3)
     assert (first.op, second.op) == (api_pb2.JOIN_CONSUMER_GROUP, api_pb2.JOIN_CONSUMER_GROUP)
     detail = api_pb2.JoinConsumerGroupOp
     assert first.joinConsumerGroupOp == detail(groupId=group, consumerId="c1", streams=[name])

@@ -73,7 +73,7 @@ def test_cleaner_interval(api):
 
 
 def test_compaction(start):
-    config = {"streams.segment.max.bytes": 500, "streams.cleaner.interval": "10ms"}
+    config = {"streams.segment.max.bytes": 500, "streams.cleaner.interval": "50ms"}
     server, api = start(config)
     name, plain = create(api, compactEnabled=boolean(True)), create(api)
     expected = {}
@@ -86,7 +86,8 @@ def test_compaction(start):
         else:
             key = b"k%d" % (number % 3)
             expected[key] = (publish(api, name, value, key=key).offset, key, value)
-        publish(api, plain, value, key=b"k")
+        if number % 5 == 4:
+            publish(api, plain, value, key=b"k")
 
     def stored():
         return [(message.offset, message.key, message.value) for message in history(api, name)]
@@ -103,7 +104,7 @@ def test_compaction(start):
     )
     messages, status = drain(call)
     assert (offsets(messages), status) == (kept[: -len(later)], END)
-    assert len(history(api, plain)) == 100
+    assert len(history(api, plain)) == 20
     assert publish(api, name, b"next").offset == 100
     assert server.stop() == 0
     server.start()

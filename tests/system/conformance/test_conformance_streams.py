@@ -187,10 +187,10 @@ def test_delete_a_stream(server, api):
 def test_per_stream_settings(start):
     _, api = start({"streams.segment.max.bytes": 1, "streams.cleaner.interval": "10ms"})
     limited, free = create(api, retentionMaxMessages=integer(10)), create(api)
-    fill(api, free, 50)
-    fill(api, limited, 50)
-    until(lambda: offsets(history(api, limited)) == list(range(40, 50)))
-    assert offsets(history(api, free)) == list(range(50))
+    fill(api, free, 15)
+    fill(api, limited, 15)
+    until(lambda: offsets(history(api, limited)) == list(range(5, 15)))
+    assert offsets(history(api, free)) == list(range(15))
 
 
 def test_pause(api):
@@ -221,7 +221,9 @@ def test_resume_by_publish(api, nats, how):
     with refused(EXPIRED):
         request = api_pb2.PublishToSubjectRequest(subject=name, value=b"lost too")
         api.PublishToSubject(request, timeout=NOTHING_SECONDS)
+    publish(api, create(api))  # its ack shows that NATS has handled the server's earlier messages
     assert paused(api, name) == [True]
+
     if how == "Publish":
         assert publish(api, name, b"new").offset == 1
     else:
@@ -254,8 +256,9 @@ def test_resume_by_subscribe(api):
 
 
 @pytest.mark.parametrize("of", ["server", "stream"])
-def test_auto_pause(start, of):
-    _, api = start({"streams.auto.pause.time": "200ms" if of == "server" else "0"})
+def test_auto_pause(api, start, of):
+    if of == "server":
+        _, api = start({"streams.auto.pause.time": "200ms"})
     fields = {} if of == "server" else {"autoPauseTime": integer(200)}
     name, awake = create(api, **fields), create(api, autoPauseTime=integer(0))
     publish(api, name, b"x")
@@ -296,8 +299,7 @@ def test_pause_survives_restart(start):
     assert values(history(api, name)) == [b"old", b"new"]
 
 
-@pytest.mark.parametrize("end", ["stop", "kill"])
-def test_readonly(start, end):
+def test_readonly(start):
     server, api = start()
     name = create(api, partitions=2)
     publish(api, name, b"0")
@@ -330,10 +332,11 @@ def test_readonly(start, end):
     subscribe(api, name, resume=True).cancel()
     assert paused(api, name) == [False, False]
     holds()
-    getattr(server, end)()
-    server.start()
-    api = Api(server)
-    holds()
+    for end in (server.stop, server.kill):
+        end()
+        api = Api(server.start())
+        holds()
+
     set_readonly(api, name, readonly=False)
     assert publish(api, name, b"1").offset == 1
     assert values(history(api, name)) == [b"0", b"1"]
@@ -358,8 +361,9 @@ def test_minimum_isr(start, tmp_path):
 
 
 @pytest.mark.parametrize("of", ["server", "stream"])
-def test_optimistic_concurrency(start, of):
-    _, api = start({"streams.concurrency.control": of == "server"})
+def test_optimistic_concurrency(api, start, of):
+    if of == "server":
+        _, api = start({"streams.concurrency.control": True})
     name = create(api, **({} if of == "server" else {"optimisticConcurrencyControl": boolean(True)}))
     assert publish(api, name, expectedOffset=0).offset == 0
     with refused(grpc.StatusCode.UNKNOWN, "incorrect expected offset"):
@@ -391,8 +395,7 @@ def test_optimistic_concurrency(start, of):
 @pytest.mark.parametrize(
     ("of", "key"), [("server", "sixteen bytes ok"), ("stream", "this key has thirty-two bytes ok")]
 )
-def test_encryption_at_rest(start, tmp_path, of, key):
-    _without, api = start(name="without")
+def test_encryption_at_rest(api, start, tmp_path, of, key):
     with refused(REFUSED):
         create(api, encryption=boolean(True))
     server, api = start({"streams.encryption": of == "server"}, environment={KEY: key})

@@ -5,12 +5,11 @@ import threading
 import pytest
 from conformance_calls import (
     END,
-    EXPIRED,
     INTERNAL,
     INVALID,
     NOT_FOUND,
-    NOTHING_SECONDS,
     create,
+    delivers_nothing,
     drain,
     fill,
     first_answer,
@@ -176,11 +175,11 @@ def test_only_committed_messages(start, tmp_path):
     fill(api, name, 3)
     partition = partition_metadata(api, name)
     assert (partition.highWatermark, partition.newestOffset) == (-1, 2)
-    for position in (EARLIEST, OFFSET, LATEST, NEW_ONLY, TIMESTAMP):
-        call = subscribe(api, name, startPosition=position, startTimestamp=1, timeout=NOTHING_SECONDS)
-        assert drain(call) == ([], EXPIRED)
-    call = subscribe(api, name, startPosition=EARLIEST, stopPosition=STOP_LATEST, timeout=NOTHING_SECONDS)
-    assert drain(call) == ([], EXPIRED)
+    starts = [
+        {"startPosition": each, "startTimestamp": 1}
+        for each in (EARLIEST, OFFSET, LATEST, NEW_ONLY, TIMESTAMP)
+    ]
+    assert delivers_nothing(api, name, *starts, {"startPosition": EARLIEST, "stopPosition": STOP_LATEST})
 
 
 def test_read_from_a_replica(api, log):

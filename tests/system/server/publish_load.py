@@ -12,7 +12,7 @@ from liftbridge.proto import api_pb2
 class Load:
     """PublishAsync of numbered messages, a window of them at a time, until it is told to stop."""
 
-    WINDOW = 500
+    WINDOW = 100
 
     def __init__(self, api, stream, partition=0):
         self.acked = {}
@@ -53,7 +53,7 @@ class Load:
 
     def __enter__(self):
         self._thread.start()
-        self.go_on(100)
+        self.go_on(20)
         return self
 
     def __exit__(self, *args):

@@ -10,7 +10,6 @@ import importlib
 import pkgutil
 import secrets
 from dataclasses import dataclass
-from functools import partial
 from typing import Any
 
 import grpc
@@ -19,6 +18,7 @@ from calls import TIMEOUT, RequestQueue, create, partition_metadata, publish, un
 from google.protobuf.message import Message
 from harness import Server
 from secured import Files
+from server_constants import constants
 
 import liftbridge.proto
 from liftbridge.broker.peers.model import PeerLinkKind
@@ -350,8 +350,11 @@ def _server(files, token, tmp_path):
         "tls.client.authz.tokens": str(files.tokens),
         "tls.client.authz.groups.enabled": True,
         "tls.client.authz.audit.allowed": "info",
+        "tls.client.authz.audit.max.rate": 10_000,
+        "groups.consumer.timeout": "1h",
     }
-    with Server(tmp_path / "server", files.config() | config) as running:
+    every_denial = constants("authz.audit", PER_CLIENT=10_000)
+    with Server(tmp_path / "server", files.config() | config, prepare=every_denial) as running:
         yield running
 
 
@@ -386,18 +389,12 @@ def audited(server: Server, client: Client, path: str, status: grpc.StatusCode) 
     resource = row.resource if client.name or path != "/proto.API/PublishAsync" else "*"
     action = row.then if row.then and client.rules else row.action
     line = f"{what}: client {client.name!r}, action {action}, resource {resource!r}, peer ipv4:127.0.0.1:"
-    while True:
-        before = len(server.log)
-        found = client.call(path)
-        if found is not status or line in until(partial(said, server, before, line)):
-            return found
-        # This client was denied too often in this second for a line of its own.
-
-
-def said(server: Server, before: int, line: str) -> str:
-    """The new log lines if `line` or a denial is among them, else an empty string."""
-    logged = server.log[before:]
-    return logged if line in logged or "not listed" in logged else ""
+    before = len(server.lines)
+    found = client.call(path)
+    if found is status:
+        until(lambda: any(line in each for each in server.lines[before:]), describe=lambda: line)
+    return found
+    # This client was denied too often in this second for a line of its own.
 
 
 def bearer(token: str) -> dict[str, Any]:
@@ -421,12 +418,19 @@ def test_every_rpc_has_the_expected_status_for_each_client(files, token, server)
         "every right": Client(files.api(server, "allowed"), "allowed", rules=tuple(ALLOWED)),
     }
     wrong = []
+    before = state(admin)
     for path, row in ROWS.items():
         for kind, client in clients.items():
-            before, expected = state(admin), client.expected(path)
+            expected = client.expected(path)
             logged = row.action and expected is not NO_CONNECTION
             found = audited(server, client, path, expected) if logged else client.call(path)
-            changes = row.changes and expected is OK
-            if (found, state(admin) != before) != (expected, changes):
-                wrong.append(f"{path}, a client with {kind}: {found}, not {expected}, or another effect")
+            if found is not expected:
+                wrong.append(f"{path}, a client with {kind}: {found}, not {expected}")
+            # Reading the state takes six calls, so one comparison covers all clients without the right.
+            if kind in ("a certificate and may read", "every right"):
+                after = state(admin)
+                if (after != before) != (row.changes and expected is OK):
+                    wrong.append(f"{path} has the wrong effect, for a client with {kind} or an earlier one")
+                before = after
+
     assert not wrong, "\n".join(wrong)

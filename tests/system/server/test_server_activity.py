@@ -16,8 +16,9 @@ from calls import (
     until,
 )
 from harness import Nats, Server
+from rounds import soak
+from server_constants import constants
 
-from liftbridge.broker.internal_streams.activity import MAX_WAITING
 from liftbridge.proto import api_pb2
 
 ACTIVITY = "__activity"
@@ -27,6 +28,12 @@ ENABLED = {"activity.stream.enabled": True}
 # registered, and that it takes part.
 START = 3
 FIRST = 2 + START + 1
+
+# For outages of NATS: a short queue of operations, and quick retries.
+MAX_WAITING = 16
+IMPATIENT = constants(
+    "internal_streams.activity", MAX_WAITING=MAX_WAITING, FIRST_BACKOFF=0.1, MAX_BACKOFF=0.2
+)
 
 
 @pytest.fixture
@@ -141,14 +148,15 @@ def test_events_are_published_with_every_ack_policy(tmp_path, policy):
         assert events(api, 2) == [created(FIRST, ACTIVITY), created(FIRST + 1, "orders")]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_events_continue_after_a_restart_without_gaps_and_duplicates(server, end):
     """The server is stopped at any moment."""
     indexes = itertools.count(FIRST + 1)
     expected = [created(FIRST, ACTIVITY)]
-    for _ in range(6):
+    for _ in range(soak(2, 6)):
         api = server.api()
-        expected += [created(next(indexes), create(api)) for _ in range(10)]
+        expected += [created(next(indexes), create(api)) for _ in range(soak(5, 10))]
         getattr(server, end)()
         server.start()
         for _ in range(START):
@@ -160,7 +168,7 @@ def test_events_continue_after_a_restart_without_gaps_and_duplicates(server, end
 def test_events_during_an_outage_of_nats_are_published_later(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {**ENABLED, "nats.servers": nats.url}
-        with Server(tmp_path / "server", config, embedded=False) as server:
+        with Server(tmp_path / "server", config, embedded=False, prepare=IMPATIENT) as server:
             api = server.api()
             assert events(api, 1) == [created(FIRST, ACTIVITY)]
             wait_published(server, FIRST)
@@ -178,7 +186,7 @@ def test_events_during_an_outage_of_nats_are_published_later(tmp_path):
 def test_unpublished_events_are_published_after_a_restart(tmp_path, end):
     with Nats(tmp_path / "nats") as nats:
         config = {**ENABLED, "nats.servers": nats.url}
-        with Server(tmp_path / "server", config, embedded=False) as server:
+        with Server(tmp_path / "server", config, embedded=False, prepare=IMPATIENT) as server:
             api = server.api()
             assert events(api, 1) == [created(FIRST, ACTIVITY)]
             wait_published(server, FIRST)
@@ -196,14 +204,14 @@ def test_unpublished_events_are_published_after_a_restart(tmp_path, end):
 def test_old_unpublished_events_are_read_from_the_journal(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {**ENABLED, "nats.servers": nats.url}
-        with Server(tmp_path / "server", config, embedded=False) as server:
+        with Server(tmp_path / "server", config, embedded=False, prepare=IMPATIENT) as server:
             api = server.api()
             assert events(api, 1) == [created(FIRST, ACTIVITY)]
             wait_published(server, FIRST)
             nats.stop()
             server.wait_log("no NATS yet")
             expected = [created(FIRST, ACTIVITY)]
-            for index in range(FIRST + 1, 2 * MAX_WAITING, 2):
+            for index in range(FIRST + 1, 3 * MAX_WAITING, 2):
                 create(api, "again")
                 delete(api, "again")
                 expected += [created(index, "again"), deleted(index + 1, "again")]
@@ -253,7 +261,8 @@ def test_oversized_event_is_abridged_or_skipped(server, api):
     server.wait_log(f"the event of operation {FIRST + 2} is left out")
 
 
-@pytest.mark.parametrize("content", ["", "x", "-1", "99", "\x00"])
+@pytest.mark.soak
+@pytest.mark.parametrize("content", soak(["x", "99"], ["", "x", "-1", "99", "\x00"]))
 def test_invalid_position_file_is_logged_and_ignored(server, api, content):
     create(api, "orders")
     assert all_events(api, FIRST + 1) == [created(FIRST, ACTIVITY), created(FIRST + 1, "orders")]
@@ -263,6 +272,19 @@ def test_invalid_position_file_is_logged_and_ignored(server, api, content):
     create(server.api(), "later")
     assert all_events(server.api(), FIRST + 2 + START)[2:] == [created(FIRST + 2 + START, "later")]
     server.wait_log(", and is ignored")
+
+
+def test_events_are_published_although_the_position_file_cannot_be_written(server, api):
+    wait_published(server, FIRST)
+    file = server.data_dir / "metadata" / "activity"
+    file.unlink()
+    file.mkdir()
+
+    create(api, "orders")
+    server.wait_log(f"{file} cannot be written")
+    create(api, "later")
+
+    assert all_events(api, FIRST + 2)[1:] == [created(FIRST + 1, "orders"), created(FIRST + 2, "later")]
 
 
 def test_forged_events_do_not_change_the_position(server, api):

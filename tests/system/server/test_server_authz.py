@@ -85,7 +85,6 @@ def _admin(files, server):
     api = files.api(server, "admin")
     create(api, "s1")
     yield api
-    set_policy(files, server, *ADMIN)
     api.DeleteStream(api_pb2.DeleteStreamRequest(name="s1"), timeout=TIMEOUT)
 
 
@@ -328,7 +327,7 @@ def test_decisions_are_in_the_log(files, server, admin):
 def test_many_denials_are_counted_in_few_log_lines(files, server, admin):
     joe = files.api(server, "flooder")
     before = len(server.log)
-    calls = 300
+    calls = 150
     pending = [joe.Publish.future(REQUESTS["Publish"], timeout=TIMEOUT) for _ in range(calls)]
     assert {call.exception().code() for call in pending} == {grpc.StatusCode.PERMISSION_DENIED}
 

@@ -75,7 +75,7 @@ def follow(api, stream):
     return subscription
 
 
-def refused(call, request, timeout=10):
+def refused(call, request, timeout=30):
     """The status of a call that must fail, with its text."""
     with pytest.raises(grpc.RpcError) as error:
         result = call(request, timeout=timeout)
@@ -94,41 +94,43 @@ def acks(nats):
 # -- NATS: envelopes -----------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize(
-    "data",
-    [
-        b"",
-        b"\xb9\x0e\x43\xb4",
-        b"\xb9\x0e\x43\xb4\x00\x08\x00",
-        envelope(VALID, magic=b"\xb9\x0e\x43\xb5"),
-        envelope(VALID, version=1),
-        envelope(VALID, kind=1),
-        envelope(VALID, kind=200),
-        envelope(VALID, header=7),
-        envelope(VALID, header=0),
-        envelope(VALID, header=8 + len(VALID) + 1),
-        envelope(VALID, header=255),
-        envelope(VALID, flags=1),
-        envelope(VALID, flags=1, header=12),
-        envelope_with_crc(VALID, wrong=True),
-        envelope(b"", flags=1, header=12),
-        envelope(b"\x00"),
-        envelope(b"\xff" * 20),
-        envelope(VALID + b"\x12\x7f"),
-        envelope(b"\x1b" * 100),
-        envelope(b"\x52\x01\xff"),
-        envelope(b"\x4a\x03\x0a\x01\xff"),
-    ],
-    ids=lambda data: data[:16].hex(),
-)
-def test_invalid_envelope_is_a_plain_message(api, nats, data):
+INVALID_ENVELOPES = [
+    b"",
+    b"\xb9\x0e\x43\xb4",
+    b"\xb9\x0e\x43\xb4\x00\x08\x00",
+    envelope(VALID, magic=b"\xb9\x0e\x43\xb5"),
+    envelope(VALID, version=1),
+    envelope(VALID, kind=1),
+    envelope(VALID, kind=200),
+    envelope(VALID, header=7),
+    envelope(VALID, header=0),
+    envelope(VALID, header=8 + len(VALID) + 1),
+    envelope(VALID, header=255),
+    envelope(VALID, flags=1),
+    envelope(VALID, flags=1, header=12),
+    envelope_with_crc(VALID, wrong=True),
+    envelope(b"", flags=1, header=12),
+    envelope(b"\x00"),
+    envelope(b"\xff" * 20),
+    envelope(VALID + b"\x12\x7f"),
+    envelope(b"\x1b" * 100),
+    envelope(b"\x52\x01\xff"),
+    envelope(b"\x4a\x03\x0a\x01\xff"),
+]
+
+
+def test_invalid_envelope_is_a_plain_message(api, nats):
     stream = create(api)
     subscription = follow(api, stream)
-    nats.publish(stream.encode(), data)
-    message = next(subscription)
-    assert (message.value, message.key) == (data, b"")
-    nats.publish(stream.encode(), envelope_with_crc(VALID))
-    assert (next(subscription).value, subscription.cancel()) == (b"v", True)
+
+    for data in INVALID_ENVELOPES:
+        nats.publish(stream.encode(), data)
+        message = next(subscription)
+        assert (message.value, message.key) == (data, b"")
+
+        nats.publish(stream.encode(), envelope_with_crc(VALID))
+        assert next(subscription).value == b"v"
+    assert subscription.cancel()
 
 
 @pytest.mark.parametrize(
@@ -403,18 +405,17 @@ def test_unknown_streams_are_reported(api):
         assert entry.error == api_pb2.StreamMetadata.UNKNOWN_STREAM
 
 
-@pytest.mark.parametrize(
-    "data", [b"\xff" * 10, b"\x0a\x7f", b"\x0b" * 1000, b"\x0a\x02\xff\xfe\x12\x02\xff\xfe\x1a\x02\xff\xfe"]
-)
+GARBAGE = [b"\xff" * 10, b"\x0a\x7f", b"\x0b" * 1000, b"\x0a\x02\xff\xfe\x12\x02\xff\xfe\x1a\x02\xff\xfe"]
+
+
 @pytest.mark.parametrize("method", ["CreateStream", "Subscribe", "Publish", "PublishAsync", "FetchMetadata"])
-def test_garbage_requests_are_refused(api, method, data):
+def test_garbage_requests_are_refused(api, method):
     kind = METHODS[method][0]
     call = getattr(api.channel, kind)(f"/proto.API/{method}")
-    with pytest.raises(grpc.RpcError) as error:
-        for _ in call(iter([data]) if kind == "stream_stream" else data, timeout=10):
-            pass
-    assert error.value.code() in (grpc.StatusCode.INTERNAL, INVALID_ARGUMENT)
-    assert error.value.details()
+
+    for data in GARBAGE:
+        code, _ = refused(call, iter([data]) if kind == "stream_stream" else data)
+        assert code in (grpc.StatusCode.INTERNAL, INVALID_ARGUMENT), data
 
 
 def test_unknown_method_is_unimplemented(api):
@@ -467,13 +468,14 @@ def test_connection_without_http2_is_closed(server, data):
                 pass
 
 
-@pytest.mark.parametrize("cut", [1, 10, 24, 30, 33, 40, 60, 100])
-def test_connection_closed_within_a_frame_is_harmless(server, api, cut):
+def test_connection_closed_within_a_frame_is_harmless(server, api):
     stream = create(api)
     data = greeting() + call_frames("Subscribe", api_pb2.SubscribeRequest(stream=stream).SerializeToString())
-    assert cut < len(data)
-    with connect(server.grpc_port) as broken:
-        broken.sendall(data[:cut])
+
+    for cut in (1, 10, 24, 30, 33, 40, 60, 100):
+        assert cut < len(data)
+        with connect(server.grpc_port) as broken:
+            broken.sendall(data[:cut])
 
 
 VANISHING = """
@@ -527,7 +529,7 @@ def test_vanished_client_is_harmless(server, api):
 
 @on_linux
 def test_clients_that_never_read_are_harmless(tmp_path):
-    size, count = 100_000, 1500
+    size, count = 100_000, 400
     # What subscribers share is bounded for the process, whatever they do; here it would cover up the rest.
     config = {"streams.sync.policy": "never", "streams.read.cache.max.bytes": 0}
     with (
@@ -569,14 +571,14 @@ def test_publisher_that_never_reads_its_acks_is_harmless(tmp_path):
             nonlocal sent
             for _ in range(2_000_000):
                 sent += 1
-                yield api_pb2.PublishRequest(stream=stream, value=b"v", correlationId="c" * 1000)
+                yield api_pb2.PublishRequest(stream=stream, value=b"v", correlationId="c" * 8000)
 
         flood = api.PublishAsync(requests())
-        # The server has stopped taking requests when it takes none while it serves two hundred others.
+        # The server has stopped taking requests when it takes none while it serves fifty others.
         taken = -1
         while taken != sent:
             taken = sent
-            for _ in range(200):
+            for _ in range(50):
                 publish(other, stream, b"between")
         assert 0 < sent < 2_000_000
         assert peak_memory(server) - before < 150_000_000

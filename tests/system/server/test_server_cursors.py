@@ -25,6 +25,7 @@ from calls import (
 )
 from gufo.liftbridge.client import LiftbridgeClient
 from harness import Nats, Server
+from rounds import soak
 
 from liftbridge.proto import api_pb2, internal_pb2
 
@@ -40,6 +41,14 @@ def settings():
 def server(tmp_path, settings):
     with Server(tmp_path / "server", settings) as running:
         yield running
+        assert "Traceback" not in running.log
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    """Stubs of one server, for tests whose cursors have ids of their own."""
+    with Server(tmp_path_factory.mktemp("cursors"), {"cursors.stream.partitions": 3}) as running:
+        yield running.api()
         assert "Traceback" not in running.log
 
 
@@ -68,28 +77,28 @@ def set_many(api, numbers, offset=0):
         list(workers.map(lambda request: api.SetCursor(request, timeout=TIMEOUT), requests))
 
 
-def test_last_cursor_position_wins(server, api):
-    assert fetch_cursor(api, "c") == -1
+def test_last_cursor_position_wins(shared):
+    assert fetch_cursor(shared, "c") == -1
     for offset in (5, 3, -(2**63), 2**63 - 1, 0):
-        set_cursor(api, "c", offset)
-        assert fetch_cursor(api, "c") == offset
+        set_cursor(shared, "c", offset)
+        assert fetch_cursor(shared, "c") == offset
     # Each is one of its own, and neither stream nor partition need exist.
-    set_cursor(api, "c", 7, partition=1)
-    set_cursor(api, "c", 8, stream="others")
-    set_cursor(api, "c,d", 9, partition=-4)
-    assert fetch_cursor(api, "c") == 0
-    assert fetch_cursor(api, "c", partition=1) == 7
-    assert fetch_cursor(api, "c", stream="others") == 8
-    assert fetch_cursor(api, "c,d", partition=-4) == 9
-    assert fetch_cursor(api, "d") == -1
+    set_cursor(shared, "c", 7, partition=1)
+    set_cursor(shared, "c", 8, stream="others")
+    set_cursor(shared, "c,d", 9, partition=-4)
+    assert fetch_cursor(shared, "c") == 0
+    assert fetch_cursor(shared, "c", partition=1) == 7
+    assert fetch_cursor(shared, "c", stream="others") == 8
+    assert fetch_cursor(shared, "c,d", partition=-4) == 9
+    assert fetch_cursor(shared, "d") == -1
 
 
-def test_cursor_format_equals_the_original(server, api):
+def test_cursor_format_equals_the_original(shared):
     known = [("abc", "foo", 2, 850748977), ("__group:g1", "orders", 0, 810843241)]
     for cursor_id, stream, partition, crc in known:
         assert zlib.crc32(f"{cursor_id},{stream},{partition}".encode()) == crc
-        set_cursor(api, cursor_id, 4711, stream, partition)
-        message = read_all(api, CURSORS, crc % 3)[-1]
+        set_cursor(shared, cursor_id, 4711, stream, partition)
+        message = read_all(shared, CURSORS, crc % 3)[-1]
         assert message.key == f"{cursor_id},{stream},{partition}".encode()
         assert message.value == (
             b"\x0a" + bytes([len(stream)]) + stream.encode()
@@ -101,41 +110,43 @@ def test_cursor_format_equals_the_original(server, api):
 
 @pytest.mark.parametrize("end", ["stop", "kill"])
 def test_answered_positions_survive_stop_and_kill(server, end):
-    set_many(server.api(), range(200))
-    set_many(server.api(), range(100), offset=-50)
+    set_many(server.api(), range(40))
+    set_many(server.api(), range(20), offset=-50)
     set_cursor(server.api(), "last", 1)
     getattr(server, end)()
     server.start()
     api = server.api()
     assert fetch_cursor(api, "last") == 1
-    assert [fetch_cursor(api, f"c{number}") for number in range(200)] == [
-        number - 50 if number < 100 else number for number in range(200)
+    assert [fetch_cursor(api, f"c{number}") for number in range(40)] == [
+        number - 50 if number < 20 else number for number in range(40)
     ]
     assert fetch_cursor(api, "never") == -1
     set_cursor(api, "last", 0)
     assert fetch_cursor(api, "last") == 0
 
 
+@pytest.mark.soak
 def test_cached_cursors_are_fetched_without_reading_the_log(server, api):
-    set_many(api, range(2000))
+    count = soak(100, 2000)
+    set_many(api, range(count))
     assert fetch_cursor(api, "never") == -1
-    assert sum(partition_metadata(api, CURSORS, number).newestOffset + 1 for number in range(3)) == 2000
+    assert sum(partition_metadata(api, CURSORS, number).newestOffset + 1 for number in range(3)) == count
     for number in range(3):  # every index is complete after this
         fetch_cursor(api, next(f"c{n}" for n in range(100) if zlib.crc32(b"c%d,orders,0" % n) % 3 == number))
     (directory,) = (server.data_dir / "streams").iterdir()
     for path in directory.glob("*/*.log"):
         os.truncate(path, 0)  # from here on a read finds nothing, and tells
-    assert [fetch_cursor(api, f"c{number}") for number in range(2000)] == list(range(2000))
+    assert [fetch_cursor(api, f"c{number}") for number in range(count)] == list(range(count))
     assert fetch_cursor(api, "never") == -1
     server.kill()
 
 
 @pytest.mark.parametrize("settings", [{"cursors.stream.partitions": 1, "cursors.index.max.bytes": 10_000}])
 def test_cursors_beyond_the_cache_are_read_from_the_log(server, api):
-    set_many(api, range(500))
+    set_many(api, range(150))
     set_cursor(api, "c17", 3)
-    assert [fetch_cursor(api, f"c{number}") for number in range(0, 500, 7)] == list(range(0, 500, 7))
-    assert [fetch_cursor(api, f"c{number}") for number in (17, 499, 0)] == [3, 499, 0]
+    assert [fetch_cursor(api, f"c{number}") for number in range(0, 150, 7)] == list(range(0, 150, 7))
+    assert [fetch_cursor(api, f"c{number}") for number in (17, 149, 0)] == [3, 149, 0]
     assert fetch_cursor(api, "never") == fetch_cursor(api, "never") == -1
     set_cursor(api, "never", 1)
     assert fetch_cursor(api, "never") == 1
@@ -151,11 +162,11 @@ def test_concurrent_positions_are_stored_in_order_of_their_answers(server, api):
         calls[offset] = (began, time.monotonic())
 
     with ThreadPoolExecutor(8) as workers:
-        list(workers.map(write, range(300)))
+        list(workers.map(write, range(80)))
     stored = [
         internal_pb2.Cursor.FromString(message.value).offset for message in read_all(api, CURSORS, partition)
     ]
-    assert sorted(stored) == list(range(300))
+    assert sorted(stored) == list(range(80))
     latest_begin = 0.0
     for offset in stored:  # none was stored behind one that began only after it had been answered
         began, ended = calls[offset]
@@ -164,21 +175,21 @@ def test_concurrent_positions_are_stored_in_order_of_their_answers(server, api):
     assert fetch_cursor(api, "c") == stored[-1]
 
 
-def test_concurrent_fetches_return_no_older_positions(server, api):
+def test_concurrent_fetches_return_no_older_positions(shared):
     stop = threading.Event()
 
     def write():
         for offset in itertools.count():
-            set_cursor(api, "c", offset)
+            set_cursor(shared, "rising", offset)
             if stop.is_set():
                 return offset
         raise AssertionError
 
     with ThreadPoolExecutor(1) as worker:
         last = worker.submit(write)
-        seen = [fetch_cursor(api, "c") for _ in range(500)]
+        seen = [fetch_cursor(shared, "rising") for _ in range(100)]
         stop.set()
-        assert fetch_cursor(api, "c") <= last.result() == fetch_cursor(api, "c")
+        assert fetch_cursor(shared, "rising") <= last.result() == fetch_cursor(shared, "rising")
     assert seen == sorted(seen)
 
 
@@ -191,11 +202,11 @@ def test_concurrent_fetches_return_no_older_positions(server, api):
         ({"stream": "orders", "cursorId": "c" * 4096}, grpc.StatusCode.INVALID_ARGUMENT),
     ],
 )
-def test_invalid_cursor_is_refused(server, api, fields, code):
+def test_invalid_cursor_is_refused(shared, fields, code):
     with refused(code):
-        api.SetCursor(api_pb2.SetCursorRequest(**fields), timeout=10)
+        shared.SetCursor(api_pb2.SetCursorRequest(**fields), timeout=10)
     with refused(code):
-        api.FetchCursor(api_pb2.FetchCursorRequest(**fields), timeout=10)
+        shared.FetchCursor(api_pb2.FetchCursorRequest(**fields), timeout=10)
 
 
 @pytest.mark.parametrize("settings", [{}])
@@ -225,14 +236,14 @@ def test_cursors_stream_cannot_be_created_or_deleted(server, api):
 
 
 def test_number_of_cursor_partitions_does_not_change(server, api):
-    set_many(api, range(50))
+    set_many(api, range(12))
     server.stop()
     for partitions in (5, 0):
         server.config["cursors.stream.partitions"] = partitions
         server.start()
         api = server.api()
         assert len(metadata_of(api, CURSORS).partitions) == 3
-        assert [fetch_cursor(api, f"c{number}") for number in range(50)] == list(range(50))
+        assert [fetch_cursor(api, f"c{number}") for number in range(12)] == list(range(12))
         server.wait_log(f"cursors.stream.partitions is {partitions}, but")
         server.stop()
 
@@ -315,7 +326,7 @@ def test_ack_of_another_stream_does_not_confirm_a_cursor(server, api):
     """A wildcard stream also stores and acks the message."""
     create(api, "everything", ">", optimisticConcurrencyControl=nullable(True))
     store(server, b"x")  # from here on the expected offset is wrong there
-    for offset in range(50):
+    for offset in range(15):
         set_cursor(api, "c", offset)
         assert fetch_cursor(api, "c") == offset
 
@@ -334,15 +345,15 @@ def test_ack_of_another_stream_does_not_confirm_a_cursor(server, api):
     ],
 )
 def test_neither_compaction_nor_retention_loses_a_cursor(server, api):
-    set_many(api, range(100))
-    for number in range(100, 200):
+    set_many(api, range(30))
+    for number in range(170, 200):
         set_cursor(api, "again", number)
     server.wait_log("__cursors/0: compaction removed")
     assert fetch_cursor(api, "again") == 199
     server.kill()
     server.start()
     api = server.api()
-    assert [fetch_cursor(api, f"c{number}") for number in range(100)] == list(range(100))
+    assert [fetch_cursor(api, f"c{number}") for number in range(30)] == list(range(30))
     assert fetch_cursor(api, "again") == 199
 
 

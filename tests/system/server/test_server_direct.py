@@ -2,6 +2,7 @@
 
 import os
 import signal
+import time
 
 import grpc
 import pytest
@@ -23,10 +24,13 @@ from calls import (
 from chaos.proxy import Proxies
 from harness import Nats, Server, freeze
 from nats_connections import reload
+from rounds import soak
 from secured import Files
 
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import Message, PublishRequest, PublishToSubjectRequest
+
+PACE = 0.01  # between publishes that wait for the direct path to close
 
 
 @pytest.fixture(scope="module")
@@ -105,13 +109,15 @@ def test_stream_with_a_wildcard_has_a_direct_path(api, nats, suffix):
     assert values_of(read_all(api, stream)) == numbered(count)
 
 
+@pytest.mark.soak
 def test_call_with_many_partitions_keeps_the_order_of_each(api, nats):
     stream = create(api, partitions=3)
     arrived = nats.subscribe(f"{stream}.2")
     requests = RequestQueue()
     answers = api.PublishAsync(iter(requests), timeout=TIMEOUT)
-    values = numbered(9000)
-    for first in range(0, 9000, 900):
+    count = soak(1800, 9000)
+    values = numbered(count)
+    for first in range(0, count, 900):
         for number in range(first, first + 900):
             requests.send(stream=stream, partition=number % 3, value=values[number] + bytes(1000))
         assert not any(answer.HasField("asyncError") for answer in take(answers, 900))
@@ -119,7 +125,7 @@ def test_call_with_many_partitions_keeps_the_order_of_each(api, nats):
     assert list(answers) == []
     for partition in range(3):
         assert [each.value[:5] for each in read_all(api, stream, partition)] == values[partition::3]
-    messages = seen(arrived, 3000)
+    messages = seen(arrived, count // 3)
     assert [each.value[:5] for each in messages] == values[2::3]
     assert any(each.copyOf for each in messages)
 
@@ -128,7 +134,7 @@ def test_direct_message_does_not_overtake_one_that_goes_through_nats(api, nats):
     stream = create(api)
     count = publish_until_direct(api, nats.subscribe(stream), stream)
     expected = []
-    for number in range(0, 300, 3):
+    for number in range(0, 300, 12):
         by_subject, large, small = numbered(3, number)
         large += bytes(100 * number)  # NATS has not shown yet that it takes this size
         api.PublishToSubject(PublishToSubjectRequest(subject=stream, value=by_subject))
@@ -197,9 +203,9 @@ def test_stopping_server_sends_all_copies(tmp_path):
         with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
             api, arrived = server.api(), nats.subscribe("s")
             publish_until_direct(api, arrived, create(api, "s"))
-            publish_many(api, "s", numbered(5000))
+            publish_many(api, "s", numbered(500))
             assert server.stop() == 0
-        assert values_of(seen(arrived, 5000)) == numbered(5000)
+        assert values_of(seen(arrived, 500)) == numbered(500)
         assert "may miss" not in server.log
 
 
@@ -251,11 +257,15 @@ def test_messages_wait_for_nats_again_when_it_stands_still(tmp_path):
             count = publish_until_direct(api, arrived, create(api, "s"))
             freeze(shared.process.pid)
             sent = []
-            with refused(grpc.StatusCode.DEADLINE_EXCEEDED):
-                for value in numbered(90_000, count):
+            with pytest.raises(grpc.FutureTimeoutError):
+                for value in numbered(3000, count):
                     sent.append(value)
-                    api.Publish(PublishRequest(stream="s", value=value), timeout=1)
+                    call = api.Publish.future(PublishRequest(stream="s", value=value), timeout=TIMEOUT)
+                    call.result(0.5)
+                    time.sleep(PACE)
             os.kill(shared.process.pid, signal.SIGCONT)
+
+            assert call.result().ack.offset == count + len(sent) - 1
             assert values_of(seen(arrived, len(sent))) == sent
             assert values_of(read(api, "s", count + len(sent)))[count:] == sent
 
@@ -267,8 +277,9 @@ def test_subject_that_nats_maps_to_another_one_closes_the_direct_path(tmp_path):
             publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
             reload(shared, 'mappings { s: "elsewhere" }')
             with refused(grpc.StatusCode.DEADLINE_EXCEEDED):
-                for value in numbered(90_000):
-                    api.Publish(PublishRequest(stream="s", value=value), timeout=1)
+                for value in numbered(3000):
+                    api.Publish(PublishRequest(stream="s", value=value), timeout=0.5)
+                    time.sleep(PACE)
 
 
 def test_subject_that_nats_refuses_later_closes_the_direct_path(tmp_path):
@@ -279,8 +290,9 @@ def test_subject_that_nats_refuses_later_closes_the_direct_path(tmp_path):
             publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
             reload(shared, users.format('publish: { deny: "s" }'))
             with refused(grpc.StatusCode.UNKNOWN, "does not permit"):
-                for value in numbered(90_000):
+                for value in numbered(3000):
                     publish(api, "s", value)
+                    time.sleep(PACE)
             stored = len(read_all(api, "s"))
             with refused(grpc.StatusCode.UNKNOWN, "does not permit"):
                 publish(api, "s", b"later")

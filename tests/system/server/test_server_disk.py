@@ -1,5 +1,6 @@
 """A full disk, with a small file system in a separate mount namespace."""
 
+import errno
 import logging
 import os
 
@@ -7,9 +8,11 @@ import grpc
 import pytest
 from calls import TIMEOUT, create, publish, read_all, refused, subscribe, take
 from harness import Server
+from server_constants import constants
 from small_disk import DISK_BYTES, MIB, Disk
 
-from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
+from liftbridge.broker.datadir import reserve
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor, lack_of_room
 from liftbridge.proto import api_pb2
 
 REFUSED = "the partition leader could not store the message"
@@ -29,8 +32,9 @@ def make(disk, tmp_path):
     """A function that makes a server whose data is on the disk."""
     servers = []
 
-    def make(**config):
-        server = Server(tmp_path / "server", config, prefix=disk.prefix)
+    def make(interval=0.1, **config):
+        prepare = constants("datadir.free_space", INTERVAL_SECONDS=interval) + disk.prepare
+        server = Server(tmp_path / "server", config, prepare=prepare)
         server.data_dir = disk.mounted / "data"
         servers.append(server)
         return server
@@ -95,7 +99,7 @@ def test_messages_are_refused_below_the_minimum_free_space(make, disk):
 def test_flood_of_messages_leaves_the_minimum_free_space(make, disk):
     """Free space is checked after a number of stored bytes, not only periodically."""
     floor = 32 * MIB
-    server = make(**{"streams.disk.min.free": floor, "streams.sync.policy": "never"}).start()
+    server = make(interval=3600, **{"streams.disk.min.free": floor, "streams.sync.policy": "never"}).start()
     api = server.api()
     create(api, "orders")
     values = [bytes([number]) * 200_000 for number in range(250)]
@@ -127,6 +131,36 @@ def test_stored_bytes_trigger_the_next_check(disk):
     assert not space.low
     space.stored(1)
     assert space.low
+
+
+def test_failing_check_is_logged_once_and_keeps_the_last_result(tmp_path, caplog):
+    (directory := tmp_path / "data").mkdir()
+    space = DiskSpaceMonitor(directory, 0)
+    free = space.free
+    directory.rmdir()
+
+    space.look()
+    space.look()
+
+    assert (space.free, space.low) == (free, False)
+    assert caplog.text.count("cannot be determined") == 1
+    assert lack_of_room(directory, 0, lacked=False) == "its disk cannot be written: No such file or directory"
+
+
+def test_reserve_is_released_until_a_write_fits(disk):
+    file = disk.path / reserve.RESERVE_FILE
+    reserve.fill(disk.path)
+    disk.leave(0)
+
+    def write(size):
+        reserve.write_with_reserve(disk.path, lambda: (disk.path / "journal").write_bytes(bytes(size)))
+
+    write(3 * reserve.STEP_BYTES)
+    assert file.stat().st_size == reserve.RESERVE_BYTES - 3 * reserve.STEP_BYTES
+
+    with pytest.raises(OSError, match=os.strerror(errno.ENOSPC)):
+        write(2 * reserve.RESERVE_BYTES)
+    assert file.stat().st_size == 0
 
 
 def test_default_minimum_fits_a_small_disk(disk):

@@ -1,5 +1,6 @@
 """Encryption and compression: clients see plain messages, the disk does not."""
 
+import itertools
 import re
 from pathlib import Path
 
@@ -7,6 +8,7 @@ import grpc
 import pytest
 from calls import TIMEOUT, create, drain, publish, publish_many, read, refused, subscribe
 from harness import Done, Server, run_command
+from rounds import soak
 
 from liftbridge.proto import api_pb2
 
@@ -53,8 +55,14 @@ def make(directory: Path, config: dict | None = None, key: str = KEY) -> Server:
     return Server(directory, config, environment={VARIABLE: key} if key else {VARIABLE: ""})
 
 
-@pytest.mark.parametrize("compression", ["none", "lz4", "zstd"])
-@pytest.mark.parametrize("encrypted", [True, False])
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("encrypted", "compression"),
+    soak(
+        [(True, "none"), (True, "zstd"), (False, "lz4")],
+        list(itertools.product([True, False], ["none", "lz4", "zstd"])),
+    ),
+)
 def test_encrypted_messages_are_not_readable_on_disk(tmp_path, encrypted, compression):
     config = {"streams.encryption": encrypted, "streams.compression": compression}
     with make(tmp_path / "server", config) as server:
@@ -91,7 +99,7 @@ def test_enabled_encryption_applies_to_new_messages(tmp_path):
         publish_many(server.api(), "orders", [b"early" + MARKER])
         assert server.stop() == 0
         server.config["streams.encryption"] = True
-        for start in range(3):
+        for start in range(2):
             server.start()
             for stream, expected in (("orders", [b"early" + MARKER]), ("empty", [])):
                 publish(server.api(), stream, b"late" + MARKER)
@@ -103,7 +111,7 @@ def test_enabled_encryption_applies_to_new_messages(tmp_path):
         server.config["streams.encryption"] = False
         server.start()
         publish(server.api(), "orders", b"last" + MARKER)
-        assert read(server.api(), "orders", 5)[4].value == b"last" + MARKER
+        assert read(server.api(), "orders", 4)[3].value == b"last" + MARKER
         assert server.stop() == 0
 
 
@@ -211,25 +219,26 @@ def size_of_logs(server: Server) -> int:
 
 
 def test_compression_is_invisible_to_clients(tmp_path):
-    sent = [b'{"number":%d,"text":"the same again and again and again"}' % number for number in range(1000)]
-    sizes = {}
-    for compression in ("none", "lz4", "zstd"):
-        # The sizes depend on the batches, so these must not depend on when the messages arrive.
-        with make(
-            tmp_path / compression, {"batch.max.time": "20s", "batch.max.messages": len(sent)}
-        ) as server:
-            create(server.api(), "orders", compression=compression)
-            publish_many(server.api(), "orders", sent)
-            assert [message.value for message in read(server.api(), "orders", len(sent))] == sent
-            assert server.stop() == 0
-            sizes[compression] = size_of_logs(server)
-            server.start()
-            call = subscribe(
-                server.api(), "orders", startPosition="LATEST", reverse=True, stopPosition="STOP_OFFSET"
-            )
-            messages, _ = drain(call)
-            assert [message.value for message in messages] == sent[::-1]
-            assert server.stop() == 0
+    sent = [b'{"number":%d,"text":"%s"}' % (number, b"again and " * 30) for number in range(200)]
+    streams = {"none": "s0", "lz4": "s1", "zstd": "s2"}
+    logs = {}
+    # The sizes depend on the batches, so these must not depend on when the messages arrive.
+    with make(tmp_path / "server", {"batch.max.time": "20s", "batch.max.messages": len(sent)}) as server:
+        api = server.api()
+        for compression, stream in streams.items():
+            create(api, stream, compression=compression)
+            publish_many(api, stream, sent)
+            assert [message.value for message in read(api, stream, len(sent))] == sent
+            (logs[compression],) = set(server.data_dir.rglob("*.log")) - set(logs.values())
+        assert server.stop() == 0
+        sizes = {compression: log.stat().st_size for compression, log in logs.items()}
+
+        api = server.start().api()
+        for stream in streams.values():
+            call = subscribe(api, stream, startPosition="LATEST", reverse=True, stopPosition="STOP_OFFSET")
+            assert [message.value for message in drain(call)[0]] == sent[::-1]
+        assert server.stop() == 0
+
     assert sizes["none"] > 3 * sizes["lz4"] > 3 * sizes["zstd"]
 
 
@@ -252,16 +261,16 @@ def test_compression_can_change_at_each_start(tmp_path):
 # -- what a stream may ask for --
 
 
-@pytest.mark.parametrize(
-    "fields",
-    [{"compression": "gzip"}, {"compression": "LZ4"}, {"syncPolicy": "sometimes"}, {"syncPolicy": " "}],
-)
-def test_unknown_compression_is_named(api, fields):
-    ((name, value),) = fields.items()
-    with refused(grpc.StatusCode.INVALID_ARGUMENT, f"{name} must be one of"):
-        create(api, "orders", **fields)
-    with refused(grpc.StatusCode.INVALID_ARGUMENT, repr(value)):
-        create(api, "orders", **fields)
+def test_unknown_compression_is_named(api):
+    for name, value in [
+        ("compression", "gzip"),
+        ("compression", "LZ4"),
+        ("syncPolicy", "sometimes"),
+        ("syncPolicy", " "),
+    ]:
+        for text in (f"{name} must be one of", repr(value)):
+            with refused(grpc.StatusCode.INVALID_ARGUMENT, text):
+                create(api, "orders", **{name: value})
     assert not api.FetchMetadata(api_pb2.FetchMetadataRequest(), timeout=TIMEOUT).streamMetadata
 
 

@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import json
+
 import grpc
 import pytest
 import trio
 from calls import create, fresh, nullable, publish, publish_many, read_all, refused, subscribe, take, until
 from erasure_support import KEY, command, files_with, secret
-from harness import Server
+from harness import Server, run_python
 from operating import Operator
 from servers import described
 
@@ -17,6 +19,13 @@ from liftbridge.proto import api_pb2
 
 INVALID = grpc.StatusCode.INVALID_ARGUMENT
 NOT_FOUND = grpc.StatusCode.NOT_FOUND
+# Runs several commands in one process, which imports the libraries for tables only once.
+RUN_COMMANDS = """
+import json, sys
+from liftbridge.cli.main import main
+for sys.argv[1:] in json.loads(sys.argv[1]):
+    assert main() == 0, sys.argv
+"""
 
 
 @pytest.fixture(scope="module")
@@ -65,7 +74,7 @@ def test_erased_message_is_in_no_file(server, api, client, settings):
     assert [each.value for each in read_all(api, name)] == [values[0], *values[2:], b"after"]
     assert publish(api, name, b"next").offset == 7
     assert client.cluster.delete_message(name, 1).empty == (1,)
-    assert f"erased: a client without a name, stream '{name}', partition 0, offsets 1 5, peer" in server.log
+    server.wait_log(f"erased: a client without a name, stream '{name}', partition 0, offsets 1 5, peer")
 
 
 async def test_expired_and_purged_messages_leave_the_files_too(server):
@@ -117,11 +126,13 @@ def test_readers_cope_with_an_erased_first_and_last_message(server, api, client,
     for each in (copy, restored):
         assert offsets(api, each) == [1, 2, 3]
         assert publish(api, each, b"next").offset == 5
-    for source in ((), ("--source", backup), ("--source", server.data_dir)):
-        command(server, "table", name, *source, "--to", tmp_path / "rows.csv")
-        rows = (tmp_path / "rows.csv").read_text().splitlines()[1:]
+    sources = [("--server", server.address), ("--source", str(backup)), ("--source", str(server.data_dir))]
+    tables = [["table", name, *source, "--to", f"{number}.csv"] for number, source in enumerate(sources)]
+    done = run_python("-c", RUN_COMMANDS, json.dumps(tables), folder=tmp_path, seconds=90)
+    assert done.status == 0, done.err
+    for *_, file in tables:
+        rows = (tmp_path / file).read_text().splitlines()[1:]
         assert [row.split(",")[1] for row in rows] == ["1", "2", "3"]
-        (tmp_path / "rows.csv").unlink()
 
 
 def test_lag_of_a_group_does_not_count_erased_messages(server, api, client):

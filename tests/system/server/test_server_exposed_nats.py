@@ -18,6 +18,17 @@ IN_A_NETWORK = (
     'ip link set lo up && ip address add 192.0.2.1/32 dev lo && exec "$@"',
     "sh",
 )
+# The same in a process that is running. The server does not start if any step fails.
+ENTER_A_NETWORK = """
+import ctypes, os, pathlib, subprocess
+CLONE_NEWUSER, CLONE_NEWNET = 0x10000000, 0x40000000
+maps = {"setgroups": "deny", "uid_map": f"0 {os.geteuid()} 1", "gid_map": f"0 {os.getegid()} 1"}
+if ctypes.CDLL(None, use_errno=True).unshare(CLONE_NEWUSER | CLONE_NEWNET):
+    raise OSError(ctypes.get_errno(), "unshare")
+for name, text in maps.items():
+    pathlib.Path("/proc/self", name).write_text(text)
+subprocess.run("ip link set lo up && ip address add 192.0.2.1/32 dev lo", shell=True, check=True)
+"""
 WARNING = "other machines can reach the embedded NATS server, and anybody may publish there"
 
 
@@ -44,8 +55,9 @@ def test_embedded_nats_open_to_other_machines_causes_a_warning(tmp_path, nats, w
     config = {"nats.embedded.config": str(file)}
     if "user" in nats:
         config |= {"nats.user": "u", "nats.password": "p"}
-    with Server(tmp_path / "server", config, embedded=False, prefix=IN_A_NETWORK) as server:
+    with Server(tmp_path / "server", config, embedded=False, prepare=ENTER_A_NETWORK) as server:
         if warned:
             server.wait_log(WARNING)
         assert server.stop() == 0
+        server.wait_log("stopped")
         assert (WARNING in server.log) == warned

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
+import contextlib
 import threading
 
 import grpc
 import pytest
 import trio
-from calls import NatsClient, create, drain, partition_metadata, publish, refused, subscribe, take, until
+from calls import create, drain, partition_metadata, publish, refused, subscribe, take, until
 from harness import Server
+from raw_peers import RawNats
 
 from liftbridge.broker.partitions.scans import REPORT_OFFSETS, FilteredScan
 from liftbridge.proto import api_pb2
@@ -36,8 +38,9 @@ def long(server, api):
     """A stream of which only the first and the last message have a key."""
     name = create(api)
     publish(api, name, b"first", key=b"k")
-    with NatsClient(server.nats_url) as nats:
-        nats.publish(name, *[b"x" * 50] * (MANY - 2))
+    with contextlib.closing(RawNats(server.nats_url)) as nats:
+        nats.socket.sendall(b"PUB %s 50\r\n%s\r\n" % (name.encode(), b"x" * 50) * (MANY - 2))
+        nats.sync()
     until(lambda: partition_metadata(api, name).newestOffset == MANY - 2)
     publish(api, name, b"last", key=b"k")
     return name

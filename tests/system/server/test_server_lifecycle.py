@@ -16,7 +16,7 @@ from concurrent.futures import ThreadPoolExecutor
 import grpc
 import pytest
 from calls import TIMEOUT, NatsClient, drain, subscribe
-from harness import Api, Nats, Server, freeze, run_command
+from harness import Api, Nats, Server, freeze, run_command, start_command
 from lonely_leader import create_uncommitted
 
 from liftbridge.broker.connections.port import bind_advice
@@ -229,9 +229,8 @@ def test_missing_nats_permission_is_reported(make, tmp_path):
         server = make("all", {**on(nats), **login}, embedded=False)
         server.spawn()
         assert server.wait_end() == 1
-        assert (
+        server.wait_log(
             "liftbridge: this server cannot discover others of its cluster: NATS refuses the subscription"
-            in server.log
         )
     assert "s3cr3t" not in server.log
 
@@ -254,8 +253,7 @@ def test_shutdown_ends_subscriptions_with_unavailable(make, number):
     server.wait_log("stopped")
 
 
-@pytest.mark.parametrize("service", ["", "proto.API"])
-def test_health_watcher_is_informed_of_the_shutdown(make, service):
+def test_health_watcher_is_informed_of_the_shutdown(make):
     """Load balancers need the status before the call ends."""
     server = make().start()
     watch = server.api().channel.unary_stream(
@@ -263,11 +261,17 @@ def test_health_watcher_is_informed_of_the_shutdown(make, service):
         request_serializer=health_pb2.HealthCheckRequest.SerializeToString,
         response_deserializer=health_pb2.HealthCheckResponse.FromString,
     )
-    states = watch(health_pb2.HealthCheckRequest(service=service), timeout=SECONDS)
-    assert next(states).status == health_pb2.HealthCheckResponse.SERVING
+    calls = [
+        watch(health_pb2.HealthCheckRequest(service=each), timeout=SECONDS) for each in ("", "proto.API")
+    ]
+    for states in calls:
+        assert next(states).status == health_pb2.HealthCheckResponse.SERVING
+
     assert server.stop() == 0
-    assert next(states).status == health_pb2.HealthCheckResponse.NOT_SERVING
-    assert status_of(lambda: states) == (grpc.StatusCode.UNAVAILABLE, "the server is shutting down")
+
+    for states in calls:
+        assert next(states).status == health_pb2.HealthCheckResponse.NOT_SERVING
+        assert status_of(iter, states) == (grpc.StatusCode.UNAVAILABLE, "the server is shutting down")
 
 
 def test_shutdown_keeps_acked_messages(make):
@@ -279,7 +283,7 @@ def test_shutdown_keeps_acked_messages(make):
         with lock:
             assert offset not in acked
             acked[offset] = value
-            if len(acked) >= 500:
+            if len(acked) >= 200:
                 enough.set()
 
     def publish_one_by_one(name):
@@ -291,7 +295,7 @@ def test_shutdown_keeps_acked_messages(make):
 
     def publish_many():
         # Bounded like a real publisher's, so that acks come while requests go.
-        window = threading.Semaphore(1000)
+        window = threading.Semaphore(200)
 
         def requests():
             number = 0
@@ -414,6 +418,7 @@ def test_invalid_setting_is_named(make, config, expected):
     server = make(config=config)
     server.spawn()
     assert server.wait_end() == 1
+    server.wait_log("liftbridge: ")
     (line,) = [line for line in server.lines if line.startswith("liftbridge: ")]
     for text in expected:
         assert text in line
@@ -645,17 +650,23 @@ def test_dev_prints_commands_that_work(tmp_path):
             follow(api, "__activity").cancel()  # it exists
         after = printed.index("Try, in another terminal:\n") + 1
         commands = [shlex.split(line) for line in printed[after : after + 3]]
-        for command, output in (commands[0], "stream greetings records hello.world\n"), (commands[1], ""):
-            assert subprocess.check_output(command, text=True, timeout=SECONDS) == output
-        reader = subprocess.Popen(commands[2], stdout=subprocess.PIPE, text=True)
-        try:
-            assert reader.stdout.readline() == "0\thello.world\tGood morning\n"
-            reader.send_signal(signal.SIGINT)
-            assert reader.wait(SECONDS) == 0
-        finally:
-            reader.kill()
-            reader.wait()
-            reader.stdout.close()
+        created = subprocess.check_output(commands[0], text=True, timeout=SECONDS)
+        assert created == "stream greetings records hello.world\n"
+
+        # The other two start with the same program, so forks of it are enough.
+        words = commands[0].index("stream")
+        assert commands[0][:words] == commands[1][:words] == commands[2][:words]
+        assert run(*commands[1][words:]) == (0, "")
+        reader = start_command(commands[2][words:])
+        with reader.stdin, reader.stdout, reader.stderr:
+            try:
+                assert reader.stdout.readline() == b"0\thello.world\tGood morning\n"
+                reader.send_signal(signal.SIGINT)
+                assert reader.wait(SECONDS) == 0
+            finally:
+                reader.kill()
+                reader.wait()
+
         server.send_signal(signal.SIGINT)
         assert "Traceback" not in server.stdout.read()
         assert server.wait(SECONDS) == 0

@@ -14,6 +14,7 @@ from calls import TIMEOUT, create, partition_metadata, subscribe, until
 from harness import Server
 from hpack import Encoder
 from raw_peers import LARGEST_WINDOW, RawNats, call_frames, connect, greeting
+from rounds import soak
 
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import http2
@@ -118,11 +119,12 @@ def peers(server, stream):
         open_ones.close()
 
 
+@pytest.mark.soak
 def test_idle_subscriptions_take_little_memory_and_release_it(server):
     stream = create(server.api(), partitions=PARTITIONS)
     with contextlib.closing(RawNats(server.nats_url)) as nats:
         before, files = memory(server), descriptors(server)
-        for round_ in range(4):
+        for round_ in range(soak(2, 4)):
             with peers(server, stream) as some:
                 some.wait(0)
                 most = CONNECTIONS * (KIB_OF_A_CONNECTION + SUBSCRIPTIONS * KIB_OF_A_SUBSCRIPTION) << 10
@@ -167,6 +169,7 @@ class Flow:
         self._nats.close()
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("window", [http2.DEFAULT_WINDOW, LARGEST_WINDOW])
 def test_memory_for_a_subscriber_that_never_reads_is_bounded(server, window):
     stream = create(server.api())
@@ -179,6 +182,8 @@ def test_memory_for_a_subscriber_that_never_reads_is_bounded(server, window):
         lazy.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 65536)
         request = api_pb2.SubscribeRequest(stream=stream, startPosition=api_pb2.NEW_ONLY)
         lazy.sendall(greeting(window) + call_frames("Subscribe", request.SerializeToString()))
-        flow.send(100 * MIB)
+        flow.send(unread := soak(25, 100) * MIB)
         assert memory(server) - before < min(window, WRITE_BUFFER) + ONE_READ + SLACK
-        assert partition_metadata(server.api(), stream).newestOffset == 150 * MIB // len(MESSAGE) - 1
+        assert (
+            partition_metadata(server.api(), stream).newestOffset == (50 * MIB + unread) // len(MESSAGE) - 1
+        )

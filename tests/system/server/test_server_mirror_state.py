@@ -9,8 +9,9 @@ from typing import NamedTuple
 
 import pytest
 import released
-from calls import fresh, until
+from calls import fresh, read, until
 from harness import Server
+from mirror_targets import delete_streams, impatient
 from mirroring import column, content, problem, wait_copied, write_sources
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 from secured import Files
@@ -45,12 +46,14 @@ class Pair(NamedTuple):
 
 
 @contextmanager
-def running(directory, source_config=CURSORS, source_environment=KEY, target_config=CURSORS):
+def running(directory, source_config=CURSORS, source_environment=KEY, target_config=CURSORS, **delays):
     with Server(directory / "source", source_config, environment=source_environment) as source:
         sources = write_sources(directory / "sources.yaml", eu={"servers": [source.address]})
         with (
             Server(
-                directory / "target", {**target_config, **sources, "clustering.namespace": "us"}
+                directory / "target",
+                {**target_config, **sources, "clustering.namespace": "us"},
+                prepare=impatient(**delays),
             ) as target,
             sync.connect(source.address) as there,
             sync.connect(target.address) as here,
@@ -59,9 +62,15 @@ def running(directory, source_config=CURSORS, source_environment=KEY, target_con
 
 
 @pytest.fixture(scope="module")
-def pair(tmp_path_factory):
+def shared(tmp_path_factory):
     with running(tmp_path_factory.mktemp("mirrors"), CURSORS | {"streams.retention.max.age": "90d"}) as found:
         yield found
+
+
+@pytest.fixture
+def pair(shared):
+    yield shared
+    delete_streams(shared.target)
 
 
 def finish(client, name, count):
@@ -73,7 +82,8 @@ def finish(client, name, count):
 
 
 def test_consumers_continue_after_the_loss_of_the_source(tmp_path):
-    with running(tmp_path) as pair:
+    # The first poll that fails stores the time of the state, long before the problem is reported.
+    with running(tmp_path, problem_delay=3) as pair:
         name = with_jobs_in_each_state(pair.there)
         pair.there.publish(name, b"5", headers={"Nats-Msg-Id": b"five"})
         pair.there.set_cursor("__group:readers", name, 0, 3)
@@ -144,7 +154,7 @@ def test_mirror_of_the_previous_version_keeps_its_settings_and_begins_to_follow(
     with Server(tmp_path / "old", config, environment=released.environment("d92c7d8")) as old:
         with sync.connect(old.address) as client:
             client.cluster.create_mirror(name, "eu")
-    with Server(tmp_path / "old", config) as new, sync.connect(new.address) as client:
+    with Server(tmp_path / "old", config, prepare=impatient()) as new, sync.connect(new.address) as client:
         upgraded = pair._replace(target=new, here=client)
         retention = upgraded.settings(name).retention_max_age
         client.cluster.finish_upgrade()
@@ -252,7 +262,8 @@ def test_erasures_reach_the_mirror_even_if_the_source_has_forgotten_them(pair):
     pair.mirror(name)
     wait_copied(pair.target, name, 3000)
     pair.there.cluster.delete_message(name, 2999)
-    until(lambda: len(pair.values(name)) == 2999)
+    until(lambda: pair.here.latest(name).offset == 2998)
+    assert len(pair.values(name)) == 2999
     pair.here.pause_stream(name)
     pair.there.cluster.purge_stream(name, before_offset=5)
     for first in (10, 1010, 1990):
@@ -260,7 +271,9 @@ def test_erasures_reach_the_mirror_even_if_the_source_has_forgotten_them(pair):
     with pair.here.subscribe(name, resume=True):
         pass
     kept = [b"%d" % number for number in (*range(10), *range(2990, 2999))]
-    until(lambda: pair.values(name) == kept)
+    api = pair.target.api()
+    until(lambda: [each.value for each in read(api, name, len(kept))] == kept)
+    assert pair.values(name) == kept
 
 
 def test_paused_source_stays_paused(tmp_path):
@@ -291,7 +304,9 @@ def test_login_without_rights_on_dead_letters_can_catch_up_and_gets_a_warning(tm
         entry = {"servers": [source.address], "tls.ca": "files/ca.pem", "token.file": "token"}
         with (
             Server(
-                tmp_path / "target", write_sources(tmp_path / "sources.yaml", eu=entry) | CURSORS
+                tmp_path / "target",
+                write_sources(tmp_path / "sources.yaml", eu=entry) | CURSORS,
+                prepare=impatient(),
             ) as target,
             sync.connect(
                 source.address, tls=sync.tls_context(ca=files.directory / "ca.pem"), token=token

@@ -24,6 +24,7 @@ from calls import (
     until,
 )
 from harness import Server
+from mirror_targets import POLL_INTERVAL, delete_streams, impatient
 from mirroring import column, content, problem, wait_copied, write_sources
 from operating import Operator
 from ports import free_port
@@ -61,14 +62,23 @@ class Pair(NamedTuple):
 
 def target_of(source, directory, **entry):
     config = write_sources(directory / "sources.yaml", eu={"servers": [source.address], **entry})
-    return Server(directory / "target", {**config, "http.listen": f"127.0.0.1:{free_port()}"})
+    return Server(
+        directory / "target", {**config, "http.listen": f"127.0.0.1:{free_port()}"}, prepare=impatient()
+    )
 
 
 @pytest.fixture(scope="module")
-def pair(tmp_path_factory):
+def shared(tmp_path_factory):
     directory = tmp_path_factory.mktemp("mirrors")
     with Server(directory / "source") as source, target_of(source, directory) as target:
         yield Pair(source, target)
+
+
+@pytest.fixture
+def pair(shared):
+    yield shared
+    delete_streams(shared.target)
+    delete_streams(shared.source)
 
 
 @pytest.fixture
@@ -219,7 +229,10 @@ def test_mirror_follows_a_source_that_pauses_or_is_readonly(pair):
     wait_copied(pair.target, name, 1)
     until(lambda: described(there, name).paused)
     paused, complete = described(there, name).pauseTimestamps, column(pair.target, name, "mirror_time")[0]
-    until(lambda: column(pair.target, name, "mirror_time")[0] > max(complete, paused.latestTimestamp) + 2e9)
+    until(
+        lambda: column(pair.target, name, "mirror_time")[0]
+        > max(complete, paused.latestTimestamp) + 3e9 * POLL_INTERVAL
+    )
     assert described(there, name).pauseTimestamps == paused
     assert not described(pair.target.api(), name).paused
     publish(there, name, b"b")
@@ -243,7 +256,7 @@ def test_mirror_never_continues_with_another_stream_of_the_same_name(pair):
     assert "promote" in found.advice
     assert column(pair.target, name, "mirror_lag") == {0: -1}
     with refused(PRECONDITION, "cannot catch up"):
-        pair.promote(name, catch_up_ms=1000)
+        pair.promote(name, catch_up_ms=500)
     assert pair.promote(name) == [0]
 
 

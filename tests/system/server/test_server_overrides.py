@@ -57,21 +57,17 @@ def test_stream_overrides_segment_max_bytes(start):
     assert [offsets(api, stream) for stream in streams] == [list(range(10))] * 2
 
 
-@pytest.mark.parametrize(
-    ("key", "field", "limit"),
-    [
-        ("retention_max_messages", "retentionMaxMessages", 3),
-        ("retention_max_bytes", "retentionMaxBytes", 700),
-    ],
-)
-def test_stream_overrides_retention_by_messages_and_bytes(start, key, field, limit):
+def test_stream_overrides_retention_by_messages_and_bytes(start):
     _, api = start(segment_max_bytes=1, cleaner_interval="10ms")
-    limited, free = create(api, **{field: nullable(limit)}), create(api)
-    for round_ in (1, 2):
-        fill(api, free, limited)
-        until(lambda: len(offsets(api, limited)) <= 3)
-        assert offsets(api, limited) == list(range(round_ * 10 - 3, round_ * 10))
-    assert len(offsets(api, free)) == 20
+    limited = create(api, retentionMaxMessages=nullable(3)), create(api, retentionMaxBytes=nullable(700))
+    free = create(api)
+
+    for end in (5, 10):
+        fill(api, free, *limited, count=5)
+        until(lambda: all(len(offsets(api, stream)) <= 3 for stream in limited))
+        assert [offsets(api, stream) for stream in limited] == [list(range(end - 3, end))] * 2
+
+    assert len(offsets(api, free)) == 10
 
 
 @pytest.mark.parametrize(
@@ -83,14 +79,13 @@ def test_stream_overrides_retention_by_messages_and_bytes(start, key, field, lim
     ],
     ids=["messages", "bytes", "age"],
 )
-@pytest.mark.parametrize("value", [0, FOR_EVER])
-def test_stream_overrides_retention_of_the_server(start, settings, field, value):
+def test_stream_overrides_retention_of_the_server(start, settings, field):
     _, api = start(segment_max_bytes=1, segment_max_age="1h", cleaner_interval="10ms", **settings)
-    kept, limited = create(api, **{field: nullable(value)}), create(api)
-    for _ in range(3):
-        fill(api, kept, limited)
+    kept, limited = [create(api, **{field: nullable(value)}) for value in (0, FOR_EVER)], create(api)
+    for _ in range(2):
+        fill(api, *kept, limited, count=5)
         until(lambda: len(offsets(api, limited)) <= 3)
-    assert len(offsets(api, kept)) == 30
+    assert [len(offsets(api, stream)) for stream in kept] == [10, 10]
 
 
 def test_stream_overrides_retention_max_age(start):

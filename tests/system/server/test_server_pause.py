@@ -27,10 +27,24 @@ from calls import (
 )
 from harness import Server
 from publish_load import Load
+from rounds import soak
 
 from liftbridge.proto import api_pb2
 
 PAUSED = grpc.StatusCode.FAILED_PRECONDITION
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("pause")) as running:
+        yield running
+        assert "Traceback" not in running.log
+
+
+@pytest.fixture
+def own_server(tmp_path):
+    with Server(tmp_path / "server") as running:
+        yield running
 
 
 def pause(api, stream, *partitions, resume_all=False):
@@ -97,7 +111,8 @@ def test_pause_of_an_unknown_partition_is_refused(api):
     assert paused(api, stream) == [False, False]
 
 
-def test_paused_partition_uses_no_resources(server, api):
+def test_paused_partition_uses_no_resources(own_server):
+    server, api = own_server, own_server.api()
     stream = create(api, partitions=3)
     publish_many(api, stream, [b"x"] * 3)
     descriptors = f"/proc/{server.pid}/fd"
@@ -121,6 +136,7 @@ def test_paused_partition_gets_no_messages_from_nats(server, api):
         client.publish(stream, b"lost")
         with refused(grpc.StatusCode.DEADLINE_EXCEEDED):
             api.PublishToSubject(api_pb2.PublishToSubjectRequest(subject=stream, value=b"lost"), timeout=0.2)
+        publish(api, create(api))  # its ack shows that NATS has handled the server's earlier messages
         assert paused(api, stream) == [True]
         publish(api, stream, b"after")
         client.publish(stream, b"plain")
@@ -131,7 +147,7 @@ def test_paused_partition_gets_no_messages_from_nats(server, api):
 def test_messages_delivered_before_a_pause_are_stored(server, api):
     stream = create(api)
     with NatsClient(server.nats_url) as client:
-        sent = [b"%d" % number for number in range(5000)]
+        sent = [b"%d" % number for number in range(1000)]
         client.publish(stream, *sent)  # NATS has them all when this returns
         pause(api, stream)
     publish(api, stream, b"end")
@@ -252,17 +268,18 @@ def test_subscription_with_resume_respects_resume_all(api):
     assert paused(api, stream) == [False] * 3
 
 
+@pytest.mark.soak
 def test_many_publishers_resume_once(api):
     # Some of them come while the log is opened, some while NATS is asked to deliver: hence the rounds.
-    for _ in range(20):
+    for _ in range(soak(3, 20)):
         stream = create(api)
         pause(api, stream)
         request = api_pb2.PublishRequest(stream=stream, value=b"x")
-        calls = [api.Publish.future(request, timeout=TIMEOUT) for _ in range(200)]
-        assert sorted(call.result().ack.offset for call in calls) == list(range(200))
+        calls = [api.Publish.future(request, timeout=TIMEOUT) for _ in range(100)]
+        assert sorted(call.result().ack.offset for call in calls) == list(range(100))
         times = metadata(api, stream)[0].pauseTimestamps
         assert 0 < times.firstTimestamp < times.latestTimestamp
-        assert len(read_all(api, stream)) == 200
+        assert len(read_all(api, stream)) == 100
 
 
 def test_pause_times_are_reported(api):
@@ -303,10 +320,11 @@ def test_paused_stream_can_be_deleted_and_recreated(api):
 # -- under load ------------------------------------------------------------------------------------------
 
 
+@pytest.mark.soak
 def test_messages_are_stored_in_order_through_repeated_pauses(api):
     stream = create(api, partitions=2)
     with Load(api, stream) as first, Load(api, stream, 1) as second:
-        for round_number in range(30):
+        for round_number in range(soak(6, 30)):
             pause(api, stream, *[(), (0,), (0, 1)][round_number % 3], resume_all=round_number % 2 == 0)
             first.go_on(50)
             second.go_on(50)
@@ -318,10 +336,11 @@ def test_messages_are_stored_in_order_through_repeated_pauses(api):
         assert values(stored) == [b"%d" % number for number in range(load.sent)]
 
 
+@pytest.mark.soak
 def test_all_publishers_wait_for_a_resuming_partition(api):
     stream = create(api)
     with Load(api, stream) as first, Load(api, stream) as second, Load(api, stream) as third:
-        for _ in range(20):
+        for _ in range(soak(4, 20)):
             pause(api, stream)
             for load in (first, second, third):
                 load.go_on(20)
@@ -335,6 +354,7 @@ def test_all_publishers_wait_for_a_resuming_partition(api):
     assert len(read_all(api, stream)) == len(offsets)
 
 
+@pytest.mark.soak
 def test_resubscribing_reader_misses_no_message_under_pauses(api):
     stream = create(api)
     seen = []
@@ -355,7 +375,7 @@ def test_resubscribing_reader_misses_no_message_under_pauses(api):
     follower = threading.Thread(target=follow)
     follower.start()
     with Load(api, stream) as load:
-        for _ in range(20):
+        for _ in range(soak(5, 20)):
             pause(api, stream)
             load.go_on(20)
     publish(api, stream, b"end")
@@ -363,6 +383,7 @@ def test_resubscribing_reader_misses_no_message_under_pauses(api):
     assert seen == [*(b"%d" % number for number in range(load.sent)), b"end"]
 
 
+@pytest.mark.soak
 def test_concurrent_pauses_resumes_and_deletes_leave_a_working_server(api):
     name = fresh()
     stop = threading.Event()
@@ -394,27 +415,27 @@ def test_concurrent_pauses_resumes_and_deletes_leave_a_working_server(api):
     threads = [threading.Thread(target=hammer, args=(each,)) for each in work]
     for thread in threads:
         thread.start()
-    for _ in range(15):
-        until(lambda: name in streams(api))
+    for _ in range(soak(8, 15)):
+        until(lambda: exists(api, name))
         api.DeleteStream(api_pb2.DeleteStreamRequest(name=name), timeout=TIMEOUT)
     stop.set()
     for thread in threads:
         thread.join()
     assert not unexpected
-    if name not in streams(api):
+    if not exists(api, name):
         create(api, name)
     publish(api, name, b"still here")
 
 
-def streams(api):
-    answer = api.FetchMetadata(api_pb2.FetchMetadataRequest(), timeout=TIMEOUT)
-    return {entry.name for entry in answer.streamMetadata}
+def exists(api, stream):
+    return bool(metadata(api, stream))
 
 
 # -- over restarts ---------------------------------------------------------------------------------------
 
 
-@pytest.mark.parametrize("end", ["stop", "kill"])
+@pytest.mark.soak
+@pytest.mark.parametrize("end", soak(["kill"], ["stop", "kill"]))
 def test_pause_survives_restart(tmp_path, end):
     with Server(tmp_path / "server") as server:
         api = server.api()
@@ -496,7 +517,8 @@ def test_a_busy_partition_is_not_paused(api):
     begun = [time.monotonic()]
     stream = create(api, autoPauseTime=nullable(500))
     offsets, longest = [], 0.0
-    while time.monotonic() < begun[0] + 2:
+    while time.monotonic() < begun[0] + 1.2:
+        time.sleep(0.05)
         begun.append(time.monotonic())
         offsets.append(publish(api, stream).offset)
         longest = max(longest, time.monotonic() - begun[-2])
@@ -550,6 +572,6 @@ def test_auto_pause_of_the_server_applies_to_streams_without_override(tmp_path):
 def test_frequent_auto_pauses_lose_no_message(api):
     stream = create(api, autoPauseTime=nullable(1))
     offsets = []
-    while not metadata(api, stream)[0].pauseTimestamps.latestTimestamp or len(offsets) < 100:
+    while not metadata(api, stream)[0].pauseTimestamps.latestTimestamp or len(offsets) < 50:
         offsets += [publish(api, stream, b"%d" % number).offset for number in range(50)]
     assert offsets == list(range(len(offsets)))

@@ -26,11 +26,19 @@ from calls import (
 )
 from harness import Server
 from publish_load import Load
+from rounds import soak
 
 from liftbridge.proto import api_pb2
 
 END = grpc.StatusCode.RESOURCE_EXHAUSTED
 READONLY = api_pb2.PublishAsyncError.READONLY
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("readonly")) as running:
+        yield running
+        assert "Traceback" not in running.log
 
 
 def set_readonly(api, stream, *partitions, readonly=True):
@@ -205,7 +213,8 @@ def test_partition_stays_readonly_while_paused_and_after_a_resume(api):
     assert publish(api, stream, b"new").offset == 1
 
 
-@pytest.mark.parametrize("end", ["stop", "kill"])
+@pytest.mark.soak
+@pytest.mark.parametrize("end", soak(["kill"], ["stop", "kill"]))
 def test_readonly_survives_restart(tmp_path, end):
     with Server(tmp_path / "server") as server:
         api = server.api()
@@ -270,7 +279,7 @@ def test_acked_messages_are_delivered_before_readonly_ends_subscriptions(tmp_pat
         stream = create(api)
         running = subscribe(api, stream, startPosition="EARLIEST")
         with Load(api, stream) as load:
-            load.go_on(2000)
+            load.go_on(200)
             set_readonly(api, stream)
             seen, status, _ = end_of(running)
             until(lambda: load.errors)

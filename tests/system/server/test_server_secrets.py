@@ -17,7 +17,7 @@ SECRETS = {
 def test_directories_are_private_with_any_umask(tmp_path):
     """The data directory itself may exist with other permissions."""
     config = {"cursors.stream.partitions": 1, "activity.stream.enabled": True}
-    server = Server(tmp_path / "server", config, prefix=("sh", "-c", 'umask 0; exec "$@"', "sh"))
+    server = Server(tmp_path / "server", config, prepare="import os; os.umask(0)")
     server.data_dir.mkdir(parents=True, mode=0o755)
     with server:
         api = server.api()

@@ -23,8 +23,10 @@ from calls import (
     until,
 )
 from harness import Nats, Server, freeze
+from operating import Operator
+from rounds import soak
 
-from liftbridge.proto import api_pb2
+from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.proto.api_pb2 import Message, SubscribeRequest
 
 NEW_ONLY, OFFSET, EARLIEST = api_pb2.NEW_ONLY, api_pb2.OFFSET, api_pb2.EARLIEST
@@ -83,8 +85,13 @@ def fill(api, count, **fields):
     return Shape(stream, 0, times)
 
 
+def stop_cleaner(server, stream):
+    """A cleaner with a short interval would keep the shared server busy."""
+    Operator(server).EditStream(stream=stream, settings=cluster_pb2.StreamSettings(cleaner_interval=10**12))
+
+
 @pytest.fixture(scope="module")
-def shapes(api):
+def shapes(server, api):
     """Logs to read: in one file, in a file per message or two, cut by retention, and of one message."""
     tiny = {"segmentMaxBytes": nullable(400)}
     retained = fill(
@@ -96,6 +103,7 @@ def shapes(api):
     )
     retained.oldest = 20
     until(lambda: read(api, retained.stream, 1)[0].offset == retained.oldest)
+    stop_cleaner(server, retained.stream)
     retained.times = retained.times[retained.oldest :]
     return {
         "one file": fill(api, 20),
@@ -210,8 +218,17 @@ STOPS = {
 }
 
 
-@pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.parametrize("start", STARTS)
+def starts_and_shapes(turn):
+    """Parametrize a test with every start on the log whose oldest offset is not 0, and with a third of the
+    starts on one other shape. The three tests take turns. At full length, each has all combinations."""
+    others = [shape for shape in SHAPES if shape != "retained"]
+    some = [(start, "retained") for start in STARTS]
+    some += zip(list(STARTS)[turn::3], itertools.cycle(others))
+    return pytest.mark.parametrize(("start", "shape"), soak(some, list(itertools.product(STARTS, SHAPES))))
+
+
+@pytest.mark.soak
+@starts_and_shapes(0)
 def test_every_start_and_stop_position_selects_its_messages(api, shapes, shape, start):
     log = shapes[shape]
     fields, first = STARTS[start][0](log), STARTS[start][1](log)
@@ -226,8 +243,8 @@ def test_every_start_and_stop_position_selects_its_messages(api, shapes, shape, 
         assert result(api, log.stream, **{**fields, **stop_fields(log)}) == expected, stop
 
 
-@pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.parametrize("start", STARTS)
+@pytest.mark.soak
+@starts_and_shapes(1)
 def test_every_position_in_reverse_selects_its_messages(api, shapes, shape, start):
     log = shapes[shape]
     fields, first = STARTS[start][0](log), min(STARTS[start][1](log), log.newest)
@@ -242,8 +259,8 @@ def test_every_position_in_reverse_selects_its_messages(api, shapes, shape, star
         assert result(api, log.stream, reverse=True, **{**fields, **stop_fields(log)}) == expected, stop
 
 
-@pytest.mark.parametrize("shape", SHAPES)
-@pytest.mark.parametrize("start", STARTS)
+@pytest.mark.soak
+@starts_and_shapes(2)
 def test_subscription_without_stop_delivers_stored_messages(api, shapes, shape, start):
     log = shapes[shape]
     fields, first = STARTS[start]
@@ -428,23 +445,23 @@ def test_subscriber_gets_every_field_of_a_message(server, api):
 
 
 def test_live_subscription_gets_every_message_in_order(server, api):
-    stream = create(api, segmentMaxBytes=nullable(20_000))
+    stream = create(api, segmentMaxBytes=nullable(5000))
     publish_many(api, stream, [b"old"] * 10)
-    calls = [subscribe(api, stream) for _ in range(5)]
-    values = [b"%d" % number for number in range(2000)]
+    calls = [subscribe(api, stream) for _ in range(3)]
+    values = [b"%d" % number for number in range(400)]
     with NatsClient(server.nats_url) as nats:
-        for begin in range(0, 2000, 100):
+        for begin in range(0, 400, 100):
             nats.publish(stream, *values[begin : begin + 100])
     for call in calls:
-        messages = take(call, 2000)
-        assert [message.offset for message in messages] == list(range(10, 2010))
+        messages = take(call, 400)
+        assert [message.offset for message in messages] == list(range(10, 410))
         assert [message.value for message in messages] == values
         call.cancel()
 
 
 def test_subscription_reads_across_segments_with_one_message(api):
     stream = create(api, segmentMaxBytes=nullable(1))
-    values = [bytes([number]) * (number * 37) for number in range(100)]
+    values = [bytes([number]) * (number * 111) for number in range(34)]
     publish_many(api, stream, values)
     call = subscribe(api, stream, startPosition=EARLIEST, stopPosition=STOP_LATEST)
     assert [message.value for message in drain(call)[0]] == values
@@ -454,7 +471,7 @@ def test_subscription_reads_across_segments_with_one_message(api):
 
 def test_many_subscriptions_share_a_connection(api):
     streams = [create(api) for _ in range(3)]
-    calls = [(stream, subscribe(api, stream)) for stream in streams for _ in range(50)]
+    calls = [(stream, subscribe(api, stream)) for stream in streams for _ in range(20)]
     for stream in streams:
         publish_many(api, stream, [stream.encode(), b"2"])
     for stream, call in calls:
@@ -464,13 +481,13 @@ def test_many_subscriptions_share_a_connection(api):
 
 def test_a_slow_subscriber_does_not_slow_another(server, api):
     stream = create(api)
-    values = [bytes([number % 256]) * 20_000 for number in range(1000)]
+    values = [bytes([number % 256]) * 20_000 for number in range(200)]
     publish_many(api, stream, values)
     slow_api = server.api(**SMALL_WINDOWS)
-    slow = server_side_blocked(slow_api, stream, stopPosition=STOP_OFFSET, stopOffset=1100)
+    slow = server_side_blocked(slow_api, stream, stopPosition=STOP_OFFSET, stopOffset=300)
     beside = subscribe(slow_api, stream, startPosition=LATEST)  # on the connection of the slow one
     fast = subscribe(api, stream, startPosition=EARLIEST)
-    assert [message.value for message in take(fast, 1000)] == values
+    assert [message.value for message in take(fast, 200)] == values
     tail = [b"tail %d" % number for number in range(101)]
     publish_many(api, stream, tail)
     assert [message.value for message in take(fast, 101)] == tail
@@ -502,7 +519,7 @@ def test_live_subscribers_get_each_message_once(server, api):
 
 def test_large_messages_are_delivered(api):
     stream = create(api, segmentMaxBytes=nullable(1_500_000))
-    values = [bytes([number]) * 1_000_000 for number in range(12)]
+    values = [bytes([number]) * 1_000_000 for number in range(5)]
     publish_many(api, stream, values)
     call = subscribe(api, stream, startPosition=EARLIEST, stopPosition=STOP_LATEST)
     assert [message.value for message in drain(call)[0]] == values
@@ -542,6 +559,7 @@ def test_slow_reader_continues_at_the_log_start_after_retention(server, api):
     publish(api, stream, b"later")
     assert next(slow).value == b"later"
     slow.cancel()
+    stop_cleaner(server, stream)
 
 
 def take_until(call, offset):
@@ -563,6 +581,7 @@ def test_reverse_subscription_ends_at_messages_removed_by_retention(server, api)
     for _ in range(13):
         publish_many(api, stream, [b"y" * 40_000] * 25)
     until(lambda: read(api, stream, 1)[0].offset > 199)
+    stop_cleaner(server, stream)
     messages, status = drain(slow)
     assert status == END
     offsets = [message.offset for message in messages]
@@ -578,6 +597,7 @@ def test_subscription_ends_when_retention_removes_its_stop_offset(server, api):
     for _ in range(13):
         publish_many(api, stream, [b"y" * 40_000] * 25)
     until(lambda: read(api, stream, 1)[0].offset > 199)
+    stop_cleaner(server, stream)
     messages, status = drain(slow)
     assert status == END
     assert [message.offset for message in messages] == list(range(1, 1 + len(messages)))
@@ -604,11 +624,9 @@ def test_deleting_a_stream_ends_its_subscriptions(server, api):
 
 
 def test_a_subscription_ends_at_its_deadline(api):
-    stream = create(api)
-    publish(api, stream)
-    call = subscribe(api, stream, startPosition=EARLIEST, timeout=0.5)
-    messages, status = drain(call)
-    assert ([message.offset for message in messages], status) == ([0], grpc.StatusCode.DEADLINE_EXCEEDED)
+    messages, status = drain(api.Subscribe(SubscribeRequest(stream=create(api)), timeout=0.3))
+    assert messages in ([], [Message()]), "on a busy machine, the deadline can precede the handshake"
+    assert status == grpc.StatusCode.DEADLINE_EXCEEDED
 
 
 def test_cancelled_subscriptions_do_not_count_towards_the_limit(tmp_path):

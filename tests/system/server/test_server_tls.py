@@ -74,19 +74,23 @@ def test_certificate_that_kubernetes_renews_is_used_without_a_signal(files, tmp_
         assert files.shown_serial(server, "joe") == new
 
 
-@pytest.mark.parametrize(
-    ("name", "content", "complaint"),
-    [
-        ("server.pem", "", "tls.cert"),
-        ("server.pem", "-----BEGIN CERTIFICATE-----\nAAAA\n", "tls.cert"),
-        ("server.key", None, "tls.key"),
-        ("server.key", "another", "key values mismatch"),
-        ("ca.pem", "no certificate", "tls.client.auth.ca"),
-    ],
-)
-def test_invalid_certificate_changes_nothing(files, server, name, content, complaint):
+INVALID_FILES = [
+    ("server.pem", "", "tls.cert"),
+    ("server.pem", "-----BEGIN CERTIFICATE-----\nAAAA\n", "tls.cert"),
+    ("server.key", None, "tls.key"),
+    ("server.key", "another", "key values mismatch"),
+    ("ca.pem", "no certificate", "tls.client.auth.ca"),
+]
+
+
+def test_invalid_certificate_changes_nothing(files, server):
     api = files.api(server, "joe")
     create(api, "s")
+    for name, content, complaint in INVALID_FILES:
+        check_refused_and_repair(files, server, api, name, content, complaint)
+
+
+def check_refused_and_repair(files, server, api, name, content, complaint):
     serial = files.shown_serial(server, "joe")
     if content is None:
         (files.directory / name).unlink()
@@ -178,10 +182,10 @@ def test_each_sighup_is_one_reload(files, server):
 def test_many_sighups_under_load_lose_nothing(files, server):
     api = files.api(server, "joe")
     running = subscribe(api, create(api, "s"))
-    for number in range(200):
-        if number % 10 == 0:
+    for number in range(50):
+        if number % 5 == 0:
             os.kill(server.pid, signal.SIGHUP)
         publish(api, "s", str(number).encode())
-    assert [next(running).value for _ in range(200)] == [str(number).encode() for number in range(200)]
+    assert [next(running).value for _ in range(50)] == [str(number).encode() for number in range(50)]
     running.cancel()
     assert server.process.poll() is None

@@ -1,0 +1,33 @@
+"""What the tests of mirrors between single servers share: short intervals, and cleaning up."""
+
+from calls import TIMEOUT
+from harness import Server
+from server_constants import constants
+from servers import metadata
+
+from liftbridge.proto import api_pb2
+
+POLL_INTERVAL = 0.25
+
+
+def impatient(problem_delay: float = 0.25) -> str:
+    """Return code for `Server(prepare=...)` with which mirrors poll and report problems sooner."""
+    return (
+        constants(
+            "mirrors.copier",
+            PROBLEM_DELAY=problem_delay,
+            METADATA_POLL_INTERVAL=POLL_INTERVAL,
+            IDLE_TIMEOUT=2 * POLL_INTERVAL,
+            MAX_BACKOFF=POLL_INTERVAL,
+        )
+        + constants("mirrors.sources", METADATA_POLL_INTERVAL=POLL_INTERVAL)
+        + constants("mirrors.state_copier", POLL_INTERVAL=POLL_INTERVAL)
+    )
+
+
+def delete_streams(server: Server) -> None:
+    """Delete the streams that a test has left on a shared server, where they would go on polling."""
+    api = server.api()
+    for name in sorted(each.name for each in metadata(api).streamMetadata):
+        if not name.startswith("__"):
+            api.DeleteStream(api_pb2.DeleteStreamRequest(name=name), timeout=TIMEOUT)
