@@ -1,44 +1,31 @@
 """Runs the commands of a documentation page in a new home directory.
 
-Each block is a script for bash. `liftbridge` there is a small program that hands its arguments and files to
-this process, which runs the command as a fork (`starter.py`): a page has dozens of them.
+Each block is a script for bash, in which `liftbridge` runs as a fork (`shell_programs.py`).
 
 A block that cannot run has a comment before it that says why: `<!-- not run: REASON -->`.
 """
 
 from __future__ import annotations
 
-import contextlib
-import json
 import os
 import re
 import select
 import signal
-import socket
 import subprocess
 import sys
-import threading
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from calls import TIMEOUT
 from harness import start_command
+from shell_programs import Invocation, programs
 
 _EXCUSE = re.compile(r"<!-- not run: (.+) -->")
 _UP = re.compile(rb"serving clients on|liftbridge is up")
 # What runs until Ctrl-C, unless one of these flags gives it an end.
 _ENDLESS = ("subscribe", "sub", "events", "top")
 _ENDS = {"--count", "-n", "--to", "--until-end", "--reverse"}
-
-_COMMAND = f"""#!{sys.executable} -IS
-import json, os, socket, sys
-with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as asked:
-    asked.connect(os.environ["PAGE_COMMANDS"])
-    request = json.dumps([sys.argv[1:], dict(os.environ), os.getcwd()]).encode()
-    socket.send_fds(asked, [request], [0, 1, 2])
-    sys.exit(int(asked.recv(10) or 1))
-"""
 
 
 class Block(NamedTuple):
@@ -107,30 +94,17 @@ class Reader:
         self._replaced = replaced
         self._meanwhile = meanwhile
         self._prepared = prepared
-        programs = home / "bin"
-        for each in (self.folder, programs):
-            each.mkdir(parents=True)
-        (programs / "liftbridge").write_text(_COMMAND)
-        (programs / "liftbridge").chmod(0o755)
-        self._path = home / "commands"
-        self._environment = {
-            "HOME": str(home),
-            "LANG": "C.UTF-8",
-            "PATH": os.pathsep.join([str(programs), str(Path(sys.executable).parent), os.environ["PATH"]]),
-            "PAGE_COMMANDS": str(self._path),
-            **variables,
-        }
-        self._listener = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self.folder.mkdir(parents=True)
+        self._environment = {"HOME": str(home), "LANG": "C.UTF-8", **variables}
+        self._programs = programs(["liftbridge"], self._command)
 
     def __enter__(self) -> Reader:
-        self._listener.bind(str(self._path))
-        self._listener.listen()
-        threading.Thread(target=self._listen, daemon=True).start()
+        path = [self._programs.__enter__(), str(Path(sys.executable).parent), os.environ["PATH"]]
+        self._environment["PATH"] = os.pathsep.join(path)
         return self
 
     def __exit__(self, *exception: object) -> None:
-        self._listener.shutdown(socket.SHUT_RDWR)
-        self._listener.close()
+        self._programs.__exit__(None, None, None)
 
     def adapted(self, text: str) -> str:
         """A text of the page with what is different here."""
@@ -156,27 +130,10 @@ class Reader:
         assert "Traceback" not in said, said
         return done.stdout
 
-    def _listen(self) -> None:
-        with contextlib.suppress(OSError):  # it is closed
-            while True:
-                asked, _ = self._listener.accept()
-                threading.Thread(target=self._answer, args=[asked], daemon=True).start()
-
-    def _answer(self, asked: socket.socket) -> None:
-        with asked:
-            request, files, _, _ = socket.recv_fds(asked, 1 << 20, 3)
-            try:
-                status = self._command(*json.loads(request), files)
-            finally:
-                for each in files:
-                    os.close(each)
-            asked.send(str(status).encode())
-
-    def _command(
-        self, words: list[str], environment: dict[str, str], folder: str, files: Sequence[int]
-    ) -> int:
-        words = self._prepared(words)
-        stdin, stdout, stderr = files
+    def _command(self, invocation: Invocation) -> int:
+        words = self._prepared(invocation.words)
+        environment, folder = invocation.environment, invocation.folder
+        stdin, stdout, stderr = invocation.files
         serves = (
             not words
             or words[0] == "dev"

@@ -3,6 +3,7 @@
 `make wheel` builds it and installs it beside other packages (.ci/client_wheel.py).
 """
 
+import importlib.util
 import re
 import runpy
 import shutil
@@ -102,7 +103,12 @@ def test_client_works_without_the_server_packages_and_without_posix(tmp_path):
     for file in FILES:
         target = tmp_path / file.relative_to(ROOT / "src")
         target.parent.mkdir(parents=True, exist_ok=True)
-        shutil.copyfile(file, target)
+        shutil.copy2(file, target)
+        # The bytecode stays valid, because the copy has the same time. Compiling would take seconds.
+        compiled, copy = (Path(importlib.util.cache_from_source(each)) for each in (file, target))
+        if compiled.exists():
+            copy.parent.mkdir(parents=True, exist_ok=True)
+            shutil.copyfile(compiled, copy)
     authority = trustme.CA()
     pair = authority.create_child_ca().issue_cert("127.0.0.1")
     chain = [each.bytes() for each in pair.cert_chain_pems]

@@ -10,6 +10,7 @@ import pytest
 ROOT = Path(__file__).parents[3]
 DOCUMENTS = sorted([*ROOT.glob("*.md"), *ROOT.glob("docs/**/*.md"), *ROOT.glob("benchmarks/**/*.md")])
 CODE = re.compile(r"^(```|~~~).*?^\1", re.MULTILINE | re.DOTALL)
+PAGE = re.compile(r"docs(?<!\wdocs)/[\w/-]+\.md\b")  # a pattern that starts with a literal is much faster
 TARGET = re.compile(r"^([a-z][a-z-]*):(?!=)", re.MULTILINE)
 
 
@@ -62,7 +63,7 @@ def test_pages_named_in_code_exist(folder):
     endings = {".py", ".pyx", ".pxi", ".pxd", ".pyi", ".h", ".c", ".proto"}
     for path in (ROOT / folder).rglob("*"):
         if path.suffix in endings:
-            for page in re.findall(r"\bdocs/[\w/-]+\.md\b", path.read_text(encoding="utf-8")):
+            for page in PAGE.findall(path.read_text(encoding="utf-8")):
                 assert (ROOT / page).exists(), f"{path.relative_to(ROOT)} names {page}"
 
 

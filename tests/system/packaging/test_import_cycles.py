@@ -1,6 +1,7 @@
 """There are no import cycles. Imports for type checkers do not count."""
 
 import ast
+import re
 from graphlib import TopologicalSorter
 from pathlib import Path
 
@@ -9,13 +10,15 @@ MODULES = {
     ".".join(path.relative_to(SOURCES).with_suffix("").parts).removesuffix(".__init__"): path
     for path in (SOURCES / "liftbridge").rglob("*.py")
 }
+# The import statements at the top level. Parsing whole modules would take seconds.
+IMPORT = re.compile(r"(?m)^(?:import [\w.]+(?: as \w+)?(?= *(?:#|$))|from [\w.]+ import (?:\([^)]*\)|.+))")
 
 
 def imported(name):
     """The modules of the package that a module imports while it is imported itself."""
     path = MODULES[name]
     package = name if path.name == "__init__.py" else name.rpartition(".")[0]
-    for statement in ast.parse(path.read_text(encoding="utf-8")).body:
+    for statement in ast.parse("\n".join(IMPORT.findall(path.read_text(encoding="utf-8")))).body:
         if isinstance(statement, ast.Import):
             yield from (each.name for each in statement.names)
         elif isinstance(statement, ast.ImportFrom):

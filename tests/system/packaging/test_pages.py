@@ -16,10 +16,11 @@ import yaml
 from harness import Server
 from log_helpers import Record, batch, segments
 from pages import Block, Reader, blocks
+from rounds import soak
 from starter import AVAILABLE
 
 from liftbridge.broker.config import load
-from liftbridge.client import NotFoundError, Outgoing, StreamExistsError, sync
+from liftbridge.client import NotFoundError, Outgoing, sync
 from liftbridge.log import Log, LogOptions
 
 ROOT = Path(__file__).parents[3]
@@ -71,6 +72,7 @@ def reader(tmp_path, server, client):
         "127.0.0.1:9292": server.address,
         "restore orders.backup": "restore orders.backup --as restored",
         "IP:10.0.0.1": "IP:127.0.0.1",
+        "rsa:3072": soak("ec -pkeyopt ec_paramgen_curve:P-256", "rsa:3072"),  # RSA keys take long
         "--signal reload": f"--signal reload={server.nats_pid}",
     }
     variables = {
@@ -100,11 +102,13 @@ def reader(tmp_path, server, client):
 
 def make_orders(client):
     """The streams that the examples are about, with messages and the position of a group."""
-    for name in ("orders", "copy"):
-        with suppress(StreamExistsError):
-            client.create_stream(name, f"shop.{name}.*", partitions=3)
+    missing = {"orders", "copy"}.difference(client.metadata().streams)
+    for name in sorted(missing):
+        client.create_stream(name, f"shop.{name}.*", partitions=3)
     with client.publisher("orders") as publisher:
-        publisher.send_batch(Outgoing(b"one", b"customer-7") for _ in range(1100))
+        publisher.send_batch(
+            Outgoing(b"one", b"customer-7") for _ in range(1100 if "orders" in missing else 10)
+        )
     client.set_cursor("__group:billing", "orders", 0, 1000)
 
 
@@ -138,6 +142,7 @@ def check_quick_start(reader, printed, shown):
     assert said.splitlines()[-1] == shown.text.splitlines()[-1]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("page", PAGES)
 def test_documented_commands_work(page, reader, client):
     found = [block for block in blocks(ROOT / page) if not block.excuse]
