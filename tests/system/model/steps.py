@@ -73,13 +73,14 @@ class Scenario:
     def client(self):
         return self.site.client
 
-    def run(self, name, arguments):
+    def run(self, name, arguments, *, compare=True):
         """Take a step, and compare the server with the model."""
         self.steps.append([name, arguments])
         if getattr(self, name)(**arguments) is SKIPPED:
             return
         self.counts[name] += 1
-        comparisons.check_stream(self.client, self.stream)
+        if compare:
+            comparisons.check_stream(self.client, self.stream)
         self.history.append((time.time_ns(), deepcopy(self.stream)))
         for site in self.sites.values():
             site.check_log()

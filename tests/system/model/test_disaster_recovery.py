@@ -10,8 +10,12 @@ from pathlib import Path
 
 import no_sync
 import pytest
+from harness import start_command, start_python
 from ports import free_port
+from rounds import soak
 from s3_server import BUCKET, S3
+from shell_programs import programs
+from starter import AVAILABLE
 
 PAGE = (Path(__file__).parents[3] / "docs" / "operations" / "disaster-recovery.md").read_text(
     encoding="utf-8"
@@ -20,6 +24,16 @@ WAYS = ("From a mirror", "From S3")
 RESULT = re.compile(
     r"(?m)^(bill|ship): (\d+) skipped, (\d+) repeated after the point, (\d+) of (\d+) before it$"
 )
+ORDERS = soak(50, 100)  # for which each check waits
+FORKS = soak(AVAILABLE, False)
+# The shell knows only the process that waits for a fork. A file with that id has the id of the fork.
+KILL_FORKS = """
+kill() {
+  local word words=()
+  for word; do if [ -f "pids/$word" ]; then words+=("$(<"pids/$word")"); else words+=("$word"); fi; done
+  builtin kill "${words[@]}"
+}
+"""
 
 
 def script_of(way):
@@ -32,11 +46,35 @@ def script_of(way):
     return script.replace("9301", "$first_port").replace("9302", "$second_port")
 
 
-def run_session(script, folder, variables):
-    """Returns what the commands print. Nothing that they have started stays."""
+@contextlib.contextmanager
+def forked_programs(folder):
+    """Yield a directory in which `liftbridge` and `python` run as forks, in the current directory."""
+    (folder / "pids").mkdir()
+    started = []
+
+    def run(invocation):
+        start = start_python if invocation.name == "python" else start_command
+        process = start(invocation.words, invocation.environment, invocation.files)
+        started.append(process)
+        partial = folder / "pids" / f"{invocation.pid}.partial"  # the shell may be reading already
+        partial.write_text(str(process.pid))
+        partial.replace(partial.with_suffix(""))
+        return process.wait()
+
+    try:
+        with programs(["liftbridge", "python"], run) as directory:
+            yield directory
+    finally:
+        for process in started:
+            process.kill()
+            process.wait()
+
+
+def run_session(script, folder, variables, directory):
+    """Run a script with the programs of `directory`. Returns what they print, and leaves nothing running."""
     for port in ("$first_port", "$second_port"):
         script = script.replace(port, str(free_port()))
-    path = os.pathsep.join([str(Path(sys.executable).parent), os.environ["PATH"]])
+    path = os.pathsep.join([directory, os.environ["PATH"]])
     output = folder / "session.out"
     with output.open("w") as file:
         session = subprocess.Popen(
@@ -60,22 +98,28 @@ def run_session(script, folder, variables):
     return output.read_text()
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(600)  # several programs and 300 orders, also on a busy machine
 @pytest.mark.parametrize("way", WAYS)
-def test_application_continues_after_the_loss_of_its_cluster(tmp_path, way):
-    for code, name in re.findall(r"(?ms)^```python\n(# (\S+)\n.*?)^```", PAGE):
+def test_application_continues_after_the_loss_of_its_cluster(tmp_path, monkeypatch, way):
+    monkeypatch.chdir(tmp_path)
+    assert PAGE.count(" + 100))") == 1
+    page = PAGE.replace(" + 100))", f" + {ORDERS}))")
+    for code, name in re.findall(r"(?ms)^```python\n(# (\S+)\n.*?)^```", page):
         (tmp_path / name).write_text(code)
-    with S3() as storage:
+    script = (KILL_FORKS if FORKS else "") + script_of(way)
+    installed = contextlib.nullcontext(str(Path(sys.executable).parent))
+    with S3() as storage, forked_programs(tmp_path) if FORKS else installed as directory:
         variables = (
             storage.variables | no_sync.preload() | no_sync.SWITCH | {"LIFTBRIDGE_BUSY_POLLING": "false"}
         )
-        printed = run_session(script_of(way), tmp_path, variables)
+        printed = run_session(script, tmp_path, variables, directory)
 
     results = RESULT.findall(printed)
     assert [(part, skipped) for part, skipped, *_ in results] == [("bill", "0"), ("ship", "0")] * 3
     for _, _, _, repeated_before, confirmed in results[-2:]:
         assert int(repeated_before) == 0
-        assert int(confirmed) >= 90, "the copy began after the first 100 orders"
+        assert int(confirmed) >= ORDERS - 10, "the copy began after the first check"
     letters = [int(line) for line in printed.splitlines() if line.isdigit()]
-    assert set(range(7, 200, 20)) <= set(letters)
-    assert [letters.count(order) for order in (7, 27, 47)] == [1, 1, 1]
+    assert set(range(7, 2 * ORDERS, 20)) <= set(letters)
+    assert {letters.count(order) for order in range(7, ORDERS - 20, 20)} == {1}

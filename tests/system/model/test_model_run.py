@@ -77,9 +77,23 @@ def sites(tmp_path_factory):
         yield running
 
 
+def _begun(sites):
+    """Take the first steps. Only the story "one server" compares after each of them."""
+    scenario = Scenario(sites)
+    for step in BEGINNING:
+        scenario.run(*step, compare=step is BEGINNING[-1])
+    return scenario
+
+
 @pytest.mark.parametrize("story", STORIES)
 def test_servers_agree_with_the_model(sites, story):
-    play(sites, BEGINNING + STORIES[story])
+    if story == "one server":
+        play(sites, BEGINNING + STORIES[story])
+    else:
+        scenario = _begun(sites)
+        for step in STORIES[story]:
+            scenario.run(*step)
+        scenario.finish()
 
 
 @pytest.mark.parametrize("seed", range(2))
@@ -91,22 +105,17 @@ def test_random_steps_agree_with_the_model(sites, seed):
         raise failure.__cause__ from None
 
 
-def _begun(sites):
-    scenario = Scenario(sites)
-    for step in BEGINNING:
-        scenario.run(*step)
-    return scenario.client, scenario.stream
-
-
 def test_comparison_notices_a_lost_message(sites):
-    client, stream = _begun(sites)
+    scenario = _begun(sites)
+    client, stream = scenario.client, scenario.stream
     client.cluster.delete_message(stream.name, 1, partition=1)
     with pytest.raises(AssertionError, match="messages, by partition and offset"):
         comparisons.check_stream(client, stream)
 
 
 def test_comparison_notices_a_repeated_job(sites):
-    client, stream = _begun(sites)
+    scenario = _begun(sites)
+    client, stream = scenario.client, scenario.stream
     wrong = deepcopy(stream)
     wrong.queues["mail"].jobs[Place(0, 2)].state = State.DONE
     with pytest.raises(AssertionError, match="finished or delayed jobs that mail gets"):
