@@ -79,21 +79,25 @@ def gufo_tests():
 
 
 @pytest.fixture(scope="session")
-def nats_go(tmp_path_factory):
-    """A program with nats.go that publishes to JetStream. Skips the test without Go."""
+def nats_go():
+    """A program with nats.go that publishes to JetStream; built once and kept. Skips the test without Go."""
     if shutil.which("go") is None:
         pytest.skip("go is not installed: apt install golang")
-    program = tmp_path_factory.mktemp("go") / "publisher"
-    done = subprocess.run(
-        ["go", "build", "-o", program, "."],
-        cwd=Path(__file__).parent / "nats_go",
-        env=os.environ | {"CGO_ENABLED": "0"},
-        capture_output=True,
-        text=True,
-        timeout=INSTALL_SECONDS,
-    )
-    assert done.returncode == 0, (
-        "Go could not build the program that publishes to JetStream; nats.go is fetched once, "
-        f"at the first run, over the network:\n{done.stderr}"
-    )
-    return program
+    sources = Path(__file__).parent / "nats_go"
+
+    def build(target):
+        done = subprocess.run(
+            ["go", "build", "-buildvcs=false", "-o", target / "publisher", "."],
+            cwd=sources,
+            env=os.environ | {"CGO_ENABLED": "0"},
+            capture_output=True,
+            text=True,
+            timeout=INSTALL_SECONDS,
+        )
+        assert done.returncode == 0, (
+            "Go could not build the program that publishes to JetStream; nats.go is fetched once, "
+            f"at the first run, over the network:\n{done.stderr}"
+        )
+
+    inputs = [subprocess.check_output(["go", "version"]), *map(Path.read_bytes, sorted(sources.iterdir()))]
+    return cached(f"nats-go-{hashlib.sha256(b''.join(inputs)).hexdigest()[:12]}", build) / "publisher"

@@ -6,9 +6,32 @@ listen on, and for how many seconds a start or a test is waited for at least.
 
 import asyncio
 import os
+import socket
+import time
 
 import pytest
 from gufo.liftbridge.liftbridge import Liftbridge
+
+
+class PatientHelper(Liftbridge):
+    """gufo's helper, which waits for the process. It starts the server as always."""
+
+    def _wait(self):
+        """Wait for the port first, because the helper tries only once a second and ignores an exit."""
+        host, _, port = self.broker.rpartition(":")
+        while True:
+            assert self._proc.poll() is None, "the server has exited"
+            with socket.socket() as probe:
+                if probe.connect_ex((host, int(port))) == 0:
+                    break
+            time.sleep(0.05)
+        super()._wait()
+
+    def _stop(self):
+        """The helper would remove the data directory while the server may still write to it."""
+        self._proc.kill()
+        self._proc.wait()
+        super()._stop()
 
 
 @pytest.fixture(scope="session", autouse=True)
@@ -24,5 +47,5 @@ def patience():
 @pytest.fixture(scope="session")
 def liftbridge(patience):
     """A server that gufo's helper runs: `-c FILE -d DIR --embedded-nats --raft-bootstrap-seed`."""
-    with Liftbridge(os.environ["GUFO_PROGRAM"], os.environ["GUFO_BROKER"]) as running:
+    with PatientHelper(os.environ["GUFO_PROGRAM"], os.environ["GUFO_BROKER"]) as running:
         yield running

@@ -1,21 +1,15 @@
-"""The asyncio client gufo-liftbridge, unmodified, and its test helper."""
+"""The asyncio client gufo-liftbridge, unmodified. Its test helper runs in test_gufo_own_tests.py."""
 
 import asyncio
 import contextlib
-import os
-import subprocess
-import sys
-import sysconfig
-from pathlib import Path
+import time
 
 import pytest
 from calls import TIMEOUT, fresh, publish, read_all, until
 from gufo.liftbridge.client import LiftbridgeClient
 from gufo.liftbridge.error import ErrorAlreadyExists, ErrorNotFound
 from gufo.liftbridge.types import AckPolicy, StartPosition
-from ports import free_port
-
-HELPER = Path(__file__).with_name("gufo_helper_user.py")
+from harness import Server
 
 
 @pytest.fixture
@@ -93,7 +87,7 @@ def test_waiting_subscription_gets_new_messages(gufo, api):
         published = []
         while not waiting.done():  # the client does not tell when its subscription is live
             published.append(publish(api, name, b"%d" % len(published)))
-            await asyncio.sleep(0)
+            await asyncio.wait([waiting], timeout=0.01)
         return await waiting
 
     (message,) = gufo(scenario)
@@ -225,14 +219,16 @@ def test_every_stream_option_is_accepted(gufo):
         )
         return (await client.get_metadata(name)).metadata
 
+    began = time.monotonic()
     (stream,) = gufo(scenario)
-    assert (stream.name, stream.subject, stream.partitions[0].paused) == (name, f"{name}.>", False)
+    assert (stream.name, stream.subject) == (name, f"{name}.>")
 
     async def partition_of(client):
         return (await client.get_metadata(name)).metadata[0].partitions[0]
 
     # Pauses are in seconds there, and a publish resumes.
     until(lambda: gufo(partition_of).paused)
+    assert time.monotonic() - began >= 1
 
     async def publish_again(client):
         await client.publish(b"x", stream=name)
@@ -241,19 +237,20 @@ def test_every_stream_option_is_accepted(gufo):
     assert [(message.offset, message.value) for message in gufo(publish_again)] == [(0, b"x")]
 
 
-def test_test_helper_of_gufo_starts_this_server(tmp_path):
-    """It uses the flags and configuration file of the original server."""
-    nats_config = tmp_path / "nats.conf"
-    nats_config.write_text("host: 127.0.0.1\nport: -1\n")
-    address = f"127.0.0.1:{free_port()}"
-    liftbridge = Path(sysconfig.get_path("scripts")) / "liftbridge"
-    done = subprocess.run(
-        [sys.executable, HELPER, liftbridge, address],
-        capture_output=True,
-        text=True,
-        timeout=4 * TIMEOUT,
-        # The helper leaves NATS its default port, which may be taken on a machine that tests.
-        env={**os.environ, "LIFTBRIDGE_NATS_EMBEDDED_CONFIG": str(nats_config)},
-    )
-    assert done.returncode == 0, done.stdout + done.stderr
-    assert done.stdout.splitlines()[-1] == "b'through the helper'", done.stdout + done.stderr
+def test_subscription_resumes_after_a_cursor(tmp_path):
+    async def main(address):
+        async with LiftbridgeClient([address]) as client:
+            await client.create_stream("orders", wait_for_stream=True)
+            await client.publish(b"read before", stream="orders", ack_policy=AckPolicy.LEADER)
+            await client.publish(b"not yet read", stream="orders", ack_policy=AckPolicy.LEADER)
+            await client.wait_for_cursors()
+            assert await client.get_cursor("orders", 0, "position") == -1
+            await client.set_cursor("orders", 0, "position", 0)
+            assert await client.get_cursor("orders", 0, "position") == 1
+            return await collect(
+                client, "orders", 1, start_position=StartPosition.RESUME, cursor_id="position"
+            )
+
+    with Server(tmp_path / "server", {"cursors.stream.partitions": 1}) as server:
+        (message,) = asyncio.run(asyncio.wait_for(main(server.address), TIMEOUT))
+    assert message.value == b"not yet read"

@@ -8,6 +8,7 @@ import sys
 import sysconfig
 from pathlib import Path
 
+import no_sync
 import pytest
 from calls import TIMEOUT
 from ports import free_port
@@ -37,13 +38,17 @@ def test_tests_of_gufo_liftbridge_pass(tmp_path, gufo_tests):
     nats_config.write_text("host: 127.0.0.1\nport: -1\n")
     broker = f"127.0.0.1:{free_port()}"
     done = subprocess.run(
-        [sys.executable, "-m", "pytest", "-v", "-p", "no:cacheprovider", "test_client.py"],
+        [sys.executable, "-m", "pytest", "-v", "-p", "no:cacheprovider", "--assert=plain", "test_client.py"],
         cwd=tmp_path,
         capture_output=True,
         text=True,
         timeout=6 * TIMEOUT,
         env={
             **os.environ,
+            **no_sync.preload(),
+            **no_sync.SWITCH,
+            "LIFTBRIDGE_BUSY_POLLING": "false",
+            "PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1",
             "GUFO_PROGRAM": str(Path(sysconfig.get_path("scripts")) / "liftbridge"),
             "GUFO_BROKER": broker,
             "GUFO_SECONDS": str(TIMEOUT),

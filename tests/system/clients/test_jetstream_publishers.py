@@ -112,6 +112,7 @@ def test_streams_answer_plain_messages_only_when_told_so(server, api):
         connection = await nats.connect(server.nats_url)
         with pytest.raises(nats.errors.TimeoutError):
             await connection.jetstream().publish(stream, b"x", timeout=0.5)
+        await connection.flush(TIMEOUT)  # so that the next message cannot overtake this one
         await connection.close()
 
     run(publish())
