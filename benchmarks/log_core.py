@@ -97,7 +97,7 @@ def measure(directory: Path, value_size: int, total_bytes: int, figures: Figures
     log.writer.sync()
 
     waits = []
-    for _ in range(SYNCS):
+    for _ in range(min(SYNCS, total_bytes // BATCH_BYTES)):
         log.writer.append(builder)
         with Spent() as spent:
             log.writer.sync()
@@ -166,7 +166,8 @@ def recover(directory: Path, log: Log, builder: BatchBuilder, figures: Figures) 
 
 def prepare_compaction(directory: Path, value_size: int, total_bytes: int) -> LogOptions:
     """Write a log of which less than half remains: most keys have two records or more, in random order."""
-    options = LogOptions(compact=True, segment_max_bytes=64 * MIB)
+    # A small log needs a sealed segment too.
+    options = LogOptions(compact=True, segment_max_bytes=min(64 * MIB, total_bytes * 2 // 3))
     log = open_log(directory, options)
     random = Random(1)
     keys = max(total_bytes // (value_size + 100) // 2, 1)

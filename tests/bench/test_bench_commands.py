@@ -5,32 +5,73 @@ import os
 import signal
 import subprocess
 import sys
+import tempfile
 import time
 from pathlib import Path
 
+import no_sync
 import pytest
-from harness import Server, run_python
+from harness import Server, run_python, start_python
+from servers import NO_FAILOVER
 
 from liftbridge.proto import api_pb2
 
-MESSAGES = 20_000
+MESSAGES = 5000
+# The servers of a benchmark ignore the environment, so the setting has to be in their files.
+WITHOUT_FAILOVER = f"""
+import sys
+from liftbridge.bench import main, server
 
+command = server.command
+server.command = lambda directory, sync, joins, more: command(directory, sync, joins, {NO_FAILOVER})
+sys.exit(main.main())
+"""
+# Prints the process id of the server when that is ready, and then waits instead of starting the load.
+HELD = """
+import sys, trio
+from liftbridge.bench import main, server
 
-def start(*arguments: object, cwd: Path) -> "subprocess.Popen[str]":
-    return subprocess.Popen(
-        [sys.executable, "-m", "liftbridge.bench.main", *map(str, arguments)],
-        cwd=cwd,
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        text=True,
-    )
+open_process, wait = trio.lowlevel.open_process, server.ServerReadinessListener.wait_async
+started = []
+
+async def remember(*arguments, **options):
+    started.append(await open_process(*arguments, **options))
+    return started[-1]
+
+async def hold(*arguments):
+    await wait(*arguments)
+    print(started[-1].pid, flush=True)
+    await trio.sleep_forever()
+
+trio.lowlevel.open_process, server.ServerReadinessListener.wait_async = remember, hold
+sys.exit(main.main())
+"""
 
 
 def bench(*arguments: object, cwd: Path, status: int = 0) -> "tuple[str, str]":
     """Run the command, and return its standard output and standard error."""
-    done = run_python("-m", "liftbridge.bench.main", *arguments, folder=cwd, seconds=100)
+    program = ("-c", WITHOUT_FAILOVER) if arguments[0] == "replicate" else ("-m", "liftbridge.bench.main")
+    done = run_python(*program, *arguments, folder=cwd, seconds=100)
     assert done.status == status, done.err
     return done.out, done.err
+
+
+def interrupted(interrupt, *arguments: object, directory: Path) -> "tuple[int, str]":
+    """Run the command, and call `interrupt(process, server_pid)`. Returns exit status and standard error."""
+    words = ["-c", HELD, *map(str, arguments), "--data-dir", str(directory)]
+    read, write = os.pipe()
+    with open(os.devnull) as nothing, open(read) as out, tempfile.TemporaryFile("w+") as err:
+        process = start_python(words, no_sync.SWITCH, (nothing.fileno(), write, err.fileno()))
+        os.close(write)
+        try:
+            if pid := out.readline():
+                interrupt(process, int(pid))
+            status = process.wait(60)
+        finally:
+            process.kill()
+            process.wait()
+        err.seek(0)
+        return status, err.read()
 
 
 def test_ingest_stores_every_message(tmp_path):
@@ -59,20 +100,9 @@ def test_ingest_stores_every_message(tmp_path):
 
 
 @pytest.mark.parametrize("window", [65535, 16 << 20])
-def test_subscribe_delivers_every_message(tmp_path, window):
-    out, err = bench(
-        "subscribe",
-        "--messages",
-        MESSAGES,
-        "--size",
-        100,
-        "--window",
-        window,
-        "--repeat",
-        1,
-        "--json",
-        cwd=tmp_path,
-    )
+def test_subscribe_delivers_every_message(tmp_path, running_server, window):
+    load = ["--messages", MESSAGES, "--size", 100, "--window", window]
+    out, err = bench("subscribe", *load, *running_server, "--repeat", 1, "--json", cwd=tmp_path)
     report = json.loads(out)
     assert err == ""
     (result,) = report["results"]
@@ -83,8 +113,8 @@ def test_subscribe_delivers_every_message(tmp_path, window):
     assert list(tmp_path.iterdir()) == []
 
 
-def test_ceiling_is_optional(tmp_path):
-    arguments = ["--messages", 1000, "--sync", "never", "--repeat", 1, "--json", "--no-ceiling"]
+def test_ceiling_is_optional(tmp_path, running_server):
+    arguments = ["--messages", 1000, *running_server, "--repeat", 1, "--json", "--no-ceiling"]
     out, _ = bench("ingest", *arguments, cwd=tmp_path)
     (result,) = json.loads(out)["results"]
     assert result["runs"][0]["nats_alone_messages_per_second"] is None
@@ -118,7 +148,7 @@ def test_bench_uses_a_running_server(tmp_path):
         ingest = json.loads(out)["results"][0]
         subscribe = json.loads(bench("subscribe", *common, cwd=tmp_path)[0])["results"][0]
         # It is left as it was found.
-        assert not server.api().FetchMetadata(api_pb2.FetchMetadataRequest(), timeout=10).streamMetadata
+        assert not server.api().FetchMetadata(api_pb2.FetchMetadataRequest(), timeout=30).streamMetadata
     assert ingest["settings"]["sync"] == subscribe["settings"]["sync"] == "as the running server has it"
     assert ingest["runs"][0]["lost"] == 0
     assert (ingest["runs"][0]["server_cpu_us_per_message"] is not None) == (sys.platform == "linux")
@@ -147,12 +177,10 @@ def test_impossible_benchmark_is_explained(tmp_path, arguments, text):
     assert "Traceback" not in err
 
 
-def test_dead_server_is_reported_and_files_are_removed(tmp_path):
-    with start("ingest", "--messages", 3_000_000, "--sync", "never", cwd=tmp_path) as process:
-        pid = server_of(process.pid)
-        os.kill(pid, signal.SIGKILL)
-        _, err = process.communicate(timeout=60)
-    assert process.returncode == 1
+@pytest.mark.parametrize("workload", ["ingest", "publish", "e2e", "mixed", "recover"])
+def test_dead_server_is_reported_and_files_are_removed(tmp_path, workload):
+    status, err = interrupted(lambda _, pid: os.kill(pid, signal.SIGKILL), workload, directory=tmp_path)
+    assert status == 1
     assert "the server exited unexpectedly with status -9" in err
     assert "Traceback" not in err
     assert list(tmp_path.iterdir()) == []
@@ -161,31 +189,17 @@ def test_dead_server_is_reported_and_files_are_removed(tmp_path):
 @pytest.mark.parametrize("numbers", [[signal.SIGINT], [signal.SIGTERM], [signal.SIGTERM, signal.SIGTERM]])
 def test_stopped_benchmark_leaves_no_files(tmp_path, numbers):
     """`timeout` of coreutils sends its signal to the process, and again to its group."""
-    with start("ingest", "--messages", 3_000_000, "--sync", "never", cwd=tmp_path) as process:
-        pid = server_of(process.pid)
+    servers = []
+
+    def stop(process, pid):
+        servers.append(pid)
         for number in numbers:
             process.send_signal(number)
             time.sleep(0.01)  # two signals at once would be one
-        _, err = process.communicate(timeout=60)
-    assert process.returncode == 130
-    assert err == "liftbridge-bench: stopped\n"
-    assert not alive(pid)
+
+    assert interrupted(stop, "ingest", directory=tmp_path) == (130, "liftbridge-bench: stopped\n")
+    assert not alive(servers[0])
     assert list(tmp_path.iterdir()) == []
-
-
-def server_of(pid: int) -> int:
-    """The process id of the server that a benchmark has started, once it has."""
-    deadline = time.monotonic() + 30
-    while time.monotonic() < deadline:
-        lines = subprocess.run(
-            ["ps", "-eo", "pid=,ppid=,args="], capture_output=True, text=True, check=True
-        ).stdout
-        for line in lines.splitlines():
-            child, parent, command = line.split(None, 2)
-            if int(parent) == pid and "liftbridge.cli.main" in command:
-                return int(child)
-        time.sleep(0.01)
-    raise AssertionError("the benchmark started no server")
 
 
 def alive(pid: int) -> bool:

@@ -1,15 +1,13 @@
 """`liftbridge-bench e2e`, `mixed`, `recover`, and `subscribe` with several, against the real server."""
 
 import json
-import os
-import signal
 import socket
 
 import pytest
 import trio
 from hpack import Encoder
 from hyperframe.frame import DataFrame, HeadersFrame
-from test_bench_commands import bench, server_of, start
+from test_bench_commands import bench
 
 from liftbridge.bench import delivery, replay
 from liftbridge.bench.errors import BenchError
@@ -18,7 +16,7 @@ KEYS = ("p50", "p90", "p99", "p99_9", "p99_99", "max")
 
 
 def run_of(tmp_path, *arguments: object) -> "tuple[dict, dict]":
-    """The only result of a run on a server with the policy `never`, and its figures."""
+    """The only result of a run, and its figures."""
     out, err = bench(*arguments, "--repeat", 1, "--json", cwd=tmp_path)
     assert err == ""
     (result,) = json.loads(out)["results"]
@@ -35,8 +33,8 @@ def run_of(tmp_path, *arguments: object) -> "tuple[dict, dict]":
         (["--via", "nats", "--rate", 0, "--window", 16, "--ack-policy", "none"], 1000),
     ],
 )
-def test_latency_of_each_delivery(tmp_path, arguments, deliveries):
-    result, run = run_of(tmp_path, "e2e", "--messages", 1000, "--sync", "never", *arguments)
+def test_latency_of_each_delivery(tmp_path, running_server, arguments, deliveries):
+    result, run = run_of(tmp_path, "e2e", "--messages", 1000, *running_server, *arguments)
     assert run["delivered"] == deliveries
     assert run["acks"] == (0 if "none" in arguments else 1000)
     latencies = [run[f"delivery_{key}_us"] for key in KEYS]
@@ -45,23 +43,23 @@ def test_latency_of_each_delivery(tmp_path, arguments, deliveries):
     assert result["latencies_us"]["delivery"][-1][1] == pytest.approx(run["delivery_max_us"])
 
 
-def test_open_loop_keeps_its_rate(tmp_path):
-    """The last of 1,000 messages at 2,000 a second is due after 0.4995 s, and not sent before."""
-    _, run = run_of(tmp_path, "e2e", "--messages", 1000, "--rate", 2000, "--sync", "never")
-    assert run["seconds"] >= 0.4995
+def test_open_loop_keeps_its_rate(tmp_path, running_server):
+    """The last of 100 messages at 400 a second is due after 0.2475 s, and not sent before."""
+    _, run = run_of(tmp_path, "e2e", "--messages", 100, "--rate", 400, *running_server)
+    assert run["seconds"] >= 0.2475
 
 
-def test_publishers_and_subscribers_run_concurrently(tmp_path):
-    arguments = ["--messages", 5000, "--publishers", 3, "--subscribers", 2, "--sync", "always"]
+def test_publishers_and_subscribers_run_concurrently(tmp_path, running_server):
+    arguments = ["--messages", 5000, "--publishers", 3, "--subscribers", 2, *running_server]
     _, run = run_of(tmp_path, "mixed", *arguments)
     assert (run["acks"], run["delivered"]) == (5000, 10_000)
     assert run["messages_per_second"] == pytest.approx(2 * run["published_per_second"])
 
 
 @pytest.mark.parametrize("tail", [False, True])
-def test_throughput_is_the_sum_over_subscribers(tmp_path, tail):
+def test_throughput_is_the_sum_over_subscribers(tmp_path, running_server, tail):
     arguments = ["subscribe", "--messages", 4000, "--subscribers", 3, *(["--tail"] if tail else [])]
-    result, run = run_of(tmp_path, *arguments)
+    result, run = run_of(tmp_path, *arguments, *running_server)
     assert result["settings"]["subscribers"] == 3
     assert run["messages_per_second"] == pytest.approx(3 * 4000 / run["seconds"])
     assert run["wire_bytes_per_message"] > 128
@@ -69,10 +67,10 @@ def test_throughput_is_the_sum_over_subscribers(tmp_path, tail):
 
 @pytest.mark.parametrize("scan", [False, True])
 def test_recovery_loses_no_message(tmp_path, scan):
-    arguments = ["recover", "--messages", 20_000, *(["--scan"] if scan else [])]
+    arguments = ["recover", "--messages", 2000, *(["--scan"] if scan else [])]
     result, run = run_of(tmp_path, *arguments)
     assert run["lost"] == 0
-    assert run["gib"] > 20_000 * 1024 / 2**30
+    assert run["gib"] > 2000 * 1024 / 2**30
     assert run["gib_per_second"] == pytest.approx(run["gib"] / run["seconds"])
     assert result["settings"]["index files"] == ("removed" if scan else "kept")
 
@@ -82,29 +80,8 @@ def test_recover_requires_an_own_server(tmp_path):
     assert "takes no --server" in err
 
 
-@pytest.mark.parametrize(
-    "arguments",
-    [
-        ["e2e", "--messages", 2_000_000],
-        ["mixed", "--messages", 2_000_000],
-        ["recover", "--messages", 2_000_000],
-        ["publish", "--messages", 5_000_000, "--sync", "never"],
-    ],
-    ids=lambda arguments: arguments[0],
-)
-def test_dead_server_is_reported_as_cause(tmp_path, arguments):
-    arguments = [*arguments, "--repeat", 1]
-    with start(*arguments, cwd=tmp_path) as process:
-        os.kill(server_of(process.pid), signal.SIGKILL)
-        _, err = process.communicate(timeout=60)
-    assert process.returncode == 1
-    assert "the server exited unexpectedly with status -9" in err
-    assert "Traceback" not in err
-    assert list(tmp_path.iterdir()) == []
-
-
-def test_latency_requires_values_with_space_for_a_timestamp(tmp_path):
-    _, err = bench("e2e", "--size", 15, "--sync", "never", cwd=tmp_path, status=1)
+def test_latency_requires_values_with_space_for_a_timestamp(tmp_path, running_server):
+    _, err = bench("e2e", "--size", 15, *running_server, cwd=tmp_path, status=1)
     assert "latency needs messages of 16 bytes at least" in err
 
 

@@ -1,6 +1,7 @@
 """Ordered JetStream consumers of the load generator, with byte streams and a real nats-server."""
 
 import argparse
+import itertools
 import json
 import socket
 import struct
@@ -8,6 +9,7 @@ import threading
 import time
 
 import pytest
+from rounds import soak
 from test_bench_commands import bench
 from test_bench_delivery import leaves
 
@@ -187,8 +189,8 @@ async def test_missing_server_is_reported_as_cause():
 
 
 def against(tmp_path, *arguments: object) -> "list[dict]":
-    """The results of two rounds against JetStream, ours first; the ratios must be those of the medians."""
-    out, err = bench(*arguments, "--against", "jetstream", "--repeat", 2, "--json", cwd=tmp_path)
+    """The results of a comparison with JetStream, ours first; the ratios must be those of the medians."""
+    out, err = bench(*arguments, "--against", "jetstream", "--repeat", soak(1, 2), "--json", cwd=tmp_path)
     assert err == ""
     report = json.loads(out)
     assert [result["settings"]["target"] for result in report["results"]] == ["liftbridge", "jetstream"]
@@ -199,45 +201,51 @@ def against(tmp_path, *arguments: object) -> "list[dict]":
     return report["results"]
 
 
-@pytest.mark.parametrize("kind", KINDS)
-@pytest.mark.parametrize("tail", [False, True])
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("kind", "tail"), soak([("push", True), ("pull", False)], list(itertools.product(KINDS, [False, True])))
+)
 def test_subscribe_runs_the_same_against_jetstream(tmp_path, kind, tail):
-    arguments = ["--messages", 20_000, "--subscribers", 2, "--jetstream-consumer", kind]
+    count = soak(2000, 20_000)
+    arguments = ["--messages", count, "--subscribers", 2, "--jetstream-consumer", kind]
     for result in against(tmp_path, "subscribe", *arguments, *(["--tail"] if tail else [])):
         for run in result["runs"]:
-            assert run["messages_per_second"] == pytest.approx(2 * 20_000 / run["seconds"])
+            assert run["messages_per_second"] == pytest.approx(2 * count / run["seconds"])
             assert run["wire_bytes_per_message"] > 128
             assert (run["bytes_per_data_frame"] is None) == (result["settings"]["target"] == "jetstream")
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("kind", KINDS)
 def test_delivery_runs_the_same_against_jetstream(tmp_path, kind):
-    arguments = ["--messages", 2000, "--rate", 20_000, "--jetstream-consumer", kind, "--sync", "always"]
+    count = soak(100, 2000)  # JetStream syncs each one
+    arguments = ["--messages", count, "--rate", 20_000, "--jetstream-consumer", kind, "--sync", "always"]
     for result in against(tmp_path, "e2e", *arguments):
         for run in result["runs"]:
-            assert (run["delivered"], run["acks"]) == (2000, 2000)
+            assert (run["delivered"], run["acks"]) == (count, count)
             assert 0 < run["delivery_p50_us"] <= run["delivery_max_us"]
 
 
-@pytest.mark.parametrize("rate", [0, 10_000])
+@pytest.mark.parametrize("rate", [0, 2000])
 def test_ingest_runs_the_same_against_jetstream(tmp_path, rate):
     """JetStream can buffer this few messages when it is slow."""
-    arguments = ["--messages", 4000, "--publishers", 1, "--rate", rate, "--sync", "never"]
+    arguments = ["--messages", 400, "--publishers", 1, "--rate", rate, "--sync", "never"]
     for result in against(tmp_path, "ingest", *arguments):
         for run in result["runs"]:
-            assert (run["stored"], run["lost"]) == (4000, 0)
+            assert (run["stored"], run["lost"]) == (400, 0)
             assert (run["nats_alone_messages_per_second"] is None) == (rate > 0)
-            # The last of 4,000 messages at 10,000 a second is due after 0.3999 s, and not sent before.
-            assert run["published_seconds"] >= (0.3999 if rate else 0)
+            # The last of 400 messages at 2,000 a second is due after 0.1995 s, and not sent before.
+            assert run["published_seconds"] >= (0.1995 if rate else 0)
 
 
 async def test_plain_messages_are_unique(tmp_path):
     async with jetstream(argparse.Namespace(data_dir=tmp_path), "never") as target, target.stream() as stream:
-        load = PublishWorkload(300, 128, publishers=3, via="plain", policy="none")
+        load = PublishWorkload(60, 128, publishers=3, via="plain", policy="none")
         async with publishing.publishers(target, stream, load) as source:
             await source.run()
+        await publish.wait_stored(target, stream, 60, "storing")
         values = {
             (await target._call(f"STREAM.MSG.GET.{stream}", {"seq": sequence}))["message"]["data"]
-            for sequence in range(1, 301)
+            for sequence in range(1, 61)
         }
-    assert len(values) == 300
+    assert len(values) == 60

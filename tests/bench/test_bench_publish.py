@@ -2,16 +2,19 @@
 
 import argparse
 import csv
+import importlib.util
 import io
 import json
 import sys
 
 import pytest
 from harness import Server
+from rounds import soak
 from test_bench_commands import bench
 from test_bench_delivery import leaves
 
 from liftbridge.bench import publishing
+from liftbridge.bench.common import SYNC_UNKNOWN
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.jetstream_target import jetstream
 from liftbridge.bench.main import main
@@ -36,15 +39,15 @@ def figures(result: "dict[str, object]") -> "dict[str, float]":
         (["--via", "grpc", "--size", 40_000, "--window", 8], 50),
     ],
 )
-def test_every_message_is_acked_once(tmp_path, arguments, messages):
+def test_every_message_is_acked_once(tmp_path, running_server, arguments, messages):
     arguments = ["publish", *arguments, "--messages", messages, "--repeat", 1, "--json"]
     if "--sync" not in arguments:
-        arguments += ["--sync", "never"]
+        arguments += running_server
     out, err = bench(*arguments, cwd=tmp_path)
     report = json.loads(out)
     assert err == ""
     assert [result["settings"]["sync"] for result in report["results"]] == (
-        ["never", "always"] if "both" in arguments else ["never"]
+        ["never", "always"] if "both" in arguments else [SYNC_UNKNOWN]
     )
     for result in report["results"]:
         assert result["settings"]["target"] == "liftbridge"
@@ -62,9 +65,9 @@ def test_every_message_is_acked_once(tmp_path, arguments, messages):
 
 
 @pytest.mark.parametrize(("via", "window", "acks"), [("nats", 64, 0), ("grpc", 64, 0), ("grpc", 1, 200)])
-def test_stored_messages_are_counted_without_acks(tmp_path, via, window, acks):
+def test_stored_messages_are_counted_without_acks(tmp_path, running_server, via, window, acks):
     arguments = ["--via", via, "--window", window, "--ack-policy", "none", "--messages", 200]
-    out, _ = bench("publish", *arguments, "--sync", "never", "--repeat", 1, "--json", cwd=tmp_path)
+    out, _ = bench("publish", *arguments, *running_server, "--repeat", 1, "--json", cwd=tmp_path)
     run = figures(json.loads(out)["results"][0])
     assert (run["acks"], run["stored"], run["lost"]) == (acks, 200, 0)
     assert (run["ack_p50_us"] is None) == (acks == 0)  # a unary call has an answer all the same
@@ -82,19 +85,17 @@ def test_csv_has_a_line_for_each_run(tmp_path):
     assert all(float(row["ack_p99_us"]) > 0 and row["machine_commit"] for row in rows)
 
 
-def test_csv_file_and_text_report_are_written(tmp_path):
-    arguments = ["publish", "--messages", 500, "--sync", "never", "--repeat", 1, "--csv", "runs.csv"]
-    out, _ = bench(*arguments, cwd=tmp_path)
+def test_text_report_csv_file_and_plot_are_written(tmp_path):
+    plot = ["--plot", "runs.png"] if importlib.util.find_spec("matplotlib") else []
+    arguments = ["publish", "--against", "jetstream", "--messages", 100, "--sync", "never", "--repeat", 1]
+    out, _ = bench(*arguments, "--csv", "runs.csv", *plot, cwd=tmp_path)
     assert "ack latency p99.99, us" in out
-    (row,) = csv.DictReader(io.StringIO((tmp_path / "runs.csv").read_text()))
-    assert row["stored"] == "500"
-
-
-def test_a_plot_is_drawn(tmp_path):
-    pytest.importorskip("matplotlib")
-    arguments = ["publish", "--messages", 500, "--sync", "both", "--repeat", 2, "--plot", "runs.png"]
-    bench(*arguments, cwd=tmp_path)
-    assert (tmp_path / "runs.png").read_bytes().startswith(b"\x89PNG")
+    lines = out.partition("liftbridge / jetstream, sync never, medians\n")[2].splitlines()
+    assert [line.split()[0] for line in lines][:2] == ["messages/s", "MB/s"]
+    rows = csv.DictReader(io.StringIO((tmp_path / "runs.csv").read_text()))
+    assert [(row["target"], row["stored"]) for row in rows] == [("liftbridge", "100"), ("jetstream", "100")]
+    if plot:
+        assert (tmp_path / "runs.png").read_bytes().startswith(b"\x89PNG")
 
 
 @pytest.mark.parametrize(
@@ -131,31 +132,39 @@ def test_negative_ack_is_reported_as_cause(tmp_path):
             assert text in err
 
 
-def test_nats_error_is_reported_as_cause(tmp_path):
-    arguments = ["publish", "--size", 2_000_000, "--messages", 10, "--sync", "never"]
+def test_nats_error_is_reported_as_cause(tmp_path, running_server):
+    arguments = ["publish", "--size", 2_000_000, "--messages", 10, *running_server]
     _, err = bench(*arguments, cwd=tmp_path, status=1)
     assert "NATS takes messages of at most 1048576 bytes" in err
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize(
-    "arguments", [["--window", 32, "--publishers", 2], ["--window", 1], ["--ack-policy", "none"]]
+    ("arguments", "sync"),
+    [
+        (["--window", 32, "--publishers", 2], "both"),
+        (["--window", 1], soak("never", "both")),
+        (["--ack-policy", "none"], soak("never", "both")),
+    ],
 )
-def test_jetstream_runs_the_same(tmp_path, arguments):
-    arguments = ["publish", *arguments, "--against", "jetstream", "--messages", 300, "--repeat", 2]
-    out, err = bench(*arguments, "--sync", "both", "--json", cwd=tmp_path)
+def test_jetstream_runs_the_same(tmp_path, arguments, sync):
+    policies, count = ["never", "always"] if sync == "both" else [sync], soak(80, 300)
+    arguments = ["publish", *arguments, "--against", "jetstream", "--messages", count, "--repeat", 2]
+    out, err = bench(*arguments, "--sync", sync, "--json", cwd=tmp_path)
     assert err == ""
     report = json.loads(out)
     assert [(result["settings"]["target"], result["settings"]["sync"]) for result in report["results"]] == [
-        ("liftbridge", "never"),
-        ("jetstream", "never"),
-        ("liftbridge", "always"),
-        ("jetstream", "always"),
+        (target, policy) for policy in policies for target in ("liftbridge", "jetstream")
     ]
     for result in report["results"]:
         assert len(result["runs"]) == 2
         for run in result["runs"]:
-            assert (run["acks"], run["stored"], run["lost"]) == (0 if "none" in arguments else 300, 300, 0)
-    assert [ratio["sync"] for ratio in report["ratios"]] == ["never", "always"]
+            assert (run["acks"], run["stored"], run["lost"]) == (
+                0 if "none" in arguments else count,
+                count,
+                0,
+            )
+    assert [ratio["sync"] for ratio in report["ratios"]] == policies
     for number, ratio in enumerate(report["ratios"]):
         assert (ratio["target"], ratio["against"]) == ("liftbridge", "jetstream")
         ours, theirs = (
@@ -163,13 +172,6 @@ def test_jetstream_runs_the_same(tmp_path, arguments):
         )
         assert ratio["ratios"]["messages_per_second"] == pytest.approx(ours / theirs)
     assert list(tmp_path.iterdir()) == []
-
-
-def test_comparison_prints_the_ratio(tmp_path):
-    arguments = ["publish", "--against", "jetstream", "--messages", 100, "--repeat", 1, "--sync", "never"]
-    out, _ = bench(*arguments, cwd=tmp_path)
-    lines = out.partition("liftbridge / jetstream, sync never, medians\n")[2].splitlines()
-    assert [line.split()[0] for line in lines][:2] == ["messages/s", "MB/s"]
 
 
 def test_comparison_requires_own_servers(tmp_path):

@@ -1,25 +1,27 @@
 """A short run of `benchmarks/queues.py`."""
 
 import importlib.util
+import multiprocessing
 import shutil
-import subprocess
 import sys
 
 from test_bench_suite import BENCHMARKS
 
 
-def printed(script, *arguments, folder):
-    """Run a script, which has to succeed. It starts processes of its own, so it is no fork of the tests."""
-    command = [sys.executable, BENCHMARKS / script, *map(str, arguments)]
-    done = subprocess.run(command, cwd=folder, capture_output=True, text=True, timeout=110)
-    assert done.returncode == 0, done.stderr + done.stdout
-    return done.stdout
+def test_systems_are_compared(tmp_path, monkeypatch, capsys):
+    monkeypatch.syspath_prepend(str(BENCHMARKS))
+    # It gets another name, because `queues` is also a folder of tests.
+    spec = importlib.util.spec_from_file_location("queues_benchmark", BENCHMARKS / "queues.py")
+    queues = importlib.util.module_from_spec(spec)
+    monkeypatch.setitem(sys.modules, spec.name, queues)
+    spec.loader.exec_module(queues)
+    # Otherwise, each of the workers would import the clients.
+    queues.PROCESSES = multiprocessing.get_context("forkserver")
+    queues.PROCESSES.set_forkserver_preload(["liftbridge.client", "nats"])
 
-
-def test_systems_are_compared(tmp_path):
     redis = bool(shutil.which("redis-server") and importlib.util.find_spec("hiredis"))
     systems = ["liftbridge", "jetstream", *["redis"] * redis]
-    small = ["--jobs", 200, "--workers", 1, "--seconds", 0.05, "--repeat", 1, "--sync", "never"]
-    table = printed("queues.py", "--system", *systems, *small, folder=tmp_path)
-    assert table.count("| never |") == 3 + 2 * redis
+    small = ["--jobs", "200", "--workers", "1", "--seconds", "0.05", "--repeat", "1", "--sync", "never"]
+    queues.main(queues.parse(["--system", *systems, *small, "--data-dir", str(tmp_path)]))
+    assert capsys.readouterr().out.count("| never |") == 3 + 2 * redis
     assert list(tmp_path.iterdir()) == []

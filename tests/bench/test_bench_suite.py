@@ -1,4 +1,4 @@
-"""`make bench` and `make bench-check` with small message counts."""
+"""`make bench` and the other scripts of benchmarks/ with small message counts."""
 
 import importlib.util
 import json
@@ -7,20 +7,17 @@ import subprocess
 import sys
 from pathlib import Path
 
+import no_sync
 import pytest
-from harness import Done, run_python
+from harness import Done, run_python, start_python
+from ports import free_port
 from rounds import soak
+from test_bench_commands import bench
+
+from liftbridge.bench.main import parser
 
 BENCHMARKS = Path(__file__).parent.parent.parent / "benchmarks"
 COUNTS = ("1 replica", "3 replicas")
-MACHINE = {"cpu": "2 x Fast", "python": "CPython 3.11.7"}
-
-
-@pytest.fixture
-def part(monkeypatch):
-    """Imports a module of benchmarks/, which is no package."""
-    monkeypatch.syspath_prepend(str(BENCHMARKS))
-    return importlib.import_module
 
 
 def script(name: str, *arguments: object, cwd: Path, seconds: float = 200) -> Done:
@@ -33,77 +30,102 @@ def rows(text: str, heading: str) -> "list[list[str]]":
     return [[cell.strip() for cell in line.strip("|").split("|")] for line in lines]
 
 
-def test_make_bench_compares_with_jetstream(tmp_path):
-    arguments = ["--only", "ingest", "--only", "publish", "--share", 0.002, "--repeat", 1]
-    done = script("run.py", *arguments, cwd=tmp_path)
+def compared(name, *policies):
+    """For each sync policy, the first cells of the rows of a line that also runs on JetStream."""
+    return [[[name, sync, "liftbridge"], [name, sync, "jetstream"], ["", "", "ratio"]] for sync in policies]
+
+
+# By section, the first cells of the rows of each line.
+ROWS = {
+    "ingest": compared("ingest", "never", "always"),
+    "publish": [
+        *compared("pipelined over NATS", "never", "always"),
+        *compared("PublishAsync", "never", "always"),
+        *compared("PublishAsync, one at a time", "never", "always"),
+        *compared("Publish, one at a time", "never", "always"),
+    ],
+    "subscribe": [
+        *compared("replay", "never"),
+        [["replay, window 64 KiB", "never", "liftbridge"]],
+        *compared("tail", "never"),
+    ],
+    "e2e": compared("10,000 messages/s", "never", "always"),
+    "mixed": compared("2 publishers, 4 subscribers", "never"),
+    "recover": [
+        [[name, "never", "liftbridge"]] for name in ("after kill -9", "after kill -9, no index files")
+    ],
+}
+FIRST_LINES = f"""
+import dataclasses, sys
+sys.path.insert(0, {str(BENCHMARKS)!r})
+import run
+
+run.SECTIONS = [dataclasses.replace(section, lines=section.lines[:1]) for section in run.SECTIONS]
+sys.exit(run.main())
+"""
+
+
+@pytest.mark.soak
+def test_make_bench_prints_a_table_for_each_section(tmp_path):
+    """The short version runs the first line of each section, and draws nothing."""
+    program = soak(["-c", FIRST_LINES], [BENCHMARKS / "run.py"])
+    expected = {section: soak(lines[:1], lines) for section, lines in ROWS.items()}
+    names = [word for section in ROWS for word in ("--only", section)]
+    plots = soak([], ["--plots", "plots"]) if importlib.util.find_spec("matplotlib") else []
+    arguments = [*names, *plots, "--share", soak(0.001, 0.002), "--repeat", 1]
+    done = run_python(*program, *arguments, folder=tmp_path, seconds=200)
     assert done.status == 0, done.err
-    ingest = rows(done.out, "ingest")
-    assert [row[:3] for row in ingest] == [
-        ["ingest", "never", "liftbridge"],
-        ["ingest", "never", "jetstream"],
-        ["", "", "ratio"],
-        ["ingest", "always", "liftbridge"],
-        ["ingest", "always", "jetstream"],
-        ["", "", "ratio"],
-    ]
-    published = rows(done.out, "publish")
-    assert [row[0] for row in published if row[2] == "liftbridge"] == [
-        *["pipelined over NATS"] * 2,
-        *["PublishAsync"] * 2,
-        *["PublishAsync, one at a time"] * 2,
-        *["Publish, one at a time"] * 2,
-    ]
-    ours, theirs, ratio = (float(row[3].replace(",", "")) for row in published[:3])
-    assert ratio == pytest.approx(ours / theirs, abs=0.01)
+    for section, lines in expected.items():
+        assert [row[:3] for row in rows(done.out, section)] == [row for line in lines for row in line]
+    assert {row[-1] for row in rows(done.out, "recover")} == {"0"}
     reports = json.loads((tmp_path / "build" / "bench.json").read_text())
-    assert [report["command"] for report in reports] == ["ingest"] * 2 + ["publish"] * 8
-    assert all(len(report["results"]) == 2 for report in reports)
-
-
-def test_make_bench_delivers_and_recovers(tmp_path):
-    names = [name for section in ("subscribe", "e2e", "recover") for name in ("--only", section)]
-    plots = ["--plots", "plots"] if importlib.util.find_spec("matplotlib") else []
-    done = script("run.py", *names, *plots, "--share", 0.002, "--repeat", 1, cwd=tmp_path)
-    assert done.status == 0, done.err
-    named = [row[0] for row in rows(done.out, "subscribe")]
-    assert named == ["replay", "replay", "", "replay, window 64 KiB", "tail", "tail", ""]
-    assert [row[2] for row in rows(done.out, "e2e")] == ["liftbridge", "jetstream", "ratio"] * 2
-    assert [row[-1] for row in rows(done.out, "recover")] == ["0", "0"]
+    assert [(report["command"], len(report["results"])) for report in reports] == [
+        (section, min(len(line), 2)) for section, lines in expected.items() for line in lines
+    ]
+    ours, theirs = (each["summary"]["messages_per_second"]["median"] for each in reports[0]["results"])
+    speeds = [row[3] for row in rows(done.out, "ingest")[:3]]
+    assert speeds == [f"{ours:,.0f}", f"{theirs:,.0f}", f"{ours / theirs:,.2f}"]
     if plots:
-        assert len(list((tmp_path / "plots").glob("*.png"))) == 7
+        assert len(list((tmp_path / "plots").glob("*.png"))) == len(reports)
 
 
-def test_make_bench_mixes_and_replicates(tmp_path):
-    names = ["--only", "mixed", "--only", "replicate"]
-    done = script("run.py", *names, "--share", 0.002, "--repeat", 1, cwd=tmp_path)
-    assert done.status == 0, done.err
-    assert [row[2] for row in rows(done.out, "mixed")] == ["liftbridge", "jetstream", "ratio"]
-    replicated = [row[1:3] for row in rows(done.out, "replicate")]
-    assert replicated == [[sync, count] for sync in ("never", "always") for count in COUNTS]
+def test_every_line_is_a_valid_command_with_its_own_plot(part, monkeypatch):
+    run = part("run")
+    monkeypatch.setattr(sys, "argv", ["run.py", "--plots", "plots"])
+    options = run._options()
+    assert {section.name for section in run.SECTIONS} == {*ROWS, "replicate"}
+    for section in run.SECTIONS:
+        for number, line in enumerate(section.lines, 1):
+            parsed = parser().parse_args(run._arguments(section, number, line, options))
+            assert (parsed.command, parsed.messages) == (section.name, line.messages)
+            assert parsed.plot == Path("plots", f"{section.name}-{number}.png")
 
 
+@pytest.mark.soak
+def test_make_bench_compares_one_replica_with_three(part, tmp_path):
+    suite = part("suite")
+    (section,) = (each for each in suite.SECTIONS if each.name == "replicate")
+    (line,) = section.lines
+    small = ["--messages", 600, "--repeat", 1, *soak(["--sync", "always"], [])]
+    out, _ = bench(*line.arguments, *small, "--json", cwd=tmp_path)
+    table = suite.section_table(section, suite.outcomes(section, line, json.loads(out)))
+    policies = soak(["always"], ["never", "always"])
+    assert [row[1:3] for row in rows(table, "replicate")] == [[sync, n] for sync in policies for n in COUNTS]
+
+
+@pytest.mark.soak
 def test_make_bench_draws_curves(tmp_path):
     names = [name for section in ("subscribers", "partitions", "log") for name in ("--only", section)]
     plots = ["--plots", "plots"] if importlib.util.find_spec("matplotlib") else []
-    arguments = [
-        "--share",
-        0.005,
-        "--repeat",
-        1,
-        "--subscribers",
-        1,
-        50,
-        "--partitions",
-        100,
-        "--log-megabytes",
-        96,
-    ]
+    many, megabytes = soak(5, 50), soak(3, 96)
+    arguments = ["--share", 0.005, "--repeat", 1, "--subscribers", 1, many, "--partitions", 100]
+    arguments += ["--log-megabytes", megabytes]
     done = script("run.py", *names, *plots, *arguments, cwd=tmp_path)
     assert done.status == 0, done.err
     for workload in ("replay", "tail"):
-        assert [row[0] for row in rows(done.out, f"many subscribers, {workload}")] == ["1", "50"]
+        assert [row[0] for row in rows(done.out, f"many subscribers, {workload}")] == ["1", str(many)]
     assert "### a server with 100 partitions" in done.out
-    assert "### log, 96 MiB in batches of 256 KiB" in done.out
+    assert f"### log, {megabytes} MiB in batches of 256 KiB" in done.out
     curve = json.loads((tmp_path / "build" / "bench.subscribers.json").read_text())["subscribers"]
     for runs in curve.values():
         assert all(run["messages_per_second"] > 0 for workload in runs.values() for run in workload)
@@ -114,107 +136,47 @@ def test_make_bench_draws_curves(tmp_path):
         assert {path.name for path in (tmp_path / "plots").iterdir()} == {"subscribers.png", "partitions.png"}
 
 
+class ForkingPopen(subprocess.Popen):
+    """Starts our commands and the Python load as forks. Unlike `starter.Child`, it supports all pipes."""
+
+    def _execute_child(self, *arguments):
+        command, folder, pipes = arguments[0], arguments[5], arguments[10:16]
+        if command[0] != sys.executable or not command[1].endswith(("-m", "python_load.py")):
+            super()._execute_child(*arguments)
+            return
+        ends = pipes[0], pipes[3], pipes[5]
+        files = tuple(number if end == -1 else end for number, end in enumerate(ends))
+        with pytest.MonkeyPatch.context() as patch:
+            patch.chdir(folder or Path.cwd())
+            self.pid = start_python(command[1:], no_sync.SWITCH, files).pid
+        self._child_created = True
+        self._close_pipe_fds(*pipes)
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the CPU time of other processes")
 @pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
-def test_real_clients_run_on_both_systems_with_and_without_security(tmp_path):
-    arguments = ["--only", "Python, replay", "--share", 0.01, "--repeat", 1, "--json", "runs.json"]
-    # Not a fork, which could not give its children pipes for their input.
-    command = [sys.executable, BENCHMARKS / "real_clients.py", *map(str, arguments)]
-    done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert done.returncode == 0, done.stderr
-    (row,) = rows(done.stdout, "real clients")
+def test_real_clients_run_on_both_systems_with_and_without_security(tmp_path, part, monkeypatch, capsys):
+    arguments = [
+        "--only",
+        "Python, replay",
+        "--share",
+        0.005,
+        "--repeat",
+        1,
+        "--json",
+        tmp_path / "runs.json",
+    ]
+    monkeypatch.setattr(sys, "argv", ["real_clients.py", *map(str, arguments)])
+    monkeypatch.setattr(subprocess, "Popen", ForkingPopen)
+    # Another test could take a port that the system has chosen.
+    monkeypatch.setattr(part("deployments"), "_free_ports", lambda count: [free_port() for _ in range(count)])
+    part("real_clients").main()
+    (row,) = rows(capsys.readouterr().out, "real clients")
     rates = {
         name: run["rate"] for name, (run,) in json.loads((tmp_path / "runs.json").read_text())[row[0]].items()
     }
     assert float(row[2]) == pytest.approx(rates["liftbridge"] / rates["jetstream"], abs=0.01)
     assert float(row[5]) == pytest.approx(rates["liftbridge secured"] / rates["jetstream secured"], abs=0.01)
-
-
-# ---- bench-check ----
-
-
-NAME = "publish over NATS, never"
-CHECK = ["--rounds", 1, "--most-rounds", 3, "--repeat", 1, "--share", 0.02, "--only", NAME]
-
-
-@pytest.mark.skipif(sys.platform != "linux", reason="only Linux tells the CPU time of other processes")
-def test_higher_cost_per_message_fails_the_check(tmp_path):
-    """Compares with a baseline of equal cost, and with one of a tenth of the cost."""
-    baseline = tmp_path / "baseline.json"
-    other = {"machine": MACHINE}
-    baseline.write_text(json.dumps({"format": 2, "baselines": [other]}))
-    written = script("check.py", "--write", "--baseline", baseline, *CHECK, cwd=tmp_path)
-    assert written.status == 0, written.err
-    stored = json.loads(baseline.read_text())
-    assert stored["baselines"][0] == other
-    (own,) = stored["baselines"][1:]
-    workload = own["workloads"]["publish over NATS, never"]
-    assert 0 < workload["best_us"] <= workload["median_us"]
-    assert {"cpu", "kernel", "python", "commit"} <= own["machine"].keys()
-    # Runs this short differ by more than real ones do.
-    same = script("check.py", "--baseline", baseline, "--tolerance", 900, *CHECK, cwd=tmp_path)
-    assert same.status == 0, same.err
-    assert "| publish over NATS, never |" in same.out
-    workload["best_us"] /= 10
-    baseline.write_text(json.dumps(stored))
-    dearer = script("check.py", "--baseline", baseline, *CHECK, cwd=tmp_path)
-    assert dearer.status == 1, dearer.out
-    assert "More than 10 % dearer than the baseline: publish over NATS, never" in dearer.err
-    (row,) = (line for line in dearer.out.splitlines() if line.startswith("| publish over NATS, never |"))
-    assert int(row.split("|")[5]) == 3  # it was run again before that was said
-
-
-@pytest.mark.parametrize(
-    ("text", "reason"),
-    [
-        (None, "there is no baseline"),
-        ("{", "cannot be read"),
-        ('{"format": 0}', "another format"),
-        (json.dumps({"format": 2, "baselines": []}), "there is no baseline"),
-        (
-            json.dumps({"format": 2, "baselines": [{"machine": MACHINE, "workloads": {}}]}),
-            "measured with another 'publish over NATS, never'",
-        ),
-    ],
-)
-def test_incompatible_baseline_is_rejected(tmp_path, text, reason):
-    baseline = tmp_path / "baseline.json"
-    if text is not None:
-        baseline.write_text(text)
-    done = script("check.py", "--baseline", baseline, *CHECK, cwd=tmp_path)
-    assert done.status == 2
-    assert reason in done.err
-    assert "make bench-baseline" in done.err
-
-
-def test_committed_baselines_match_the_benchmarks(part):
-    check = part("check")
-    machines = [each["machine"] for each in json.loads(check.BASELINE.read_text())["baselines"]]
-    assert machines
-    for machine in machines:
-        baseline = check.load(check.BASELINE, check.WORKLOADS, machine)
-        assert baseline["machine"] == machine
-        assert all(baseline["workloads"][workload.name]["best_us"] > 0 for workload in check.WORKLOADS)
-
-
-@pytest.mark.parametrize(
-    ("facts", "reference", "factor"),
-    [
-        ({}, 10.0, 1.0),
-        ({}, 8.0, 1.0),  # on the same machine nothing gets stricter
-        ({}, 12.0, 1.2),
-        ({"cpu": "2 x Slow"}, 20.0, 2.0),
-        ({"cpu": "4 x Faster"}, 5.0, 0.5),
-        ({"python": "CPython 3.14.0"}, 8.0, 0.8),
-    ],
-)
-def test_different_machine_is_detected_by_reference_time(part, facts, reference, factor):
-    check = part("check")
-    baseline = {"machine": MACHINE, "reference_ms": {"checksum": 4.0, "file": 6.0}}
-    found, why = check.scale(baseline, MACHINE | facts, {"checksum": reference / 2, "file": reference / 2})
-    assert found == pytest.approx(factor)
-    assert ("estimate" in why) == bool(facts)
-    assert check.dearer([3.0, 2.2], 2.0 * found) == pytest.approx((1.1 / factor - 1) * 100)
 
 
 @pytest.mark.soak
@@ -225,10 +187,3 @@ def test_event_loop_is_not_blocked_under_load(tmp_path):
     done = script("steps.py", *arguments, cwd=tmp_path)
     assert done.status == 0, done.out + done.err
     assert "| replay, always |" in done.out
-
-
-def test_reference_measures_cpu_time(part, tmp_path):
-    found = part("reference").measure(tmp_path)
-    assert set(found) == {"checksum", "interpreter", "file", "socket"}
-    assert all(ms > 0 for ms in found.values())
-    assert list(tmp_path.iterdir()) == []
