@@ -469,7 +469,8 @@ def acked_under_load(server, api, name, end):
     return acked, status
 
 
-@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+@pytest.mark.soak
+@pytest.mark.parametrize("number", soak([signal.SIGINT], [signal.SIGINT, signal.SIGTERM]))
 def test_graceful_shutdown(start, number):
     server, api = start()
     name = create(api)

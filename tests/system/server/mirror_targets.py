@@ -10,7 +10,7 @@ from liftbridge.proto import api_pb2
 POLL_INTERVAL = 0.25
 
 
-def impatient(problem_delay: float = 0.25) -> str:
+def impatient(problem_delay: float = 0) -> str:
     """Return code for `Server(prepare=...)` with which mirrors poll and report problems sooner."""
     return (
         constants(

@@ -149,7 +149,8 @@ def test_events_are_published_with_every_ack_policy(tmp_path, policy):
 
 
 @pytest.mark.soak
-@pytest.mark.parametrize("end", ["stop", "kill"])
+@pytest.mark.soak
+@pytest.mark.parametrize("end", soak(["kill"], ["stop", "kill"]))
 def test_events_continue_after_a_restart_without_gaps_and_duplicates(server, end):
     """The server is stopped at any moment."""
     indexes = itertools.count(FIRST + 1)
@@ -182,7 +183,8 @@ def test_events_during_an_outage_of_nats_are_published_later(tmp_path):
             assert all_events(api, expected[-1].id) == expected
 
 
-@pytest.mark.parametrize("end", ["stop", "kill"])
+@pytest.mark.soak
+@pytest.mark.parametrize("end", soak(["stop"], ["stop", "kill"]))
 def test_unpublished_events_are_published_after_a_restart(tmp_path, end):
     with Nats(tmp_path / "nats") as nats:
         config = {**ENABLED, "nats.servers": nats.url}

@@ -15,10 +15,11 @@ import grpc
 import pytest
 from calls import ENVELOPE, create, fresh, partition_metadata, publish, read_all, until
 from harness import METHODS, Server
+from operating import Operator
 from raw_peers import PREFACE, RawNats, call_frames, connect, envelope, envelope_with_crc, greeting
 
 from liftbridge.native._wire import decode_ack_envelope
-from liftbridge.proto import api_pb2
+from liftbridge.proto import api_pb2, backup_pb2
 
 MAX_MESSAGE = 200_000
 on_linux = pytest.mark.skipif(
@@ -416,6 +417,40 @@ def test_garbage_requests_are_refused(api, method):
     for data in GARBAGE:
         code, _ = refused(call, iter([data]) if kind == "stream_stream" else data)
         assert code in (grpc.StatusCode.INTERNAL, INVALID_ARGUMENT), data
+
+
+def test_invalid_requests_of_backups_and_restores_are_refused(server, api):
+    operator, stream, garbage = Operator(server), fresh(), b"\xff" * 10
+    definition = api_pb2.CreateStreamRequest(name=stream, subject=stream).SerializeToString()
+    restore = {"stream": stream, "restore_id": bytes(16)}
+    operator.BeginRestore(definition=definition, restore_id=restore["restore_id"])
+    descending = [api_pb2.Message(offset=offset).SerializeToString() for offset in (2, 1)]
+    elsewhere = backup_pb2.State(partition=7).SerializeToString()
+    not_found = grpc.StatusCode.NOT_FOUND
+    other = api_pb2.CreateStreamRequest(name=fresh(), subject=fresh()).SerializeToString()
+
+    for method, fields, code, text in [
+        ("ExportStream", {"stream": "__cursors"}, INVALID_ARGUMENT, "belongs to the servers"),
+        ("PlanRestore", {"stream": fresh(), "description": garbage}, INVALID_ARGUMENT, "cannot be decoded"),
+        ("BeginRestore", {"definition": garbage}, INVALID_ARGUMENT, "is not a CreateStreamRequest"),
+        (
+            "BeginRestore",
+            {"definition": other, "restore_id": b"short"},
+            INVALID_ARGUMENT,
+            "must have 16 bytes",
+        ),
+        ("RestoreMessages", {"stream": "__cursors"}, INVALID_ARGUMENT, "cannot be restored"),
+        ("RestoreMessages", {**restore, "partition": 7}, not_found, "7"),
+        ("RestoreMessages", {**restore, "messages": [garbage]}, INVALID_ARGUMENT, "cannot be decoded"),
+        ("RestoreMessages", {**restore, "messages": descending}, INVALID_ARGUMENT, "offsets must ascend"),
+        ("RestoreState", {**restore, "state": [garbage]}, INVALID_ARGUMENT, "cannot be decoded"),
+        ("RestoreState", {**restore, "state": [elsewhere]}, not_found, "7"),
+    ]:
+        with pytest.raises(grpc.RpcError) as error:
+            getattr(operator, method)(**fields)
+        assert (error.value.code(), text in error.value.details()) == (code, True), error.value
+
+    assert read_all(api, stream) == []
 
 
 def test_unknown_method_is_unimplemented(api):

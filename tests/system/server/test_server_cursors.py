@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import os
 import shutil
+import sys
 import threading
 import time
 import zlib
@@ -27,6 +28,8 @@ from gufo.liftbridge.client import LiftbridgeClient
 from harness import Nats, Server
 from rounds import soak
 
+from liftbridge.broker.internal_streams.cursor_positions import CursorPosition
+from liftbridge.broker.internal_streams.cursor_table import CursorTable, CursorTableError
 from liftbridge.proto import api_pb2, internal_pb2
 
 CURSORS = "__cursors"
@@ -108,7 +111,8 @@ def test_cursor_format_equals_the_original(shared):
         )  # fmt: skip
 
 
-@pytest.mark.parametrize("end", ["stop", "kill"])
+@pytest.mark.soak
+@pytest.mark.parametrize("end", soak(["kill"], ["stop", "kill"]))
 def test_answered_positions_survive_stop_and_kill(server, end):
     set_many(server.api(), range(40))
     set_many(server.api(), range(20), offset=-50)
@@ -150,6 +154,26 @@ def test_cursors_beyond_the_cache_are_read_from_the_log(server, api):
     assert fetch_cursor(api, "never") == fetch_cursor(api, "never") == -1
     set_cursor(api, "never", 1)
     assert fetch_cursor(api, "never") == 1
+
+
+def test_cursors_on_disk_are_listed_in_pages(tmp_path):
+    table = CursorTable(tmp_path, "cursors")
+    cursors = {
+        key: CursorPosition(offset) for offset, key in enumerate([b"a", b"g1", b"g2", b"g3", b"g4", b"h"])
+    }
+    table.put(cursors)
+
+    first, second = (table.page(b"g", lambda key: key != b"g2", after, 2) for after in (b"", b"g3"))
+
+    assert first == {key: cursors[key] for key in (b"g1", b"g3")}
+    assert second == {b"g4": cursors[b"g4"]}
+
+
+def test_cursors_on_disk_need_sqlite(tmp_path, monkeypatch):
+    monkeypatch.setitem(sys.modules, "sqlite3", None)
+
+    with pytest.raises(CursorTableError, match="this Python has no sqlite3"):
+        CursorTable(tmp_path, "cursors")
 
 
 def test_concurrent_positions_are_stored_in_order_of_their_answers(server, api):
@@ -248,7 +272,8 @@ def test_number_of_cursor_partitions_does_not_change(server, api):
         server.stop()
 
 
-@pytest.mark.parametrize("factor", [-1, 2])
+@pytest.mark.soak
+@pytest.mark.parametrize("factor", soak([2], [-1, 2]))
 def test_replicas_of_cursors_are_limited_by_the_number_of_servers(tmp_path, factor):
     """Replicas are added when more servers join."""
     config = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": factor}

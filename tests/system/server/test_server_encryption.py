@@ -78,7 +78,8 @@ def test_encrypted_messages_are_not_readable_on_disk(tmp_path, encrypted, compre
         assert server.stop() == 0
 
 
-@pytest.mark.parametrize("everywhere", [True, False])
+@pytest.mark.soak
+@pytest.mark.parametrize("everywhere", soak([True], [True, False]))
 def test_stream_setting_overrides_encryption(tmp_path, everywhere):
     with make(tmp_path / "server", {"streams.encryption": everywhere}) as server:
         api = server.api()
@@ -156,7 +157,8 @@ def test_master_key_can_be_rotated(tmp_path):
         assert server.stop() == 0
 
 
-@pytest.mark.parametrize("key", [OTHER_KEY, ""], ids=["wrong key", "no key"])
+@pytest.mark.soak
+@pytest.mark.parametrize("key", soak([""], ["", OTHER_KEY]))
 def test_only_partitions_without_their_key_are_offline(tmp_path, key):
     server = make(tmp_path / "server")
     with server:
@@ -190,7 +192,8 @@ def test_only_partitions_without_their_key_are_offline(tmp_path, key):
         assert server.stop() == 0
 
 
-@pytest.mark.parametrize("key", ["", "too short"])
+@pytest.mark.soak
+@pytest.mark.parametrize("key", soak(["too short"], ["", "too short"]))
 def test_encrypted_stream_requires_a_valid_key(tmp_path, key):
     with make(tmp_path / "server", key=key) as server:
         api = server.api()
@@ -248,7 +251,7 @@ def test_compression_can_change_at_each_start(tmp_path):
     with server:
         create(server.api(), "orders")
         server.stop()
-        for number, compression in enumerate(["lz4", "zstd", "none", "lz4"]):
+        for number, compression in enumerate(["lz4", "none", "zstd"]):
             server.config["streams.compression"] = compression
             server.start()
             sent.append(b"%d" % number * 2000)

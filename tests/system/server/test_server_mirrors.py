@@ -251,8 +251,9 @@ def test_mirror_never_continues_with_another_stream_of_the_same_name(pair):
     wait_copied(pair.target, name, 1)
     there.DeleteStream(api_pb2.DeleteStreamRequest(name=name), timeout=TIMEOUT)
     publish_many(there, create(there, name), [b"second life"] * 3)
+    # The mirror may report the deletion before it sees the new stream.
+    until(lambda: "a new one has its name" in problem(pair.target, name, "mirror_source_gone").reason)
     found = problem(pair.target, name, "mirror_source_gone")
-    assert "a new one has its name" in found.reason
     assert "promote" in found.advice
     assert column(pair.target, name, "mirror_lag") == {0: -1}
     with refused(PRECONDITION, "cannot catch up"):

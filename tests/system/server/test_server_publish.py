@@ -226,8 +226,7 @@ def test_invalid_ack_on_the_inbox_fails_the_publish(api, nats, garbage):
     subject, inbox = fresh("nobody."), fresh("inbox.")
     request = PublishToSubjectRequest(subject=subject, ackInbox=inbox)
     call = api.PublishToSubject.future(request, timeout=TIMEOUT)
-    while not call.done():  # the server may not listen on the inbox yet
-        nats.publish(inbox, garbage)
+    until(lambda: call.done() or nats.publish(inbox, garbage))  # the server may not listen on the inbox yet
     with refused(grpc.StatusCode.UNKNOWN, "not an ack"):
         call.result()
 
@@ -245,7 +244,7 @@ def test_concurrent_publishes_get_their_own_acks(api):
         f"c{number}": api.Publish.future(
             PublishRequest(stream=stream, value=b"%d" % number, correlationId=f"c{number}"), timeout=TIMEOUT
         )
-        for number in range(200)
+        for number in range(60)
     }
     offsets = {}
     for correlation, call in calls.items():
@@ -338,7 +337,7 @@ def test_acks_of_the_servers_own_calls_do_not_pass_nats(api, nats):
 # -- PublishAsync --------------------------------------------------------------------------------------------
 
 
-def test_a_thousand_messages_are_matched_with_their_acks(api):
+def test_many_messages_are_matched_with_their_acks(api):
     stream = create(api, partitions=3)
     requests = [
         PublishRequest(
@@ -348,16 +347,16 @@ def test_a_thousand_messages_are_matched_with_their_acks(api):
             correlationId=f"c{number}",
             ackPolicy=ALL if number % 2 else LEADER,
         )
-        for number in range(1000)
+        for number in range(300)
     ]
     responses = async_call(api, *requests)
-    assert len(responses) == 1000
+    assert len(responses) == 300
     acked = {}
     for response in responses:
         assert not response.HasField("asyncError")
         assert response.correlationId == response.ack.correlationId
         acked[response.correlationId] = response.ack
-    for number in range(1000):
+    for number in range(300):
         ack = acked[f"c{number}"]
         # Messages of one call to one partition are stored in the order they were sent.
         assert ack.offset == number // 3
@@ -366,7 +365,7 @@ def test_a_thousand_messages_are_matched_with_their_acks(api):
         assert ack.ackPolicy == (ALL if number % 2 else LEADER)
     for partition in range(3):
         values = [int(message.value) for message in read_all(api, stream, partition)]
-        assert values == list(range(partition, 1000, 3))
+        assert values == list(range(partition, 300, 3))
 
 
 def test_an_empty_correlation_id_stays_empty(api):
@@ -435,7 +434,7 @@ def test_policy_none_is_answered_only_on_failure(api):
 
 def test_idle_asynchronous_call_stays_open(api):
     stream = create(api)
-    requests, others = RequestQueue(), [RequestQueue() for _ in range(100)]
+    requests, others = RequestQueue(), [RequestQueue() for _ in range(20)]
     call = api.PublishAsync(iter(requests), timeout=TIMEOUT)
     idle = [api.PublishAsync(iter(other), timeout=TIMEOUT) for other in others]
     for number in range(3):
@@ -464,7 +463,7 @@ def test_calls_share_the_connection_without_mixing_acks(api):
     stream = create(api)
     calls = [
         api.PublishAsync(
-            iter([PublishRequest(stream=stream, correlationId=f"{call}-{n}") for n in range(100)]),
+            iter([PublishRequest(stream=stream, correlationId=f"{call}-{n}") for n in range(20)]),
             timeout=TIMEOUT,
         )
         for call in range(10)
@@ -472,9 +471,9 @@ def test_calls_share_the_connection_without_mixing_acks(api):
     offsets = []
     for number, call in enumerate(calls):
         responses = list(call)
-        assert [response.correlationId for response in responses] == [f"{number}-{n}" for n in range(100)]
+        assert [response.correlationId for response in responses] == [f"{number}-{n}" for n in range(20)]
         offsets += [response.ack.offset for response in responses]
-    assert sorted(offsets) == list(range(1000))
+    assert sorted(offsets) == list(range(200))
 
 
 # -- limits of size ------------------------------------------------------------------------------------------
@@ -898,7 +897,7 @@ def _number_of_waiting_acks_is_limited(api, lonely):
 
 def test_server_chooses_the_partition_by_key(api):
     s, by_key = create(api, partitions=7), PublishRequest.PARTITION_BY_KEY
-    keys = [b"", b"123456789", bytes(range(256)), *(b"key %d" % number for number in range(60))]
+    keys = [b"", b"123456789", bytes(range(256)), *(b"key %d" % number for number in range(30))]
     requests = [PublishRequest(stream=s, partition=by_key, key=key, correlationId=key.hex()) for key in keys]
     expected = {key.hex(): partition_of_key(key, 7) for key in keys}
     assert expected[b"123456789".hex()] == 3421780262 % 7

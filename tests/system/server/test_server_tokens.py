@@ -30,6 +30,12 @@ RULES = [
     )
 ]
 PASSWORD = "correct horse battery"
+# The clock by which tokens expire is two hours ahead while the file exists.
+CLOCK = """
+import os, time, types
+from liftbridge.broker.authz import token_clients
+token_clients.time = types.SimpleNamespace(time=lambda: time.time() + 7200 * os.path.exists({file!r}))
+"""
 
 
 class Bearer(grpc.AuthMetadataPlugin):
@@ -55,7 +61,8 @@ def _server(files):
     """A server with TLS that does not ask for client certificates."""
     config = files.config(**{"tls.client.authz.tokens": str(files.tokens)})
     config["tls.client.auth.enabled"] = False
-    with Server(files.directory / "server", config) as running:
+    prepare = CLOCK.format(file=str(files.directory / "later"))
+    with Server(files.directory / "server", config, prepare=prepare) as running:
         create(api_of(files, running, new_token(files, running, "joe")), "s")
         yield running
         assert PASSWORD not in running.log and tokens.PREFIX not in running.log
@@ -131,7 +138,7 @@ def test_password_identifies_a_client(files, server):
 
 @pytest.mark.parametrize("how", ["revoked", "expired"])
 def test_calls_end_when_their_token_is_revoked(files, server, how):
-    expires = float(int(time.time()) + 3) if how == "expired" else NEVER
+    expires = float(int(time.time()) + 3600) if how == "expired" else NEVER
     brief = api_of(files, server, new_token(files, server, "brief", expires))
     requests = RequestQueue()
     publishing = brief.PublishAsync(iter(requests), timeout=TIMEOUT)
@@ -141,6 +148,9 @@ def test_calls_end_when_their_token_is_revoked(files, server, how):
     running = subscribe(brief, "s")
     if how == "revoked":
         revoke(files, server, "brief")
+    else:
+        (files.directory / "later").touch()
+
     assert drain(running)[1] is STRANGER
     requests.send(stream="s", value=b"may not")
     assert next(publishing).asyncError.code == api_pb2.PublishAsyncError.PERMISSION_DENIED
