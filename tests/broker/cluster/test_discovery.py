@@ -79,6 +79,16 @@ async def test_discovery_ends_at_once_without_responders(tmp_path):
             await own.wait_for_announcement()
 
 
+async def test_lone_server_pauses_between_its_requests(tmp_path):
+    async with around(tmp_path) as servers:
+        own = await servers.discovery(announcement("a"))
+        while not own.nobody:
+            await own.ask_and_wait()
+        began = trio.current_time()
+        await own.ask_and_wait()
+        assert trio.current_time() - began >= discovery_module.DISCOVERY_INTERVAL
+
+
 async def test_last_announcement_replaces_earlier_ones(tmp_path):
     async with around(tmp_path) as servers:
         own = await servers.discovery(announcement("a"))

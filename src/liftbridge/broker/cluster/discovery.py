@@ -266,9 +266,11 @@ class ServerDiscovery:
         for _, _, payload in self._sink.take():
             if not payload:
                 # An empty message is NATS's "no responders" status. Any NATS client can forge it, so the seed
-                # election does not rely on it.
-                self.nobody = True
-                self._notify()
+                # election does not rely on it. It arrives at once after each request, so waking the
+                # requester every time would make it ask in a busy loop.
+                if not self.nobody:
+                    self.nobody = True
+                    self._notify()
                 continue
             try:
                 announcement = decode(payload, self._secret)
