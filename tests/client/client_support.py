@@ -1,4 +1,4 @@
-"""What the tests of the client share: a test is a coroutine that runs once on Trio and once on asyncio."""
+"""What the tests of the client share: a test is a coroutine that runs on Trio, on asyncio or on both."""
 
 from __future__ import annotations
 
@@ -10,8 +10,24 @@ from typing import Any
 import anyio
 import pytest
 from calls import TIMEOUT
+from rounds import soak
 
 both_backends = pytest.mark.parametrize("backend", ["trio", "asyncio"])
+
+
+def _mainly_on(backend: str) -> Callable[[Any], Any]:
+    backends = pytest.mark.parametrize("backend", soak([backend], ["trio", "asyncio"]))
+    return lambda test: pytest.mark.soak(backends(test))
+
+
+# For tests of behaviour that does not depend on the event loop. `make test-long` runs them on both.
+on_trio, on_asyncio = _mainly_on("trio"), _mainly_on("asyncio")
+
+
+def set_options(options: Any, **values: float) -> None:
+    """Change the options of a connected client, so that short timeouts apply only to what has to fail."""
+    assert values.keys() <= vars(options).keys()
+    vars(options).update(values)
 
 
 def run(backend: str, scenario: Callable[..., Awaitable[Any]], *args: Any) -> Any:

@@ -16,6 +16,9 @@ ACTIONS = (
     "Subscribe",
 )
 RULES = [f"p, joe, *, {action}" for action in ACTIONS]
+POLL_INTERVAL = 0.05
+# For `Server(prepare=...)`. Otherwise a server takes two seconds to notice each change.
+QUICK_RELOAD = f"from liftbridge.util import file_watch; file_watch.POLL_INTERVAL = {POLL_INTERVAL}"
 
 
 def issue(files, server, name="joe"):

@@ -11,7 +11,7 @@ from datetime import datetime, timedelta, timezone
 import anyio
 import pytest
 from calls import fresh
-from client_support import both_backends, run, take
+from client_support import both_backends, on_asyncio, on_trio, run, take
 from harness import Server, freeze
 
 import liftbridge.client as lc
@@ -45,7 +45,7 @@ def test_published_message_is_read_with_all_fields(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_stream_errors_have_their_own_types(shared, backend):
     name = fresh()
 
@@ -75,7 +75,7 @@ def test_stream_errors_have_their_own_types(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_settings_reach_the_stream(shared, backend):
     name = fresh()
 
@@ -95,7 +95,7 @@ def test_settings_reach_the_stream(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_metadata_is_typed(shared, backend):
     name = fresh()
 
@@ -116,7 +116,7 @@ def test_metadata_is_typed(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_connecting_asks_for_no_streams(shared, backend):
     async def scenario():
         async with lc.connect(shared.address) as client:
@@ -128,7 +128,7 @@ def test_connecting_asks_for_no_streams(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_unsupported_call_raises_unsupported_error(shared, backend):
     """The method name is invented, because this server supports all of the client's calls."""
 
@@ -140,7 +140,7 @@ def test_unsupported_call_raises_unsupported_error(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 @pytest.mark.parametrize(
     ("start", "stop", "offsets"),
     [
@@ -169,7 +169,7 @@ def test_start_and_stop_positions_select_messages(shared, backend, start, stop, 
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_subscriptions_by_time_and_in_reverse_select_messages(shared, backend):
     name = fresh()
 
@@ -189,7 +189,7 @@ def test_subscriptions_by_time_and_in_reverse_select_messages(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_empty_partition_read_to_latest_ends_at_once(shared, backend):
     name = fresh()
 
@@ -295,7 +295,7 @@ def test_pipelined_publisher_keeps_order_and_gets_every_ack(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_bytes_in_flight_are_limited(shared, backend):
     name = fresh()
 
@@ -311,7 +311,7 @@ def test_bytes_in_flight_are_limited(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_messages_in_flight_are_limited_within_a_batch(shared, backend):
     name = fresh()
 
@@ -332,7 +332,7 @@ def test_messages_in_flight_are_limited_within_a_batch(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_headers_belong_to_one_message(shared, backend):
     name = fresh()
 
@@ -350,7 +350,7 @@ def test_headers_belong_to_one_message(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_recreated_stream_with_more_partitions_is_used(shared, backend):
     name = fresh()
 
@@ -379,7 +379,7 @@ def test_unawaited_error_is_raised_by_flush(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_messages_without_acks_are_stored(shared, backend):
     name = fresh()
 
@@ -396,7 +396,7 @@ def test_messages_without_acks_are_stored(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_messages_without_acks_are_sent_before_the_block_ends(shared, backend):
     name = fresh()
     values = [b"%d" % number for number in range(40)]
@@ -416,7 +416,7 @@ def test_messages_without_acks_are_sent_before_the_block_ends(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_partitioner_chooses_the_partition(shared, backend):
     name = fresh()
 
@@ -436,7 +436,7 @@ def test_partitioner_chooses_the_partition(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_publish_to_subject_returns_the_ack_of_the_stream(shared, backend):
     name = fresh()
 
@@ -451,7 +451,7 @@ def test_publish_to_subject_returns_the_ack_of_the_stream(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_oversized_message_is_refused_without_affecting_others(shared, backend):
     name = fresh()
 
@@ -468,7 +468,7 @@ def test_oversized_message_is_refused_without_affecting_others(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_responses_out_of_order_reach_their_messages(shared, backend):
     """A refusal arrives before the ack of an older message, which waits for NATS."""
     name = fresh()
@@ -506,7 +506,7 @@ def test_messages_longer_than_the_window_arrive(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_subscription_continues_after_an_oversized_message(shared, backend):
     name = fresh()
 
@@ -525,7 +525,7 @@ def test_subscription_continues_after_an_oversized_message(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_slow_reader_does_not_delay_other_calls(shared, backend):
     name = fresh()
 

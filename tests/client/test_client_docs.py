@@ -2,16 +2,16 @@
 
 import re
 import signal
-import subprocess
-import sys
 import textwrap
 from contextlib import suppress
 from pathlib import Path
 
 import anyio
 import pytest
-from client_support import both_backends, in_thread, run
+from client_support import in_thread, run
+from forked_programs import program
 from harness import Server
+from rounds import soak
 
 import liftbridge.client as lc
 
@@ -21,6 +21,7 @@ BLOCKS = re.findall(r"^```python\n(.*?)^```", TEXT, re.MULTILINE | re.DOTALL)
 # The first line of a whole file names it.
 FILES = {block.split()[1]: block for block in BLOCKS if re.match(r"# \w+\.py\n", block)}
 EXAMPLES = [block for block in BLOCKS if block not in FILES.values()]
+BACKENDS = "trio", "asyncio"
 
 # What a web server does with an application: the lifespan is a task, and so is each request.
 SERVE = """
@@ -53,6 +54,8 @@ async def main():
 anyio.run(main)
 """
 PYTEST = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "pytest_liftbridge"]
+# pytest would compile the installed plugins, such as Hypothesis, to rewrite their assertions.
+ONLY_NAMED_PLUGINS = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 # Each file is run with these arguments, one after the other. Applications start more than once.
 COMMANDS = {
     "app.py": [["serve.py", "0"], ["serve.py", "1"]],
@@ -60,8 +63,15 @@ COMMANDS = {
 }
 
 
-@both_backends
-@pytest.mark.parametrize("number", range(len(EXAMPLES)))
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("number", "backend"),
+    [
+        (number, backend)
+        for number in range(len(EXAMPLES))
+        for backend in soak([BACKENDS[number % 2]], BACKENDS)
+    ],
+)
 def test_documented_example_runs(tmp_path, backend, number, capsys):
     with Server(tmp_path / "server", {"cursors.stream.partitions": 1}) as server:
         code = EXAMPLES[number].replace("127.0.0.1:9292", server.address)
@@ -80,10 +90,9 @@ def test_documented_program_runs(tmp_path, name):
             (tmp_path / file).write_text(code.replace("127.0.0.1:9292", server.address))
         (tmp_path / "serve.py").write_text(SERVE)
         for command in COMMANDS[name]:
-            done = subprocess.run(
-                [sys.executable, *command], cwd=tmp_path, capture_output=True, text=True, timeout=60
-            )
-            assert done.returncode == 0, done.stdout + done.stderr
+            with program(*command, folder=tmp_path, environment=ONLY_NAMED_PLUGINS) as running:
+                done = running.finish(90)
+            assert done.status == 0, done.out
 
 
 def test_documented_worker_leaves_its_group_on_sigterm(tmp_path):
@@ -96,18 +105,14 @@ def test_documented_worker_leaves_its_group_on_sigterm(tmp_path):
 
     async def scenario():
         async with lc.connect(server.address) as client:
-            with subprocess.Popen(
-                [sys.executable, "-c", code], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-            ) as worker:
-                try:
-                    async with anyio.create_task_group() as tasks:
-                        tasks.start_soon(publish, client)
-                        assert await in_thread(worker.stdout.readline) == "b'one'\n"
-                        tasks.cancel_scope.cancel()
-                    worker.send_signal(signal.SIGTERM)
-                    assert (await in_thread(worker.wait, 30), worker.stderr.read()) == (0, "")
-                finally:
-                    worker.kill()
+            with program("-c", code) as worker:
+                async with anyio.create_task_group() as tasks:
+                    tasks.start_soon(publish, client)
+                    assert await in_thread(worker.stdout.readline) == "b'one'\n"
+                    tasks.cancel_scope.cancel()
+                worker.process.send_signal(signal.SIGTERM)
+                done = await in_thread(worker.finish)
+                assert (done.status, done.err) == (0, "")
             assert not (await client.cluster.groups(["workers"])).groups["workers"].members
 
     with Server(tmp_path / "server", {"cursors.stream.partitions": 1}) as server:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import signal
 
@@ -9,8 +10,10 @@ import anyio
 import grpc
 import pytest
 from calls import TIMEOUT, fresh
-from client_support import both_backends, in_thread, run, take
+from client_support import both_backends, in_thread, on_asyncio, on_trio, run, set_options, take
 from harness import Nats, Server, freeze
+from nats_connections import refusing
+from rounds import soak
 from servers import Servers
 
 import liftbridge.client as lc
@@ -29,10 +32,19 @@ async def _publish_until(client, name, stop, acked, refused):
             refused.append(error)
         else:
             acked.append((ack.offset, value))
+        await anyio.sleep(0.001)
 
 
-@both_backends
-@pytest.mark.parametrize("how", ["stop", "kill", "nats"])
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("how", "backend"),
+    [
+        ("stop", "trio"),
+        ("kill", "asyncio"),
+        ("nats", "trio"),
+        *soak([], [("stop", "asyncio"), ("kill", "trio"), ("nats", "asyncio")]),
+    ],
+)
 def test_every_acked_message_arrives_once_and_in_order_through_restarts(tmp_path, backend, how):
     server = Server(tmp_path / "server")
     acked: list[tuple[int, bytes]] = []
@@ -92,7 +104,7 @@ def test_every_acked_message_arrives_once_and_in_order_through_restarts(tmp_path
         run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_at_least_once_publisher_loses_nothing_when_the_server_is_killed(tmp_path, backend):
     server = Server(tmp_path / "server")
 
@@ -115,7 +127,7 @@ def test_at_least_once_publisher_loses_nothing_when_the_server_is_killed(tmp_pat
         run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_lost_ack_is_an_unknown_outcome_when_the_server_stays_away(tmp_path, backend):
     server = Server(tmp_path / "server")
 
@@ -148,7 +160,7 @@ def test_lost_ack_is_an_unknown_outcome_when_the_server_stays_away(tmp_path, bac
         run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_starting_server_has_stored_nothing(tmp_path, backend):
     """So its refusals are retried without at_least_once, too."""
 
@@ -180,14 +192,15 @@ def test_starting_server_has_stored_nothing(tmp_path, backend):
         run(backend, scenario, *reversed(servers.all))  # the second one has no vote, and needs the first
 
 
-@both_backends
+@on_trio
 def test_message_sent_before_a_refusal_may_be_stored(tmp_path, backend):
     """The server accepts a message and is killed. While it restarts, it refuses the retry."""
 
     async def scenario(first, second):
-        options = lc.Options(ack_timeout=TIMEOUT, retry_timeout=TIMEOUT / 4)
+        options = lc.Options(ack_timeout=TIMEOUT, retry_timeout=TIMEOUT)
         async with lc.connect(first.address, options=options) as client:
             await client.create_stream(name := fresh())
+            set_options(options, retry_timeout=4.0)
             async with client.publisher(name, at_least_once=True) as publisher:
                 assert (await (await publisher.send(b"zero"))).offset == 0
                 freeze(first.pid)
@@ -204,15 +217,21 @@ def test_message_sent_before_a_refusal_may_be_stored(tmp_path, backend):
         run(backend, scenario, *reversed(servers.all))  # the second one has no vote, and needs the first
 
 
-@both_backends
+@on_asyncio
 def test_missing_ack_raises_a_timeout(tmp_path, backend):
     server = Server(tmp_path / "server")
+
+    async def next_ack(publisher):
+        """On a busy machine, a running server can miss the short timeout too."""
+        while True:
+            with contextlib.suppress(lc.AckTimeoutError):
+                return await (await publisher.send(b""))
 
     async def scenario():
         async with lc.connect(server.address) as client:
             await client.create_stream(name := fresh())
             async with client.publisher(name, ack_timeout=0.3) as publisher:
-                await (await publisher.send(b"zero"))
+                await next_ack(publisher)
                 freeze(server.pid)
                 future = await publisher.send(b"one")
                 with pytest.raises(lc.AckTimeoutError):
@@ -220,13 +239,13 @@ def test_missing_ack_raises_a_timeout(tmp_path, backend):
                 with pytest.raises(lc.AckTimeoutError):
                     await future
                 os.kill(server.pid, signal.SIGCONT)
-                assert (await (await publisher.send(b"three"))).stream == name
+                assert (await next_ack(publisher)).stream == name
 
     with server:
         run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_subscription_to_new_messages_survives_restart_before_the_first_message(tmp_path, backend):
     """Asking for "new" again would skip messages published meanwhile."""
     server = Server(tmp_path / "server")
@@ -272,7 +291,7 @@ def test_cancelled_read_during_an_outage_keeps_the_subscription(tmp_path, backen
         run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_recreated_stream_does_not_continue_the_subscription(tmp_path, backend):
     server = Server(tmp_path / "server")
 
@@ -305,10 +324,10 @@ def test_recreated_stream_does_not_continue_the_subscription(tmp_path, backend):
         run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_unreachable_server_ends_all_calls_in_time(tmp_path, backend):
     server = Server(tmp_path / "server")
-    options = lc.Options(timeout=1.5, retry_timeout=0.5, ack_timeout=0.5)
+    options = lc.Options(retry_timeout=0.5)
 
     async def scenario():
         async with lc.connect(server.address, options=options) as client:
@@ -317,6 +336,7 @@ def test_unreachable_server_ends_all_calls_in_time(tmp_path, backend):
                 await (await publisher.send(b""))
                 await take(messages, 1)
                 await in_thread(server.kill)
+                set_options(options, timeout=1.0, ack_timeout=0.5)
                 with pytest.raises(lc.UnavailableError):
                     await take(messages, 1)
                 with pytest.raises(lc.UnavailableError):
@@ -332,16 +352,18 @@ def test_unreachable_server_ends_all_calls_in_time(tmp_path, backend):
         run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_silent_server_is_given_up(tmp_path, backend):
     server = Server(tmp_path / "server")
-    options = lc.Options(keepalive_interval=0.2, keepalive_timeout=0.2, retry_timeout=1.0, timeout=1.0)
+    options = lc.Options(keepalive_interval=0.2, keepalive_timeout=0.2)
 
     async def scenario():
+        async with lc.connect(server.address) as patient:
+            await patient.create_stream(name := fresh())
         async with lc.connect(server.address, options=options) as client:
-            await client.create_stream(name := fresh())
             async with client.subscribe(name) as messages:
                 freeze(server.pid)
+                set_options(options, retry_timeout=1.0, timeout=1.0)
                 with pytest.raises((lc.UnavailableError, lc.DeadlineExceededError)):
                     await take(messages, 1)
                 assert messages.faults
@@ -350,19 +372,19 @@ def test_silent_server_is_given_up(tmp_path, backend):
         run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_second_address_is_used_when_the_first_is_dead(tmp_path, backend):
     server = Server(tmp_path / "server")
 
     async def scenario():
-        async with lc.connect("127.0.0.1:1", server.address) as client:
+        async with lc.connect(dead, server.address) as client:
             assert list((await client.metadata()).brokers) == [server.server_id]
 
-    with server:
+    with server, refusing() as dead:
         run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_at_least_once_publish_waits_for_nats(tmp_path, backend):
     nats = Nats(tmp_path / "nats").start()
     server = Server(tmp_path / "server", {"nats.servers": [nats.url]}, embedded=False)
@@ -370,8 +392,9 @@ def test_at_least_once_publish_waits_for_nats(tmp_path, backend):
     async def scenario():
         async with lc.connect(server.address, options=lc.Options(ack_timeout=1.0)) as client:
             await client.create_stream(name := fresh())
-            impatient = lc.Options(ack_timeout=1.0, retry_timeout=1.0)
+            impatient = lc.Options(ack_timeout=1.0)
             async with lc.connect(server.address, options=impatient) as other:
+                set_options(impatient, retry_timeout=1.0)
                 await in_thread(nats.stop)
                 with pytest.raises((lc.PublishError, lc.UnknownOutcomeError)):
                     await other.publish(name, b"lost")

@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import subprocess
-import sys
-
 import pytest
+from forked_programs import UNLOAD_CLIENT, program
 
 import liftbridge.client
 
 
 def run(code):
-    """Run code in an interpreter of its own, which has imported nothing yet."""
-    done = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
-    assert done.returncode == 0, done.stderr
+    """Run code in a process that has no module of the client yet."""
+    with program("-c", UNLOAD_CLIENT + code) as running:
+        assert running.finish().status == 0
 
 
 def test_servers_load_only_the_connection():

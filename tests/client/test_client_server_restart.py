@@ -17,7 +17,7 @@ from collections.abc import Awaitable, Callable
 import anyio
 import pytest
 from calls import fresh
-from client_support import both_backends, in_thread
+from client_support import in_thread, on_trio
 from harness import Nats, Server
 
 import liftbridge.client as lc
@@ -26,7 +26,8 @@ SECONDS = 100.0
 OPTIONS = lc.Options(ack_timeout=1.0)
 IN_FLIGHT = 200
 AHEAD = 1_000  # messages that publishing may be ahead of subscribing
-CALM = 50  # messages between two events
+CALM = 20  # messages between two events
+PACE = 0.005  # seconds between single messages, and between bursts of ten
 
 Seen = tuple[int, bytes]  # offset and value
 
@@ -86,6 +87,8 @@ class Traffic:
                 sent.append((value, await publisher.send(value)))
                 while sent[0][1].done and len(sent) > 1:
                     await self._take(*sent.popleft())
+                if number % 10 == 0:
+                    await anyio.sleep(PACE)
                 while len(self.pipelined) > len(self.resuming) + AHEAD:
                     await anyio.sleep(0.005)
             await publisher.flush()
@@ -105,6 +108,7 @@ class Traffic:
             ack = await self._client.publish(self._stream, value, at_least_once=True)
             assert ack is not None
             self.one_by_one.append((ack.offset, value))
+            await anyio.sleep(PACE)
 
     async def _subscribe_and_resume(self) -> None:
         """One subscription, which resumes the partition when it is paused."""
@@ -123,7 +127,7 @@ class Traffic:
                 self.pauses += 1
 
 
-@both_backends
+@on_trio
 @pytest.mark.timeout(SECONDS + 20)
 def test_acked_messages_arrive_in_order_despite_restarts(tmp_path, backend):
     async def scenario(nats: Nats, server: Server) -> Traffic:

@@ -6,7 +6,7 @@ from datetime import timedelta
 import anyio
 import pytest
 from calls import fresh
-from client_support import both_backends, run, take
+from client_support import on_asyncio, run, take
 from harness import Server
 
 import liftbridge.client as lc
@@ -137,7 +137,7 @@ def test_keys_that_all_go_to_partition_0_get_one_warning(shared, publish, caplog
     assert f"{growing!r} have keys, but all go to partition 0 of 3" in warning
 
 
-@both_backends
+@on_asyncio
 def test_new_group_that_skips_messages_gets_one_warning(shared, backend, caplog):
     name, group = fresh(), fresh("group")
 

@@ -1,11 +1,9 @@
 """`interrupt_on_sigterm`: SIGTERM ends programs as Ctrl-C does, and their blocks clean up."""
 
 import signal
-import subprocess
-import sys
 
 import pytest
-from calls import TIMEOUT
+from forked_programs import program
 
 ASYNCIO = "asyncio.run(main(asyncio.sleep))"
 TRIO = "trio.run(main, trio.sleep)"
@@ -40,15 +38,12 @@ IGNORING = "signal.signal(signal.SIGINT, signal.SIG_IGN)"  # as a shell script d
 @pytest.mark.parametrize("before", ["", IGNORING], ids=["usual", "ignoring"])
 @pytest.mark.parametrize("run", [ASYNCIO, TRIO, THREADLESS], ids=["asyncio", "trio", "synchronous"])
 def test_sigterm_lets_blocks_clean_up(run, before):
-    program = PROGRAM.format(run=run.strip().replace("\n", "\n    "), before=before)
-    with subprocess.Popen([sys.executable, "-c", program], stdout=subprocess.PIPE, text=True) as process:
-        try:
-            assert process.stdout.readline() == "ready\n"
-            if before:
-                process.send_signal(signal.SIGINT)
-            process.send_signal(signal.SIGTERM)
-            process.send_signal(signal.SIGTERM)  # `timeout` sends it twice
-            assert process.stdout.read() == "cleaned up\ninterrupted\n"
-            assert process.wait(TIMEOUT) == 0
-        finally:
-            process.kill()
+    code = PROGRAM.format(run=run.strip().replace("\n", "\n    "), before=before)
+    with program("-c", code) as running:
+        assert running.stdout.readline() == "ready\n"
+        if before:
+            running.process.send_signal(signal.SIGINT)
+        running.process.send_signal(signal.SIGTERM)
+        running.process.send_signal(signal.SIGTERM)  # `timeout` sends it twice
+        done = running.finish()
+    assert (done.status, done.out) == (0, "cleaned up\ninterrupted\n")

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import gc
-import os
 import re
-import subprocess
-import sys
 from pathlib import Path
 
 import anyio
 import pytest
 from calls import NatsClient, create, publish, publish_many, read_all, until
 from client_support import both_backends, run
+from forked_programs import UNLOAD_CLIENT, program
 from harness import Server
 from opentelemetry import baggage, context, propagate, trace
 from opentelemetry.sdk.trace import TracerProvider
@@ -378,8 +376,9 @@ def test_option_switches_it_off(shared, stubs, traces):
 def test_documented_program_prints_one_trace(shared):
     page = (Path(__file__).parents[2] / "docs" / "guides" / "tracing.md").read_text(encoding="utf-8")
     (code,) = re.findall(r"^```python\n(.*?)^```", page, re.MULTILINE | re.DOTALL)
-    command = [sys.executable, "-c", code.replace("127.0.0.1:9292", shared.address)]
-    printed = subprocess.run(command, capture_output=True, text=True, check=True, timeout=60).stdout
+    with program("-c", code.replace("127.0.0.1:9292", shared.address)) as running:
+        status, printed, _ = running.finish()
+    assert status == 0
     names = re.findall(r'"name": "(.*)"', printed)
     assert names == ["send orders", "checkout", "send invoices", "process orders"]
     assert len(set(re.findall(r'"trace_id": "(.*)"', printed))) == 1
@@ -415,10 +414,10 @@ print(bool(before))
     ids=["not imported", "only the API", "SDK disabled"],
 )
 def test_program_that_does_not_trace_imports_and_sends_nothing(shared, stubs, setup):
-    command = [sys.executable, "-c", PROGRAM.format(setup=setup), shared.address, create(stubs)]
-    environment = os.environ | {"OTEL_SDK_DISABLED": "true"}
-    done = subprocess.run(command, env=environment, capture_output=True, text=True, check=False, timeout=60)
-    assert done.stdout == f"{bool(setup)}\n", done.stderr
+    words = "-c", UNLOAD_CLIENT + PROGRAM.format(setup=setup), shared.address, create(stubs)
+    with program(*words, environment={"OTEL_SDK_DISABLED": "true"}) as running:
+        done = running.finish()
+    assert done.out == f"{bool(setup)}\n"
 
 
 def test_exporter_that_uses_the_client_makes_no_spans(client, traces):

@@ -1,5 +1,6 @@
 """The Python examples of the documentation pass mypy and pyright, and `publish` has the right result type."""
 
+import fcntl
 import inspect
 import os
 import re
@@ -7,10 +8,12 @@ import shutil
 import subprocess
 import sys
 import textwrap
+from importlib.metadata import version
 from importlib.util import find_spec
 from pathlib import Path
 
 import pytest
+from build_cache import cached
 
 import liftbridge
 from liftbridge.client import Client
@@ -111,7 +114,11 @@ def check(command, folder):
 @pytest.mark.timeout(600)
 @pytest.mark.skipif(not find_spec("mypy"), reason="mypy is not installed; `make check` installs it")
 def test_examples_pass_mypy(examples):
-    check([sys.executable, "-m", "mypy", "--cache-dir", os.devnull, "."], examples)
+    # mypy compares the content of each module with its cache, so all checkouts can share one, in turns.
+    cache = cached(f"mypy/{version('mypy')}-{sys.implementation.cache_tag}", lambda directory: None)
+    with (cache / "lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        check([sys.executable, "-m", "mypy", "--cache-dir", cache, "."], examples)
 
 
 @pytest.mark.timeout(600)

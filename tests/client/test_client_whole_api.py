@@ -5,14 +5,26 @@ from __future__ import annotations
 import anyio
 import pytest
 from calls import TIMEOUT, fresh
-from client_support import both_backends, in_thread, run, take
+from client_support import both_backends, in_thread, on_asyncio, on_trio, run, take
 from harness import Server
 
 import liftbridge.client as lc
+from liftbridge.client._groups import consumer
 from liftbridge.proto import api_pb2
 
 
-@both_backends
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("server")) as running:
+        yield running
+
+
+@pytest.fixture(autouse=True)
+def _members_poll_often(monkeypatch):
+    monkeypatch.setattr(consumer, "_POLL_FRACTION", 0.005)
+
+
+@on_asyncio
 def test_paused_partition_refuses_calls_until_resumed(server, backend):
     async def scenario():
         async with lc.connect(server.address) as client:
@@ -56,7 +68,7 @@ def test_resuming_subscription_continues_through_pauses(server, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_readonly_partition_refuses_messages(server, backend):
     async def scenario():
         async with lc.connect(server.address) as client:
@@ -81,27 +93,28 @@ def test_readonly_partition_refuses_messages(server, backend):
     run(backend, scenario)
 
 
-@pytest.fixture
-def with_cursors(tmp_path):
-    """A server with cursors, and groups that notice a dead member soon."""
-    config = {"cursors.stream.partitions": 3, "groups.consumer.timeout": "2s"}
-    with Server(tmp_path / "server", config) as server:
+@pytest.fixture(scope="module")
+def with_cursors(tmp_path_factory):
+    """A server with cursors. Each group has the name of its stream, and no member may time out."""
+    config = {"cursors.stream.partitions": 3, "groups.consumer.timeout": "15s"}
+    with Server(tmp_path_factory.mktemp("cursors"), config) as server:
         yield server
 
 
-@both_backends
+@on_asyncio
 def test_last_cursor_position_is_fetched(with_cursors, backend):
     async def scenario():
         async with lc.connect(with_cursors.address) as client:
-            assert await client.fetch_cursor("c", "s", 1) == -1
+            cursor = fresh("c")
+            assert await client.fetch_cursor(cursor, "s", 1) == -1
             for offset in (7, 3):
-                await client.set_cursor("c", "s", 1, offset)
-                assert await client.fetch_cursor("c", "s", 1) == offset
+                await client.set_cursor(cursor, "s", 1, offset)
+                assert await client.fetch_cursor(cursor, "s", 1) == offset
 
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_disabled_cursors_and_missing_cursor_are_different_errors(server, backend):
     async def scenario():
         async with lc.connect(server.address) as client:
@@ -120,7 +133,7 @@ def test_group_continues_at_its_stored_positions(with_cursors, backend):
             for member in range(3):
                 async with client.publisher(name, partitioner=lc.RoundRobin()) as publisher:
                     await publisher.send_batch([b""] * 20)
-                async with client.consumer("g", f"m{member}", streams=[name], start="earliest") as messages:
+                async with client.consumer(name, f"m{member}", streams=[name], start="earliest") as messages:
                     async for message in messages:
                         handled.append((message.partition, message.offset))
                         if len(handled) == 20 * (member + 1):
@@ -132,15 +145,15 @@ def test_group_continues_at_its_stored_positions(with_cursors, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_members_share_the_partitions(with_cursors, backend):
     async def scenario():
         async with lc.connect(with_cursors.address) as client:
             await client.create_stream(name := fresh(), partitions=4)
-            async with client.consumer("g", "a", streams=[name]) as first:
+            async with client.consumer(name, "a", streams=[name]) as first:
                 while sum(map(len, first.assignments.values())) < 4:
                     await anyio.sleep(0.01)
-                async with client.consumer("g", "b", streams=[name]) as second:
+                async with client.consumer(name, "b", streams=[name]) as second:
                     while [sum(map(len, c.assignments.values())) for c in (first, second)] != [2, 2]:
                         await anyio.sleep(0.01)
                 while sum(map(len, first.assignments.values())) < 4:
@@ -151,18 +164,18 @@ def test_members_share_the_partitions(with_cursors, backend):
 
 def join(server, name):
     """Another member joins and sends no further requests. It gets partition 1 of two."""
-    request = api_pb2.JoinConsumerGroupRequest(groupId="g", consumerId="silent", streams=[name])
+    request = api_pb2.JoinConsumerGroupRequest(groupId=name, consumerId="silent", streams=[name])
     server.api().JoinConsumerGroup(request, timeout=TIMEOUT)
 
 
-@both_backends
+@on_trio
 def test_member_returns_no_messages_of_a_revoked_partition(with_cursors, backend):
     async def scenario():
         async with lc.connect(with_cursors.address) as client:
             await client.create_stream(name := fresh(), partitions=2)
             for _ in range(10):
                 await client.publish(name, b"old", partition=1)
-            async with client.consumer("g", "a", streams=[name], start="earliest") as first:
+            async with client.consumer(name, "a", streams=[name], start="earliest") as first:
                 assert (await anext(first)).value == b"old"  # and nine more are here
                 await in_thread(join, with_cursors, name)
                 while first.assignments != {name: (0,)}:
@@ -173,7 +186,7 @@ def test_member_returns_no_messages_of_a_revoked_partition(with_cursors, backend
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_leaving_member_stores_positions_of_handled_messages(with_cursors, backend):
     async def scenario():
         async with lc.connect(with_cursors.address) as client:
@@ -181,7 +194,7 @@ def test_leaving_member_stores_positions_of_handled_messages(with_cursors, backe
             for number in range(20):
                 await client.publish(name, b"", partition=number % 2)
             options = {"start": "earliest", "checkpoint_interval": 0, "handover": 2 * TIMEOUT}
-            async with client.consumer("g", "a", streams=[name], **options) as first:
+            async with client.consumer(name, "a", streams=[name], **options) as first:
                 async for message in first:
                     if (message.partition, message.offset) == (1, 5):
                         break
@@ -189,6 +202,6 @@ def test_leaving_member_stores_positions_of_handled_messages(with_cursors, backe
                 while first.assignments != {name: (0,)}:
                     await anyio.sleep(0.01)
             # It was busy with the sixth message until the end, so that is not handled.
-            assert await client.fetch_cursor("__group:g", name, 1) == 4
+            assert await client.fetch_cursor(f"__group:{name}", name, 1) == 4
 
     run(backend, scenario)

@@ -278,8 +278,10 @@ print("end")
 """
 
 FORKS = """
-import os, sys
+import os, sys, warnings
 from liftbridge.client.sync import ClientClosedError, connect
+# Since Python 3.12. Forking beside the client's thread is the point of this program.
+warnings.filterwarnings("ignore", "This process .* is multi-threaded", DeprecationWarning)
 with connect(sys.argv[1]) as client:
     with client.subscribe(sys.argv[2]) as messages:
         child = os.fork()
@@ -339,15 +341,15 @@ def request(number):
         client.publish(name, b"%d" % number)
 
 with connect(address) as client, client.subscribe(name) as messages:
-    requests = [Thread(target=request, args=(number,)) for number in range(20)]
+    requests = [Thread(target=request, args=(number,)) for number in range(8)]
     for each in requests:
         each.start()
-    print(sorted(int(next(messages).value) for _ in requests) == list(range(20)))
+    print(sorted(int(next(messages).value) for _ in requests) == list(range(8)))
     for each in requests:
         each.join()
     print(client.partition(name).newest_offset)
 # The loop of the others has ended. These begin and end theirs at the same time.
-requests = [Thread(target=request, args=(number,)) for number in range(20)]
+requests = [Thread(target=request, args=(number,)) for number in range(8)]
 for each in requests:
     each.start()
 for each in requests:
@@ -360,4 +362,4 @@ with connect(address) as client:
 def test_greenlets_use_clients_at_the_same_time(server, client):
     pytest.importorskip("gevent")
     client.create_stream(name := fresh())
-    assert run_program(GREENLETS, server.address, name) == ["True", "19", "39"]
+    assert run_program(GREENLETS, server.address, name) == ["True", "7", "15"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 from calls import create, fresh
-from client_support import both_backends, run
+from client_support import on_asyncio, on_trio, run
 from servers import NO_FAILOVER, Servers, described
 
 import liftbridge.client as lc
@@ -17,7 +17,7 @@ def three(tmp_path_factory):
         yield servers
 
 
-@both_backends
+@on_asyncio
 def test_status_reports_brokers_and_partition_counts(three, backend):
     create(three.any_api(), fresh("counted"), partitions=2, replicationFactor=2)
 
@@ -38,7 +38,7 @@ def test_status_reports_brokers_and_partition_counts(three, backend):
     assert found.broker("s9") is None
 
 
-@both_backends
+@on_trio
 def test_drained_server_leads_nothing_until_drain_ends(three, backend):
     name = create(three.any_api(), partitions=3, replicationFactor=3)
 
@@ -64,7 +64,7 @@ def test_drained_server_leads_nothing_until_drain_ends(three, backend):
         assert partition.leader == partition.replicas[0]
 
 
-@both_backends
+@on_asyncio
 def test_unknown_servers_and_streams_raise_not_found_error(three, backend):
     async def scenario():
         async with lc.connect(three[0].address) as client:

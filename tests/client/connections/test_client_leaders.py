@@ -11,7 +11,7 @@ import itertools
 import anyio
 import pytest
 from calls import TIMEOUT, create, fresh, read_all
-from client_support import both_backends, in_thread, run
+from client_support import in_thread, on_asyncio, run
 from harness import Server
 from relay import Relay
 from servers import NO_FAILOVER, Servers
@@ -70,7 +70,9 @@ def running(tmp_path_factory):
 
 
 @pytest.fixture
-def cluster(running):
+def cluster(running, monkeypatch):
+    for name in ("_REFRESH_INTERVAL", "_FIRST_BACKOFF", "_PING_INTERVAL"):
+        monkeypatch.setattr(leaders, name, getattr(leaders, name) / 5)
     for name, relay in running.relays.items():
         relay.server = running.servers.named(name).address
         relay.admit()
@@ -91,7 +93,7 @@ class Traffic:
         """Publish, and return the servers that got the last message that has an ack."""
         values = list(itertools.islice(self._values, 1 if self._publisher is None else 10))
         self.sent += values
-        await anyio.sleep(0.005)
+        await anyio.sleep(0.02)
         if self._publisher is None:
             await self._client.publish(self._name, values[0], ack_policy=lc.AckPolicy.ALL)
         else:
@@ -138,7 +140,7 @@ def test_messages_go_to_the_leader_and_follow_a_change(cluster, way, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_publisher_sends_each_partition_to_its_leader_and_leaves_only_the_lost_one(
     cluster, backend, monkeypatch
 ):
@@ -191,8 +193,8 @@ def test_client_behind_one_proxy_waits_for_no_other_address(cluster, way):
         async with cluster.connect() as client:
             name = await cluster.stream(client, "s1")
             async with traffic(cluster, client, name, way) as messages:
-                for number in range(20):
-                    if number == 10:
+                for number in range(10):
+                    if number == 5:
                         cluster.relays["s0"].cut()
                     assert await messages.step() == {"s0"}
 

@@ -13,7 +13,7 @@ import sys
 import pytest
 import released
 from calls import TIMEOUT, create, fresh, publish, publish_many
-from client_support import both_backends, in_thread, run, take
+from client_support import in_thread, run, take
 from harness import Server
 from mirroring import wait_copied, write_sources
 from operating import Operator
@@ -88,8 +88,7 @@ async def use_everything(client, name):
             await job.done()
 
 
-@both_backends
-@pytest.mark.parametrize("fault", ["refuses", "drops packets"])
+@pytest.mark.parametrize(("fault", "backend"), [("refuses", "trio"), ("drops packets", "asyncio")])
 def test_client_works_when_advertised_addresses_are_unreachable(cluster, backend, fault, monkeypatch):
     name = cluster.stream("s1")
     monkeypatch.setattr(relays, "_DIRECT_CONNECT_TIMEOUT", 0.2)

@@ -6,13 +6,15 @@ import anyio
 import pytest
 import trustme
 from calls import fresh, until
-from client_support import both_backends, in_thread, run, take
+from client_support import in_thread, on_asyncio, run, take
 from harness import Server
-from renewed_tokens import RULES, issue, revoke, write
+from renewed_tokens import POLL_INTERVAL, QUICK_RELOAD, RULES, issue, revoke, write
 from secured import MODEL, Files, locked_pair
+from servers import NO_FAILOVER
 
 import liftbridge.client as lc
 from liftbridge.client import sync
+from liftbridge.client._connections import credentials
 
 
 @pytest.fixture(scope="module", name="files")
@@ -28,12 +30,19 @@ def _files(tmp_path_factory):
 def _server(files):
     config = files.config(**{"tls.client.authz.tokens": str(files.tokens)})
     config["tls.client.auth.enabled"] = False
-    with Server(files.directory / "server", config) as running:
+    with Server(files.directory / "server", config, prepare=QUICK_RELOAD) as running:
         yield running
 
 
-@both_backends
-@pytest.mark.parametrize("kind", ["file", "function", "async function"])
+@pytest.fixture(autouse=True)
+def _client_polls_as_often_as_the_server(monkeypatch):
+    monkeypatch.setattr(credentials, "_FILE_POLL_INTERVAL", POLL_INTERVAL)
+
+
+@pytest.mark.parametrize(
+    ("kind", "backend"),
+    [("file", "trio"), ("function", "asyncio"), ("async function", "trio"), ("async function", "asyncio")],
+)
 def test_client_continues_with_a_renewed_token(files, server, tmp_path, backend, kind):
     name, path = fresh(), tmp_path / "token"
     asked = []
@@ -93,7 +102,7 @@ def test_subscription_waits_for_a_token_that_comes_late(files, server, tmp_path)
     run("asyncio", scenario)
 
 
-@both_backends
+@on_asyncio
 def test_publisher_without_acks_continues_with_a_renewed_token(files, server, tmp_path, backend, caplog):
     name, path = fresh(), tmp_path / "token"
     values = [b"%d" % number for number in range(200)]
@@ -121,7 +130,7 @@ def test_publisher_without_acks_continues_with_a_renewed_token(files, server, tm
 
 def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(files, server, tmp_path):
     path = tmp_path / "token"
-    config = {**server.config, "clustering.secret": "0123456789abcdef" * 2}
+    config = {**server.config, **NO_FAILOVER, "clustering.secret": "0123456789abcdef" * 2}
 
     def at_both(change, **arguments):
         before = second.log.count("tokens are in force")
@@ -145,6 +154,7 @@ def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(fi
             async with client.publisher(name) as publisher:
                 while not sent or not all(queue.leader for queue in publisher._queues.values()):
                     await publish(publisher, sent)
+                    await anyio.sleep(0.02)
                 write(path, renewed := await in_thread(at_both, issue))
                 await in_thread(at_both, revoke, keep=renewed)
                 await publish(publisher, sent)
@@ -152,9 +162,9 @@ def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(fi
                 async with client.subscribe(name, partition, start="earliest", stop="latest") as messages:
                     assert [message.value async for message in messages] == sent[partition::2]
 
-    with Server(tmp_path / "first", config) as first:
+    with Server(tmp_path / "first", config, prepare=QUICK_RELOAD) as first:
         config |= {"clustering.raft.bootstrap.seed": False, "nats.servers": [first.nats_url]}
-        with Server(tmp_path / "second", config, embedded=False) as second:
+        with Server(tmp_path / "second", config, embedded=False, prepare=QUICK_RELOAD) as second:
             run("asyncio", scenario)
 
 
@@ -180,9 +190,8 @@ def test_publisher_without_a_right_is_refused(files, server):
             async with client.publisher(name) as publisher:
                 assert (await (await publisher.send(b"one"))).offset == 0
                 rules = [rule for rule in RULES if not rule.endswith(", Publish")]
-                before = server.log.count("the policy")
                 files.write_policy(*rules)
-                await in_thread(until, lambda: server.log.count("the policy") > before)
+                await in_thread(server.wait_log, f"is in force: {len(rules)} rules")
                 with pytest.raises(lc.PermissionDeniedError):
                     await (await publisher.send(b"two"))
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trustme
-from client_support import both_backends, run
+from client_support import both_backends, on_asyncio, on_trio, run
 from harness import Server
 
 import liftbridge.client as lc
@@ -39,21 +39,18 @@ def test_tls_client_publishes_and_rejects_an_unknown_ca(tmp_path, files, backend
             assert (await client.publish("s", b"value")).offset == 0
             async with client.subscribe("s", start="earliest", stop="latest") as messages:
                 assert [m.value async for m in messages] == [b"value"]
-        options = lc.Options(timeout=5)
         with pytest.raises(lc.TlsError, match="certificate verify failed"):
-            async with lc.connect(
-                server.address, tls=lc.tls_context(ca=files / "stranger.pem"), options=options
-            ):
+            async with lc.connect(server.address, tls=lc.tls_context(ca=files / "stranger.pem")):
                 pass
         with pytest.raises(lc.TlsError, match="the server wants TLS"):
-            async with lc.connect(server.address, options=lc.Options(timeout=1)):
+            async with lc.connect(server.address):
                 pass
 
     with tls_server(tmp_path, files) as server:
         run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_certificate_for_another_host_is_refused(tmp_path, files, backend):
     async def scenario():
         # The certificate is trusted, and names the address and not the host.
@@ -66,7 +63,7 @@ def test_certificate_for_another_host_is_refused(tmp_path, files, backend):
         run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_mutual_tls_requires_a_client_certificate(tmp_path, files, backend):
     mutual = {"tls.client.auth.enabled": True, "tls.client.auth.ca": str(files / "ca.pem")}
 
@@ -80,7 +77,7 @@ def test_mutual_tls_requires_a_client_certificate(tmp_path, files, backend):
             assert (await client.metadata()).brokers
         for refused in (lc.tls_context(ca=files / "ca.pem"), context("impostor")):
             with pytest.raises(lc.TlsError):
-                async with lc.connect(server.address, tls=refused, options=lc.Options(timeout=2)):
+                async with lc.connect(server.address, tls=refused):
                     pass
 
     with tls_server(tmp_path, files, **mutual) as server:

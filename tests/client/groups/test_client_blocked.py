@@ -8,8 +8,9 @@ import time
 import anyio
 import pytest
 from calls import fresh
-from client_support import both_backends, in_thread, run
+from client_support import both_backends, in_thread, on_trio, run
 from harness import Server
+from rounds import soak
 
 import liftbridge.client as lc
 from liftbridge.proto import api_pb2
@@ -37,8 +38,11 @@ def removals(server):
     return server.log.count("was silent for")
 
 
-@both_backends
-@pytest.mark.parametrize(("count", "seconds"), [(100, 0.02), (2, None)])
+@pytest.mark.soak
+@pytest.mark.parametrize(
+    ("count", "seconds", "backend"),
+    [(100, 0.02, "trio"), (2, None, "asyncio"), *soak([], [(100, 0.02, "asyncio"), (2, None, "trio")])],
+)
 def test_member_with_a_blocking_handler_keeps_its_membership(shared, backend, count, seconds, caplog):
     """The handler blocks briefly at each message, or until the client logs a warning."""
 
@@ -67,7 +71,7 @@ def test_member_with_a_blocking_handler_keeps_its_membership(shared, backend, co
     assert all("test_client_blocked.py" in text for text in blocked())
 
 
-@both_backends
+@on_trio
 def test_member_blocked_beyond_the_timeout_is_removed(shared, backend, caplog):
     async def scenario():
         before = removals(shared)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import anyio
 import pytest
 from calls import fresh
-from client_support import both_backends, run, take
+from client_support import on_asyncio, on_trio, run, take
 from harness import Server
 
 import liftbridge.client as lc
@@ -27,7 +27,7 @@ async def reading(messages, partitions):
         await anyio.sleep(0.01)
 
 
-@both_backends
+@on_asyncio
 def test_group_of_an_empty_stream_gets_what_nobody_has_handled(shared, backend):
     """Its first member stops while it handles the first message, and the others come while it is away."""
     stream, group = fresh("jobs"), fresh("group")
@@ -46,7 +46,7 @@ def test_group_of_an_empty_stream_gets_what_nobody_has_handled(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_requests_for_metadata_do_not_grow_with_the_partitions(shared, backend, monkeypatch):
     """Each answer describes all partitions, so one request for each would take minutes."""
     stream, requests = fresh("wide"), []
@@ -69,7 +69,7 @@ def test_requests_for_metadata_do_not_grow_with_the_partitions(shared, backend, 
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_member_that_comes_back_replaces_its_earlier_run(shared, backend):
     stream, group = fresh("jobs"), fresh("group")
     options = {"streams": [stream], "start": "earliest", "handover": 0.01, "checkpoint_interval": 0}

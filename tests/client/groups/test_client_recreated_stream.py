@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from client_support import both_backends, run, take
+from client_support import on_asyncio, on_trio, run, take
 from harness import Server
 
 import liftbridge.client as lc
@@ -21,7 +21,7 @@ def values(messages):
     return [message.value.decode() for message in messages]
 
 
-@both_backends
+@on_asyncio
 def test_running_member_reads_a_recreated_stream_from_its_start(tmp_path, backend):
     async def scenario():
         async with lc.connect(server.address) as client:
@@ -39,7 +39,7 @@ def test_running_member_reads_a_recreated_stream_from_its_start(tmp_path, backen
         run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_cursor_of_a_deleted_stream_is_refused(tmp_path, backend):
     async def scenario():
         async with lc.connect(server.address) as client:

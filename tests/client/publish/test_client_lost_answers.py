@@ -5,7 +5,7 @@ from __future__ import annotations
 import anyio
 import pytest
 from calls import TIMEOUT, fresh, partition_metadata, read_all
-from client_support import both_backends, in_thread, run
+from client_support import both_backends, in_thread, on_asyncio, on_trio, run
 from harness import Server
 from relay import Relay
 from waiting import until
@@ -65,7 +65,7 @@ async def answered_in_vain(relay, carried_out, call):
     return outcome[0]
 
 
-@both_backends
+@on_asyncio
 def test_missing_stream_after_a_lost_answer_counts_as_deleted(shared, relay, backend):
     api = shared.api()
 
@@ -78,7 +78,7 @@ def test_missing_stream_after_a_lost_answer_counts_as_deleted(shared, relay, bac
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_error_for_existing_stream_mentions_the_lost_answer(shared, relay, backend):
     api = shared.api()
 
@@ -183,7 +183,7 @@ def test_publisher_that_is_left_by_an_exception_warns_of_messages_without_acks(r
     assert caplog.text.count("2 messages have no ack and may be lost") == 1
 
 
-@both_backends
+@on_asyncio
 def test_earlier_server_gets_a_message_once_without_at_least_once(shared, relay, earlier, backend):
     api = shared.api()
 
@@ -202,7 +202,7 @@ def test_earlier_server_gets_a_message_once_without_at_least_once(shared, relay,
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_earlier_server_gets_each_message_of_a_publisher_once_without_at_least_once(
     shared, relay, earlier, backend
 ):
@@ -227,7 +227,7 @@ def test_earlier_server_gets_each_message_of_a_publisher_once_without_at_least_o
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_messages_resent_to_an_earlier_server_keep_their_order_before_new_ones(
     shared, relay, earlier, backend
 ):
@@ -254,7 +254,7 @@ def test_messages_resent_to_an_earlier_server_keep_their_order_before_new_ones(
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_member_joins_despite_a_lost_answer(shared, relay, backend):
     api = shared.api()
     group = fresh("g")

@@ -8,7 +8,7 @@ import sys
 import anyio
 import pytest
 from calls import fresh
-from client_support import both_backends, run
+from client_support import both_backends, on_asyncio, run
 from harness import Server
 
 import liftbridge.client as lc
@@ -118,7 +118,7 @@ GLIBC = sys.platform == "linux" and hasattr(ctypes.CDLL(None), "mallinfo2")
 
 
 @pytest.mark.skipif(not GLIBC, reason="asks glibc for the memory in use")
-@both_backends
+@on_asyncio
 def test_publisher_releases_the_memory_of_acked_messages(shared, backend):
     async def scenario():
         async with lc.connect(shared.address) as client:

@@ -9,7 +9,7 @@ import pytest
 import released
 from calls import TIMEOUT
 from queue_support import GROUP
-from servers import Servers, until
+from servers import NO_FAILOVER, Servers, until
 
 from liftbridge.client import sync
 
@@ -32,7 +32,7 @@ with connect(sys.argv[1]) as client:
 def test_only_the_guilty_job_of_a_released_worker_dies(tmp_path):
     environment = os.environ | released.environment(released.RELEASES["0.3.0"])
     with (
-        Servers(tmp_path, 2, {"cursors.stream.partitions": 1}) as servers,
+        Servers(tmp_path, 2, {**NO_FAILOVER, "cursors.stream.partitions": 1}) as servers,
         sync.connect(servers[0].address) as client,
         (tmp_path / "runs").open("wb") as runs,
         contextlib.ExitStack() as stack,

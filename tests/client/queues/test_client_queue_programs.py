@@ -1,16 +1,16 @@
 """Workers as processes: signals, jobs that kill them, and docs/guides/queues.md as it is written."""
 
 import contextlib
-import os
+import json
 import re
 import shlex
 import signal
 import subprocess
-import sys
 from pathlib import Path
 
 import pytest
 from calls import TIMEOUT
+from forked_programs import program
 from harness import Server, run_command
 from ports import free_port
 from queue_support import counted, filled
@@ -19,16 +19,17 @@ from servers import until
 from liftbridge.client import sync
 
 PAGE = (Path(__file__).parents[3] / "docs" / "guides" / "queues.md").read_text(encoding="utf-8")
-# A job prints its value, and lasts until the test sends a line.
+# A job prints its value, and lasts until the test closes its input.
 WORKER = """
 import sys
 if sys.argv[3] == "gevent":
     from gevent import monkey
     monkey.patch_all()
-import multiprocessing, os, time, anyio, liftbridge.client as lc, liftbridge.client.sync
-address, name, style, grace, *timeout = sys.argv[1:]
-settings = dict(group="g", grace=float(grace), lease=1, max_deliver=2, retry_delay=0.01)
-settings |= {"timeout": float(each) for each in timeout}
+import json, multiprocessing, os, time, anyio, liftbridge.client as lc, liftbridge.client.sync
+from liftbridge.client._queues import outcomes
+address, name, style, given = sys.argv[1:]
+settings = dict(group="g", grace=1, max_deliver=2, retry_delay=0.01) | json.loads(given)
+outcomes.CLEANUP_SECONDS = settings.pop("cleanup", outcomes.CLEANUP_SECONDS)
 
 def handler(job):
     if job.value == b"kills":
@@ -42,6 +43,7 @@ def handler(job):
         child.terminate()
         child.join()
     if job.value == b"hangs":
+        print("hangs", flush=True)
         time.sleep(600)
     if job.value == b"waits":
         print("waits", flush=True)
@@ -78,16 +80,9 @@ def plain(server):
         yield connected
 
 
-@contextlib.contextmanager
-def program(*words, folder=None):
-    """A Python program. It and its children are gone after the block."""
-    pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with subprocess.Popen([sys.executable, *words], cwd=folder, start_new_session=True, **pipes) as process:
-        try:
-            yield process
-        finally:
-            with contextlib.suppress(ProcessLookupError):
-                os.killpg(process.pid, signal.SIGKILL)
+def working(server, name, style, **settings):
+    """Run `WORKER` during a block. gevent has to patch the standard library before anything imports it."""
+    return program("-c", WORKER, server.address, name, style, json.dumps(settings), forked=style != "gevent")
 
 
 @styles
@@ -95,18 +90,20 @@ def program(*words, folder=None):
 def test_sigterm_gives_the_running_job_its_grace(server, plain, style, finishes):
     name = filled(plain)
     plain.publish(name, b"waits")
-    with program("-c", WORKER, server.address, name, style, "60" if finishes else "0.1") as worker:
+    settings = {"grace": 60 if finishes else 0.1}
+    if style == "2":
+        settings["cleanup"] = 0.1  # a thread that is blocked in a system call uses all of that time
+    with working(server, name, style, **settings) as worker:
         assert worker.stdout.readline() == "waits\n"
-        worker.send_signal(signal.SIGTERM)
-        worker.send_signal(signal.SIGTERM)  # as `timeout` does
+        worker.process.send_signal(signal.SIGTERM)
+        worker.process.send_signal(signal.SIGTERM)  # as `timeout` does
         if finishes:
             with pytest.raises(subprocess.TimeoutExpired):
-                worker.wait(0.3)
+                worker.process.wait(0.3)
             plain.publish(name, b"too late")
         else:
             assert worker.stdout.readline() == "returned\n"
-        worker.communicate("\n", timeout=TIMEOUT)
-        assert worker.returncode == 0
+        assert worker.finish().status == 0
     (queue,) = plain.cluster.queues(name)
     assert (queue.done, queue.waiting, queue.workers) == (finishes, 1, ())
     with plain.queue(name, group="g") as jobs:
@@ -118,17 +115,17 @@ def test_timeout_interrupts_a_blocking_call_of_the_main_thread(server, plain, st
     name = filled(plain)
     for value in (b"hangs", b"short"):
         plain.publish(name, value)
-    with program("-c", WORKER, server.address, name, style, "1", "0.3") as worker:
+    with working(server, name, style, timeout=0.3) as worker:
         counted(plain, name, done=1, dead=1)
-        worker.send_signal(signal.SIGTERM)
-        assert worker.communicate(timeout=TIMEOUT)[0] == "returned\n"
+        worker.process.send_signal(signal.SIGTERM)
+        assert worker.finish().out == "hangs\nhangs\nreturned\n"
 
 
 def test_job_that_blocks_the_event_loop_beyond_its_timeout_goes_to_another_worker(server, plain):
     name = filled(plain)
     plain.publish(name, b"hangs")
-    with program("-c", WORKER, server.address, name, "asyncio", "1", "0.1"):
-        counted(plain, name, in_progress=1)
+    with working(server, name, "asyncio", timeout=0.1, cleanup=0.1, lease=1) as worker:
+        assert worker.stdout.readline() == "hangs\n"
         with plain.queue(name, group="g") as jobs:
             assert next(jobs).value == b"hangs"
 
@@ -150,14 +147,14 @@ def work():
 threading.Thread(target=work, daemon=True).start()
 started.wait()
 """
-    with program("-c", code) as worker:
-        assert worker.wait(TIMEOUT) == 0
+    with program("-c", code, forked=False) as worker:
+        assert worker.finish().status == 0
 
 
 def test_handler_can_end_its_child_with_sigterm(server, plain):
     name = filled(plain)
     plain.publish(name, b"forks")
-    with program("-c", WORKER, server.address, name, "1", "1"):
+    with working(server, name, "1"):
         counted(plain, name, done=1)
 
 
@@ -169,8 +166,8 @@ def test_job_that_kills_workers_dies_alone(server, plain):
         workers = []
 
         def replace_the_dead():
-            if not workers or workers[-1].poll() is not None:
-                workers.append(stack.enter_context(program("-c", WORKER, server.address, name, "trio", "1")))
+            if not workers or workers[-1].process.poll() is not None:
+                workers.append(stack.enter_context(working(server, name, "trio", lease=1)))
             return [(each.done, each.dead) for each in plain.cluster.queues(name)] == [(200, 1)]
 
         until(replace_the_dead, 2 * TIMEOUT)
@@ -209,12 +206,12 @@ def follow(text, address, folder):
             if "worker" in " ".join(words):
                 workers.append(process)
             else:
-                assert process.wait(TIMEOUT) == 0
+                assert process.finish().status == 0
         for worker in workers:
-            worker.send_signal(signal.SIGTERM)
-        ends = [(worker.communicate(timeout=TIMEOUT)[0], worker.returncode) for worker in workers]
-    assert [status for _, status in ends] == [0] * len(workers)
-    return [printed for printed, _ in ends]
+            worker.process.send_signal(signal.SIGTERM)
+        ends = [worker.finish() for worker in workers]
+    assert [end.status for end in ends] == [0] * len(workers)
+    return [end.out for end in ends]
 
 
 def test_page_leads_to_running_workers(tmp_path):
@@ -228,8 +225,8 @@ def test_page_leads_to_running_workers(tmp_path):
             assert "liftbridge is up\n" in serving.stdout
             printed = follow(text, f"127.0.0.1:{port}", tmp_path)
         finally:
-            serving.terminate()
-            serving.communicate(timeout=TIMEOUT)
+            serving.process.terminate()
+            serving.finish()
     assert printed == ["sent to ann@example.org\nsent to bob@example.org\n"]
 
 

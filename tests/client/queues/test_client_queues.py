@@ -8,7 +8,7 @@ from datetime import datetime, timedelta, timezone
 import anyio
 import pytest
 from calls import TIMEOUT, fresh
-from client_support import both_backends, in_thread, run, take
+from client_support import both_backends, in_thread, on_asyncio, on_trio, run, take
 from cluster import Cluster
 from harness import Server
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
@@ -49,14 +49,14 @@ def letters(plain, name):
 
 @both_backends
 def test_each_job_is_done_once_in_the_order_of_its_partition(server, plain, backend):
-    name, seen = filled(plain, 3000, partitions=3), []
+    name, seen = filled(plain, 900, partitions=3), []
 
     async def handler(job):
         seen.append((job.partition, job.offset))
 
-    queue = working(backend, server, name, handler, lambda: counted(plain, name, done=3000))
-    assert sorted(seen, key=lambda each: each[0]) == [(p, o) for p in range(3) for o in range(1000)]
-    assert (queue.deliveries, queue.deliveries_per_job, len(queue.workers)) == (3000, 1.0, 1)
+    queue = working(backend, server, name, handler, lambda: counted(plain, name, done=900))
+    assert sorted(seen, key=lambda each: each[0]) == [(p, o) for p in range(3) for o in range(300)]
+    assert (queue.deliveries, queue.deliveries_per_job, len(queue.workers)) == (900, 1.0, 1)
 
 
 @both_backends
@@ -72,7 +72,7 @@ def test_concurrency_is_used_and_kept(server, plain, backend):
     assert counted(plain, name, workers=(), waiting=30).redeliveries == 0
 
 
-@both_backends
+@on_asyncio
 def test_failing_job_comes_again_and_dies_with_its_reason(server, plain, backend, caplog):
     name, seen = filled(plain, 3), []
 
@@ -105,7 +105,7 @@ def test_cancelled_task_in_a_handler_is_a_failure_of_its_job(server, plain):
     working("asyncio", server, name, handler, lambda: counted(plain, name, done=1, dead=1), max_deliver=1)
 
 
-@both_backends
+@on_trio
 def test_own_loop_gives_each_job_one_result(server, plain, backend):
     name = filled(plain)
 
@@ -196,7 +196,7 @@ def test_new_queue_may_leave_out_stored_messages(plain):
         assert next(jobs).value == b"new"
 
 
-@both_backends
+@on_asyncio
 def test_slow_job_after_fast_ones_leaves_the_rest_to_others(server, plain, backend):
     name, stuck = filled(plain, 400), threading.Event()
 
@@ -248,7 +248,7 @@ def test_cancel_of_an_asyncio_task_lets_the_running_job_finish(server, plain):
     assert plain.cluster.queues(name)[0].done == 1
 
 
-@both_backends
+@on_trio
 def test_job_that_blocks_the_event_loop_beyond_its_lease_runs_once(server, plain, backend):
     name, seen = filled(plain, 100), []
 

@@ -11,9 +11,10 @@ import filter_model
 import pytest
 import released
 from calls import fresh, until
-from client_support import both_backends, run, take
+from client_support import on_asyncio, run, take
 from harness import Server
-from servers import Servers
+from rounds import soak
+from servers import NO_FAILOVER, Servers
 from table_support import offsets
 
 import liftbridge.client as lc
@@ -57,10 +58,17 @@ def read(client, name, **arguments):
         return list(messages)
 
 
-@pytest.mark.parametrize(
-    "settings", [{}, {"compression": "zstd", "encryption": True, "segment_max_bytes": 5000}], ids=str
-)
-def test_filters_agree_with_the_model(server, settings):
+@pytest.mark.soak
+def test_filters_agree_with_the_model(server):
+    compare_with_the_model(server)
+
+
+@pytest.mark.soak
+def test_filters_agree_with_the_model_in_compressed_and_encrypted_segments(current):
+    compare_with_the_model(current, compression="zstd", encryption=True, segment_max_bytes=5000)
+
+
+def compare_with_the_model(server, **settings):
     rng = random.Random(len(settings))
     with sync.connect(server.address) as client:
         client.create_stream(name := fresh(), f"{name}.>", **settings)
@@ -68,13 +76,13 @@ def test_filters_agree_with_the_model(server, settings):
             subject, key = filter_model.subject(rng, name), rng.choice(filter_model.KEYS)
             client.publish_to_subject(subject, b"%d" % number, key=key, headers=filter_model.headers(rng))
         everything = read(client, name, start=0, stop=149)
-        for _ in range(40):
+        for _ in range(soak(15, 40)):
             model = filter_model.model(rng, name)
             low, high = rng.randrange(30), rng.randrange(100, 150)
             expected = [message for message in everything[low : high + 1] if model.passes(message)]
             assert read(client, name, start=low, stop=high, **asdict(model)) == expected, model
             assert read(client, name, start=high, stop=low, reverse=True, **asdict(model)) == expected[::-1]
-        for _ in range(10):
+        for _ in range(soak(4, 10)):
             model = filter_model.model(rng, name)
             expected = [message.offset for message in everything[5:141] if model.passes(message)]
             assert offsets(client.table(name, start=5, stop=140, **asdict(model))) == expected, model
@@ -164,7 +172,9 @@ def test_a_subscription_continues_at_its_reported_position(tmp_path):
 def test_a_subscription_continues_across_an_upgrade_and_back(tmp_path):
     """Each server decides anew who applies the filter."""
     servers = Servers(tmp_path, 2)
-    servers.all[0].environment = released.environment("820495f")
+    old, new = servers.all
+    new.config |= NO_FAILOVER
+    old.environment = released.environment("820495f")
     with servers, sync.connect(*(each.address for each in servers.all)) as client:
         name = create(client, replication_factor=2)
         with client.subscribe(name, 0, start=0, keys=[b"k"]) as messages:
@@ -242,18 +252,18 @@ def test_latest_does_not_ignore_a_paused_partition(current):
         assert client.latest(name, key=b"k").partition == 1
 
 
-@both_backends
+@on_asyncio
 def test_latest_finds_what_the_leader_has_just_acked(tmp_path, backend):
     async def scenario(addresses):
         async with lc.connect(*addresses) as client:
             await client.create_stream("values", replication_factor=2)
-            for number in range(50):
+            for number in range(soak(20, 50)):
                 await client.publish("values", b"%d" % number, key=b"k")
                 assert (await client.latest("values", key=b"k")).value == b"%d" % number
             with pytest.raises(lc.DeadlineExceededError, match="allow more time"):
                 await client.latest("values", key=b"k", timeout=1e-6)
 
-    with Servers(tmp_path, 2) as servers:
+    with Servers(tmp_path, 2, NO_FAILOVER) as servers:
         run(backend, scenario, [each.address for each in servers.all])
 
 

@@ -7,7 +7,7 @@ from datetime import timedelta
 import anyio
 import pytest
 from calls import PATIENCE, fresh
-from client_support import both_backends, run, take
+from client_support import on_asyncio, on_trio, run, take
 from cluster import STREAM, Cluster
 from harness import Server
 
@@ -35,11 +35,11 @@ async def create(client):
     return name
 
 
-async def publish(client, name, count):
-    """Publish a few messages at a time, because messages stored together are removed together."""
+async def publish(client, name, count, at_once=10):
+    """Publish a few messages at a time, because retention removes messages together that were stored so."""
     async with client.publisher(name) as publisher:
-        for _ in range(0, count, 10):
-            await publisher.send_batch([VALUE] * 10)
+        for _ in range(0, count, at_once):
+            await publisher.send_batch([VALUE] * at_once)
             await publisher.flush()
 
 
@@ -57,7 +57,7 @@ async def oldest(client, name, beyond):
             await anyio.sleep(0.01)
 
 
-@both_backends
+@on_asyncio
 def test_subscription_to_removed_offsets_starts_after_the_gap(shared, backend, caplog):
     async def scenario():
         async with lc.connect(shared.address) as client:
@@ -78,7 +78,7 @@ def test_subscription_to_removed_offsets_starts_after_the_gap(shared, backend, c
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_slow_reader_is_informed_of_messages_removed_by_retention(shared, backend):
     async def scenario():
         options = lc.Options(stream_window=65_536)
@@ -100,7 +100,7 @@ def test_slow_reader_is_informed_of_messages_removed_by_retention(shared, backen
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_gap_that_grows_while_it_is_announced_is_counted_once(backend):
     async def scenario():
         gaps = []
@@ -117,7 +117,7 @@ def test_gap_that_grows_while_it_is_announced_is_counted_once(backend):
         run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_group_member_is_informed_of_removed_messages(shared, backend):
     async def scenario():
         async with lc.connect(shared.address) as client:
@@ -134,7 +134,7 @@ def test_group_member_is_informed_of_removed_messages(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_slow_reader_is_informed_of_purged_messages(shared, backend):
     async def scenario():
         options = lc.Options(stream_window=65_536)
@@ -142,7 +142,7 @@ def test_slow_reader_is_informed_of_purged_messages(shared, backend):
             await client.create_stream(name := fresh())
             gaps = []
             async with client.subscribe(name, start="earliest", on_gap=gaps.append) as messages:
-                await publish(client, name, 3_000)  # more than the server sends ahead
+                await publish(client, name, 3_000, at_once=50)  # more than the server sends ahead
                 await client.cluster.purge_stream(name, before_offset=2_990)
                 offsets = [message.offset for message in await take(messages, 1)]
                 while offsets[-1] < 2_999:
@@ -155,7 +155,7 @@ def test_slow_reader_is_informed_of_purged_messages(shared, backend):
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_purge_of_everything_is_reported_before_the_next_message(shared, backend):
     async def scenario():
         async with lc.connect(shared.address) as client:
@@ -181,13 +181,13 @@ def test_purge_of_everything_is_reported_before_the_next_message(shared, backend
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_messages_purged_after_the_stop_offset_do_not_count_as_missing(shared, backend):
     async def scenario():
         options = lc.Options(stream_window=65_536)
         async with lc.connect(shared.address, options=options) as client:
             await client.create_stream(name := fresh())
-            await publish(client, name, 3_000)
+            await publish(client, name, 3_000, at_once=50)
             async with client.subscribe(name, start="earliest", stop=2_899) as messages:
                 await client.cluster.purge_stream(name, everything=True)
                 offsets = [message.offset async for message in messages]
@@ -197,7 +197,7 @@ def test_messages_purged_after_the_stop_offset_do_not_count_as_missing(shared, b
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_group_member_is_informed_of_purges_before_and_during_reading(shared, backend):
     async def scenario():
         options = lc.Options(stream_window=65_536)
@@ -205,7 +205,7 @@ def test_group_member_is_informed_of_purges_before_and_during_reading(shared, ba
             await client.create_stream(name := fresh())
             group, gaps = fresh("g"), []
             await client.set_cursor(f"__group:{group}", name, 0, 4)
-            await publish(client, name, 3_000)
+            await publish(client, name, 3_000, at_once=50)
             await client.cluster.purge_stream(name, before_offset=15)
             async with client.consumer(group, streams=[name], on_gap=gaps.append) as messages:
                 offsets = [(await anext(messages)).offset]

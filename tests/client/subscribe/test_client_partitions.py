@@ -3,7 +3,7 @@
 import anyio
 import pytest
 from calls import TIMEOUT, fresh
-from client_support import both_backends, run, take
+from client_support import both_backends, on_asyncio, on_trio, run, take
 from harness import Server
 
 import liftbridge.client as lc
@@ -49,7 +49,7 @@ def test_all_partitions_are_read_in_their_order(shared, backend, caplog):
     assert not caplog.messages
 
 
-@both_backends
+@on_asyncio
 def test_new_messages_of_all_partitions_arrive_while_others_are_empty(shared, backend):
     async def scenario():
         async with lc.connect(shared.address) as client:
@@ -67,7 +67,7 @@ def test_new_messages_of_all_partitions_arrive_while_others_are_empty(shared, ba
     run(backend, scenario)
 
 
-@both_backends
+@on_trio
 def test_partitions_that_are_added_are_read_from_their_first_message(shared, backend):
     async def scenario():
         async with lc.connect(shared.address, options=SOON) as client:
@@ -80,7 +80,7 @@ def test_partitions_that_are_added_are_read_from_their_first_message(shared, bac
     run(backend, scenario)
 
 
-@both_backends
+@on_asyncio
 def test_who_reads_one_partition_of_several_is_warned_once(shared, backend, caplog):
     async def scenario():
         async with lc.connect(shared.address, options=SOON) as client:
@@ -98,7 +98,7 @@ def test_who_reads_one_partition_of_several_is_warned_once(shared, backend, capl
     assert "all_partitions=True" in text
 
 
-@both_backends
+@on_trio
 def test_partitions_that_are_added_cause_the_warning(shared, backend, caplog):
     async def scenario():
         async with lc.connect(shared.address, options=SOON) as client:
@@ -148,7 +148,7 @@ def test_read_only_partitions_end_it_when_all_are_read(shared):
     run("asyncio", scenario)
 
 
-@both_backends
+@on_asyncio
 def test_more_partitions_than_calls_on_a_connection(tmp_path, backend):
     async def scenario(address):
         async with lc.connect(address) as client:
@@ -187,7 +187,7 @@ def test_synchronous_client_reads_all_partitions_and_warns(shared, caplog):
     assert len(caplog.messages) == 1
 
 
-@both_backends
+@on_trio
 def test_subscription_ends_if_its_stream_cannot_be_watched(shared, backend, monkeypatch):
     async def scenario():
         async with lc.connect(shared.address) as client:

@@ -10,14 +10,12 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from datetime import datetime, timezone
 
-import duckdb
-import pandas
 import pyarrow as pa
 import pytest
 from calls import fresh
 from client_support import both_backends, run
 from harness import Server
-from table_support import offsets, orders, polars, publish, read, rows, subscribed
+from table_support import offsets, orders, publish, read, rows, subscribed
 
 import liftbridge.client as lc
 from liftbridge import tables
@@ -49,6 +47,8 @@ def shop(client):
 
 def in_pandas(table):
     """Python 3.10 has no pandas 3."""
+    import pandas
+
     if hasattr(pandas.DataFrame, "from_arrow"):
         return pandas.DataFrame.from_arrow(table)
     return pa.table(table).to_pandas()
@@ -67,7 +67,7 @@ def test_rows_are_the_messages_of_all_partitions(client, shop):
     assert (table.misfits, table.missing, table.error) == ({}, 0, None)
 
 
-def test_all_readers_get_the_same_rows(client, shop):
+def test_all_readers_get_the_same_rows(client, shop, polars, duckdb):
     table = client.table(shop, key="text", value="json")
     expected = [(number, ("eu", "us", None)[number % 3], number / 4) for number in range(3000)]
     assert polars.DataFrame(table).sort("id").select("id", "key", "amount").rows() == expected
@@ -78,7 +78,7 @@ def test_all_readers_get_the_same_rows(client, shop):
 
 
 @both_backends
-def test_readers_may_block_the_event_loop_of_the_client(server, shop, backend):
+def test_readers_may_block_the_event_loop_of_the_client(server, shop, backend, polars, duckdb):
     async def scenario():
         async with lc.connect(server.address) as client:
             eu = await client.table(shop, keys=[b"eu"], value="json")
@@ -147,7 +147,7 @@ def test_more_partitions_than_are_read_at_once(client):
 
 
 @pytest.mark.parametrize("arguments", [{}, {"value": "json"}, {"schema": {"a": [{"b": int}]}}])
-def test_empty_stream_has_columns(client, arguments):
+def test_empty_stream_has_columns(client, arguments, polars, duckdb):
     empty = client.table(stream_of(client, []), **arguments)
     assert polars.DataFrame(empty).shape == in_pandas(empty).shape == (0, 7)
     assert duckdb.sql("select * from empty").fetchall() == []
@@ -161,7 +161,7 @@ def test_messages_that_are_larger_than_the_window(server, client):
     assert found["value"].num_chunks >= 2
 
 
-def test_queries_run_at_the_same_time(client, shop):
+def test_queries_run_at_the_same_time(client, shop, polars, duckdb):
     sales = client.table(shop, value="json")
     joined = (
         "select count(*) from sales a join sales b on a.id = b.id + 1 where a.id in (select id from sales)"
@@ -203,7 +203,7 @@ def test_types_come_from_the_first_thousand_rows_and_misfits_are_counted(client,
     assert table.misfits == {"(no JSON object)": 1}
 
 
-def test_column_without_a_value_in_the_first_rows_has_plain_values(client, monkeypatch):
+def test_column_without_a_value_in_the_first_rows_has_plain_values(client, monkeypatch, polars):
     late = b'{"code": "A\\u00e4", "off": 5, "tags": ["x"], "new": true}'
     name = stream_of(client, [b'{"code": null, "off": null, "tags": []}'] * 1000 + [late])
     chosen = ["code", "off", "tags"]
@@ -228,7 +228,7 @@ def test_types_also_come_from_the_beginning_of_each_partition(client):
     assert client.table(name, value="json").columns[5:-1] == ["a", "b"]
 
 
-def test_large_integers_stay_exact(client):
+def test_large_integers_stay_exact(client, polars, duckdb):
     values = [
         {"a": 2**63 - 1, "b": 2**64 - 1, "c": 2**64, "d": 2**53 + 1},
         {"a": -(2**63), "b": 0, "c": 1, "d": 0.5},
@@ -239,7 +239,7 @@ def test_large_integers_stay_exact(client):
     assert polars.DataFrame(large).select("a", "b", "c", "d").rows() == expected
 
 
-def test_fields_with_taken_names_are_renamed(client):
+def test_fields_with_taken_names_are_renamed(client, polars, duckdb):
     value = (
         b'{"Key": 1, "value": 2, "a": 3, "A": 4, "": 5, "value_key": 6, "o": {"x": 7, "X": 8}, "\\u0000": 9}'
     )
@@ -250,7 +250,7 @@ def test_fields_with_taken_names_are_renamed(client):
     assert named.misfits == {"(other fields)": 1}
 
 
-def test_schema_and_columns(client):
+def test_schema_and_columns(client, polars):
     value = b'{"at": "2026-03-01T13:00:00+01:00", "tags": ["a"], "more": {"x": 1}, "other": 1}'
     schema = {"at": datetime, "tags": list[str], "more": "json", "absent": float}
     name = stream_of(client, [value])
@@ -268,7 +268,7 @@ def test_values_that_are_no_objects_have_one_column(client):
     assert table.misfits == {"value": 1}
 
 
-def test_text_that_is_no_utf8_is_null(client):
+def test_text_that_is_no_utf8_is_null(client, polars, duckdb):
     name = stream_of(client, [lc.Outgoing("é".encode(), b"\xff", {"h": b"\xff"}), lc.Outgoing(b"\xc3", b"k")])
     texts = client.table(name, key="text", value="text")
     assert duckdb.sql("select key, value from texts").fetchall() == [(None, "é"), ("k", None)]

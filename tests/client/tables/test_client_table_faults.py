@@ -3,17 +3,16 @@
 from __future__ import annotations
 
 import signal
-import subprocess
-import sys
 from datetime import timedelta
 
-import duckdb
 import pyarrow as pa
 import pytest
 from calls import TIMEOUT, fresh, until
+from client_support import set_options
+from forked_programs import program
 from harness import Server
 from relay import Relay
-from table_support import offsets, polars, publish, read
+from table_support import offsets, publish, read
 
 import liftbridge.client as lc
 from liftbridge.client import sync
@@ -65,28 +64,30 @@ def test_lost_connections_cost_no_row(server, large):
     assert found == list(range(COUNT))
 
 
-@pytest.mark.parametrize(
-    ("query", "raised"),
-    [
-        (read, OSError),
-        (polars.DataFrame, polars.exceptions.ComputeError),
-        (lambda rows: duckdb.sql("select count(*) from rows").fetchall(), duckdb.Error),
-    ],
-    ids=["pyarrow", "polars", "duckdb"],
-)
-def test_error_half_way_reaches_the_reader(server, large, query, raised):
-    options = lc.Options(timeout=1, retry_timeout=0.1)
+@pytest.mark.parametrize("reader", ["pyarrow", "polars", "duckdb"])
+def test_error_half_way_reaches_the_reader(server, large, reader, polars, duckdb):
+    def disconnect():
+        set_options(options, timeout=0.5, retry_timeout=0.1)
+        relay.cut(refuse=True)
+
+    query, raised = {
+        "pyarrow": (read, OSError),
+        "polars": (polars.DataFrame, polars.exceptions.ComputeError),
+        "duckdb": (lambda rows: duckdb.sql("select count(*) from rows").fetchall(), duckdb.Error),
+    }[reader]
+    options = lc.Options()
     with Relay(server.address) as relay, sync.connect(relay.address, options=options) as client:
         table = client.table(large)
-        after_first_piece(table, lambda: relay.cut(refuse=True))
+        after_first_piece(table, disconnect)
         with pytest.raises(raised, match=f"partition 0 of stream '{large}' at offset"):
             query(table)
         assert isinstance(table.error, lc.UnavailableError)
+        set_options(options, timeout=TIMEOUT, retry_timeout=TIMEOUT)
         relay.admit()
         assert len(offsets(table)) == COUNT
 
 
-def test_readers_take_the_empty_batches_of_a_query_that_waits(client, large, monkeypatch):
+def test_readers_take_the_empty_batches_of_a_query_that_waits(client, large, monkeypatch, polars, duckdb):
     monkeypatch.setattr("liftbridge.client._tables.table.BATCH_SECONDS", 0.001)
     monkeypatch.setattr("liftbridge.client._tables.server.BATCH_SECONDS", 0.001)
     slow = client.table(large, start=COUNT - 30, columns=["offset", "headers"])
@@ -187,54 +188,50 @@ def test_message_above_the_limit_is_an_error(server, large):
             client.table(large)
 
 
-PROGRAM = """
+INTERRUPTED = """
 import sys, time
 import duckdb, polars, pyarrow
 from liftbridge.client.sync import Options, connect
-rows = connect(sys.argv[1], options=Options(retry_timeout=1e6)).table(sys.argv[2])
-"""
 
-
-@pytest.mark.parametrize(
-    "query",
-    [
-        "polars.DataFrame(rows)",
-        "pyarrow.table(rows)",
-        pytest.param(
-            "duckdb.sql('select count(*) from rows').fetchall()",
-            marks=pytest.mark.skipif(duckdb.__version__.startswith("1."), reason="it waits for the next row"),
-        ),
-    ],
-)
-def test_ctrl_c_ends_a_query_that_waits_for_a_server(server, large, query):
-    code = f"""{PROGRAM}
 def stall(_):
     rows.on_progress = None
     print(flush=True)
     input()
     print(flush=True)
-rows.on_progress = stall
-try:
+
+for query in sys.stdin:
+    rows = connect(sys.argv[1], options=Options(retry_timeout=1e6)).table(sys.argv[2])
+    rows.on_progress = stall
     try:
-        {query}
-    except Exception:
-        while True:  # a program that goes on after errors is interrupted all the same
-            time.sleep(0.01)
-except KeyboardInterrupt:
-    print("KeyboardInterrupt")
+        try:
+            exec(compile(query, "query", "exec"))  # with a string, Python would exit by SIGINT later
+        except Exception:
+            while True:  # a program that goes on after errors is interrupted all the same
+                time.sleep(0.01)
+    except KeyboardInterrupt:
+        print("KeyboardInterrupt", flush=True)
 """
-    with Relay(server.address) as relay:
-        command = [sys.executable, "-c", code, relay.address, large]
-        with subprocess.Popen(command, stdin=-1, stdout=-1, stderr=-1, text=True) as program:
-            try:
-                assert program.stdout.readline() == "\n"
-                relay.cut(refuse=True)
-                print(file=program.stdin, flush=True)
-                assert program.stdout.readline() == "\n"
-                program.send_signal(signal.SIGINT)
-                assert program.communicate(timeout=TIMEOUT) == ("KeyboardInterrupt\n", "")
-            finally:
-                program.kill()
+
+
+def test_ctrl_c_ends_a_query_that_waits_for_a_server(server, large, duckdb):
+    """One program runs all queries, because importing the readers takes longer than the rest."""
+    queries = ["polars.DataFrame(rows)", "pyarrow.table(rows)"]
+    if not duckdb.__version__.startswith("1."):  # which waits for the next row
+        queries.append("duckdb.sql('select count(*) from rows').fetchall()")
+    with (
+        Relay(server.address) as relay,
+        program("-c", INTERRUPTED, relay.address, large, forked=False) as running,
+    ):
+        for query in queries:
+            relay.admit()
+            print(query, file=running.stdin, flush=True)
+            assert running.stdout.readline() == "\n", query
+            relay.cut(refuse=True)
+            print(file=running.stdin, flush=True)
+            assert running.stdout.readline() == "\n", query
+            running.process.send_signal(signal.SIGINT)
+            assert running.stdout.readline() == "KeyboardInterrupt\n", query
+        assert running.finish() == (0, "", "")
 
 
 def test_ctrl_c_ends_other_waits_of_the_client_although_polars_is_imported(server, large):
@@ -249,12 +246,16 @@ with connect(sys.argv[1]) as client, client.subscribe(sys.argv[2]) as messages:
     except KeyboardInterrupt:
         print("interrupted")
 """
-    command = [sys.executable, "-c", code, server.address, large]
-    assert subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT).stdout == "interrupted\n"
+    with program("-c", code, server.address, large) as running:
+        assert running.finish().out == "interrupted\n"
 
 
 def test_python_ends_cleanly_with_queries_that_are_not_finished(server, large):
-    code = f"""{PROGRAM}
+    code = """
+import sys
+import duckdb, pyarrow
+from liftbridge.client.sync import Options, connect
+rows = connect(sys.argv[1], options=Options(retry_timeout=1e6)).table(sys.argv[2])
 reader = pyarrow.RecordBatchReader.from_stream(rows)
 batch = reader.read_next_batch()
 unread = rows.__arrow_c_stream__()
@@ -263,6 +264,5 @@ result = duckdb.connect().execute('select value from rows')
 result.fetchone()
 duckdb.sql('select value from rows where "offset" > 1 limit 1').fetchall()
 """
-    command = [sys.executable, "-c", code, server.address, large]
-    done = subprocess.run(command, capture_output=True, text=True, timeout=TIMEOUT)
-    assert (done.returncode, done.stderr) == (0, "")
+    with program("-c", code, server.address, large, forked=False) as running:
+        assert running.finish() == (0, "", "")
