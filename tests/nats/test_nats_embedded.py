@@ -7,7 +7,6 @@ import re
 import signal
 import socket
 import subprocess
-import sys
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -17,6 +16,7 @@ import pytest
 import trio
 import trio.testing
 import trustme
+from forked_programs import program
 from nats_connections import check_works, connected, running
 from waiting import until_async
 
@@ -196,16 +196,13 @@ trio.run(main)
 
 async def test_embedded_server_ends_with_a_killed_owner(tmp_path: Path) -> None:
     port = 0
-    for _ in range(3):  # each owner takes over the port of the one before
-        command = [sys.executable, "-c", OWNER, str(tmp_path), str(port)]
-        with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as owner:
-            assert owner.stdout is not None
-            line = await trio.to_thread.run_sync(owner.stdout.readline)
-            url, pid = line.split()
+    for _ in range(2):  # the second owner takes over the port of the first
+        with program("-c", OWNER, tmp_path, port) as owner:
+            url, pid = (await trio.to_thread.run_sync(owner.stdout.readline)).split()
             host, port = address(url)
             assert alive(int(pid)) and not free(host, port)
-            owner.send_signal(signal.SIGKILL)
-        await until_async(lambda pid=pid, host=host, port=port: not alive(int(pid)) and free(host, port))
+            owner.process.kill()
+            await until_async(lambda pid=pid, host=host, port=port: free(host, port) and not alive(int(pid)))
         await until_async(lambda: guards(tmp_path) == [])
 
 

@@ -11,7 +11,7 @@ import trio
 from harness import Nats
 
 from liftbridge.native._wire import MessageCollectingSink
-from liftbridge.net.nats import asyncio_bridge
+from liftbridge.net.nats import asyncio_bridge, link
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.transport import NatsCredentials
 
@@ -86,6 +86,12 @@ async def connected(*servers, **options):
         with trio.fail_after(SECONDS):
             await connection.wait_connected()
         yield connection
+
+
+def be_patient(monkeypatch):
+    """Until `monkeypatch.undo`, no number of unanswered PINGs counts: a busy machine can starve a server."""
+    for name in ("SILENT_PINGS", "LOST_PINGS"):
+        monkeypatch.setattr(link, name, 1_000_000)
 
 
 @contextmanager

@@ -19,6 +19,7 @@ from nats_connections import (
     SECONDS,
     Inbox,
     Peer,
+    be_patient,
     check_works,
     connected,
     publish,
@@ -28,10 +29,11 @@ from nats_connections import (
     start,
 )
 from nats_jwt import decentralised
+from rounds import soak
 
 from liftbridge.broker.config import NatsConfig
 from liftbridge.broker.config.tls import nats_ssl_context
-from liftbridge.net.nats import asyncio_bridge, link
+from liftbridge.net.nats import asyncio_bridge, link, outage
 from liftbridge.net.nats import connection as module
 from liftbridge.net.nats.connection import (
     MAX_PENDING,
@@ -41,7 +43,8 @@ from liftbridge.net.nats.connection import (
 )
 from liftbridge.net.nats.transport import NatsCredentials, without_secrets
 
-pytestmark = pytest.mark.usefixtures("_each_bridge")
+# Only the handshake goes through the bridge to asyncio.
+each_bridge = pytest.mark.usefixtures("_each_bridge")
 
 SECRET = "s3cr3t/p@ss:word%"
 SECRET_IN_URL = "s3cr3t%2Fp%40ss%3Aword%25"
@@ -74,6 +77,7 @@ TOKEN = f'authorization {{ token: "{SECRET}" }}'
         "not-asked-for",
     ],
 )
+@each_bridge
 async def test_connection_succeeds_with_each_kind_of_login(tmp_path, log, config, login, credentials):
     with start(tmp_path, config) as nats:
         async with connected(nats.url.replace("//", f"//{login}"), credentials=credentials) as connection:
@@ -104,7 +108,10 @@ async def test_refused_login_is_logged_and_retried(tmp_path, log, config, login,
     assert "s3cr3t" not in repr(credentials)
 
 
-async def test_replaced_credentials_file_is_read_at_the_next_attempt(tmp_path, log):
+@each_bridge
+async def test_replaced_credentials_file_is_read_at_the_next_attempt(tmp_path, log, monkeypatch):
+    monkeypatch.setattr(outage, "FIRST_LOG_INTERVAL", 0.01)
+    monkeypatch.setattr(module, "MAX_RECONNECT_DELAY", 0.1)
     config, user = decentralised()
     file = tmp_path / "user.creds"
     file.write_text("this is no credentials file\n")
@@ -172,6 +179,7 @@ def authority(tmp_path):
     return Authority(tmp_path / "authority")
 
 
+@each_bridge
 async def test_connection_over_tls_needs_only_a_ca(tmp_path, authority):
     with start(tmp_path, authority.config()) as nats:
         async with connected(nats.url, credentials=authority.credentials()) as connection:
@@ -189,6 +197,7 @@ async def test_optional_tls_is_used(tmp_path, authority):
             await check_works(connection)
 
 
+@each_bridge
 async def test_tls_first_handshake_works(tmp_path, authority):
     with start(tmp_path, authority.config("handshake_first: true")) as nats:
         credentials = replace(authority.credentials(), tls_first=True)
@@ -207,6 +216,7 @@ async def test_server_that_verifies_clients_requires_a_certificate(tmp_path, log
 
 
 @pytest.mark.parametrize("scheme", ["nats", "tls"])
+@each_bridge
 async def test_server_certificate_of_an_unknown_ca_is_refused(tmp_path, log, authority, scheme):
     anonymous = Authority(tmp_path / "stranger")
     credentials = anonymous.credentials() if scheme == "nats" else NatsCredentials()
@@ -238,6 +248,7 @@ class FalseTlsServer(Peer):
             pass
 
 
+@each_bridge
 async def test_plaintext_before_tls_is_rejected(log, authority, nursery):
     peer = FalseTlsServer(authority)
     await nursery.start(peer.run)
@@ -340,6 +351,7 @@ class Resolver(trio.abc.HostnameResolver):
     "host, cause",
     [("127.0.0.1", REFUSED), ("two.test", REFUSED), ("no.test", "unknown host: Name or service not known")],
 )
+@each_bridge
 async def test_cause_of_a_missing_connection_is_logged(log, host, cause):
     trio.socket.set_custom_hostname_resolver(Resolver())
     with refusing() as address:
@@ -349,6 +361,7 @@ async def test_cause_of_a_missing_connection_is_logged(log, host, cause):
             assert connection.last_error == f"{url}: {cause}"
 
 
+@each_bridge
 async def test_silent_and_full_servers_are_reported(tmp_path, log, nursery, monkeypatch):
     monkeypatch.setattr(module, "CONNECT_TIMEOUT", 0.1)
     peer = Peer(close=False)
@@ -361,6 +374,7 @@ async def test_silent_and_full_servers_are_reported(tmp_path, log, nursery, monk
             await log.wait(f"{nats.url}: maximum connections exceeded$", times=2)
 
 
+@each_bridge
 async def test_silent_server_does_not_delay_the_next_one(tmp_path, nursery, monkeypatch):
     monkeypatch.setattr(module, "CONNECT_TIMEOUT", 1000)
     peer = Peer(close=False)
@@ -371,7 +385,8 @@ async def test_silent_server_does_not_delay_the_next_one(tmp_path, nursery, monk
             assert peer.connections == 1
 
 
-async def test_outage_is_logged_once_for_all_connections(tmp_path, log):
+async def test_outage_is_logged_once_for_all_connections(tmp_path, log, monkeypatch):
+    monkeypatch.setattr(module, "MAX_RECONNECT_DELAY", 0.4)
     with start(tmp_path, USER) as nats:
         nats.stop()
         async with running(nats.url) as one, running(nats.url) as other:
@@ -380,7 +395,7 @@ async def test_outage_is_logged_once_for_all_connections(tmp_path, log):
             assert len(await log.wait("^no NATS yet")) == 1
             await trio.to_thread.run_sync(nats.start)
             await log.wait(f"^no NATS yet, trying again: {nats.url}: Authorization Violation; check the user")
-            await log.wait("trying again in 2.00 s: .*Authorization", times=4)
+            await log.wait("trying again in 0.40 s: .*Authorization", times=4)
             assert len(await log.wait("^no NATS yet")) == 2
 
 
@@ -504,6 +519,7 @@ HELLO = b'INFO {"version": "2.10.0", "max_payload": 1048576}\r\n'
         (HELLO, b"what?\r\n"),
     ],
 )
+@each_bridge
 async def test_peer_that_is_not_a_nats_server_is_reported(log, nursery, lines):
     peer = Peer(*lines)
     await nursery.start(peer.run)
@@ -553,19 +569,25 @@ async def test_invalid_later_info_is_ignored(tmp_path, nursery, info):
         tasks.cancel_scope.cancel()
 
 
-async def test_silent_server_is_detected(tmp_path, log):
+async def test_silent_server_is_detected(tmp_path, log, monkeypatch):
+    be_patient(monkeypatch)
     with start(tmp_path) as nats:
         async with connected(nats.url, ping_interval=0.05) as connection:
             await check_works(connection)
             freeze(nats.process.pid)
+            monkeypatch.undo()
+            monkeypatch.setattr(module, "CONNECT_TIMEOUT", 0.2)  # the connection first tries to move
             await log.wait("lost the connection to NATS .NATS was silent for")
+            monkeypatch.undo()
+            be_patient(monkeypatch)
             os.kill(nats.process.pid, signal.SIGCONT)
             with trio.fail_after(SECONDS):
                 await connection.wait_connected()
             await check_works(connection)
 
 
-async def test_responsive_server_keeps_its_connection(tmp_path):
+async def test_responsive_server_keeps_its_connection(tmp_path, monkeypatch):
+    be_patient(monkeypatch)
     with start(tmp_path) as nats:
         paced = trio.Event()
 
@@ -573,7 +595,9 @@ async def test_responsive_server_keeps_its_connection(tmp_path):
             if not paced.is_set():
                 paced.set()
                 # Far beyond the timeout for silent servers, which does not apply while reading is paused.
+                monkeypatch.undo()
                 await trio.sleep(0.5)
+                be_patient(monkeypatch)
 
         async with connected(nats.url, ping_interval=0.02, pace=pace) as connection:
             await check_works(connection)
@@ -582,14 +606,15 @@ async def test_responsive_server_keeps_its_connection(tmp_path):
 
 
 async def test_flush_waits_for_unread_messages(tmp_path, monkeypatch):
-    monkeypatch.setattr(link, "FLUSH_TIMEOUT", 0.05)
     with start(tmp_path) as nats:
         held = trio.Event()
 
         async def pace():
             if inbox.values and not held.is_set():
+                monkeypatch.setattr(link, "FLUSH_TIMEOUT", 0.05)
                 held.set()
                 await trio.sleep(0.5)  # far beyond the timeout for silent servers
+                monkeypatch.undo()
 
         inbox = Inbox()
         async with connected(nats.url, pace=pace) as connection:
@@ -696,6 +721,8 @@ class StepCounter(trio.abc.Instrument):
             self.scope.cancel()
 
 
+@pytest.mark.soak
+@each_bridge
 async def test_cancellation_at_any_moment_leaves_no_connection(tmp_path, monkeypatch):
     monkeypatch.setattr(module, "FIRST_RECONNECT_DELAY", 0.001)
 
@@ -737,7 +764,7 @@ async def test_cancellation_at_any_moment_leaves_no_connection(tmp_path, monkeyp
         before = descriptors()
         at = 0
         while True:
-            at += 2
+            at += soak(5, 2)
             if await life(nats, at) > 0:
                 break
             assert descriptors() == before, f"cancelled at step {at}"

@@ -69,3 +69,9 @@ def test_login_is_read_from_a_line_or_a_credentials_file(tmp_path, seed):
     path.write_text("ann\n")
     with pytest.raises(CredentialsError, match="no section 'NATS USER JWT'"):
         read_login(str(path))
+
+
+def test_file_that_is_no_text_is_refused(tmp_path):
+    (path := tmp_path / "user.creds").write_bytes(b"\x80\x81 no text")
+    with pytest.raises(CredentialsError, match=r"user\.creds cannot be used"):
+        read_credentials(str(path))

@@ -8,7 +8,8 @@ from contextlib import ExitStack, contextmanager
 import pytest
 import trio
 from harness import freeze
-from nats_connections import SECONDS, Inbox, connected, publish, start
+from nats_connections import SECONDS, Inbox, be_patient, connected, publish, start
+from rounds import soak
 from waiting import until_async
 
 from liftbridge.net.nats import link
@@ -24,7 +25,7 @@ def cluster(tmp_path, count):
         for number in range(count):
             config = f"""
                 server_name: n{number}
-                lame_duck_grace_period: 5s
+                lame_duck_grace_period: 25s
                 lame_duck_duration: 30s
                 cluster {{ name: c, listen: "127.0.0.1:-1", routes: {json.dumps(routes)} }}
             """
@@ -117,13 +118,14 @@ async def test_writes_keep_their_order_during_a_move(tmp_path, log):
             assert values == [b"%d" % each for each in range(number)]
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("victim", [0, 1])
 async def test_move_survives_the_end_of_either_server(tmp_path, victim):
     """Whatever step of the move a server ends in, the connection works soon after it."""
     with cluster(tmp_path, 3) as servers, trio.fail_after(SECONDS * 4):
         await wait_joined(servers)
         urls = [server.url for server in servers]
-        for delay in (0, 0.005, 0.02, 0.05, 0.1, 0.15, 0.2):
+        for delay in soak((0, 0.02, 0.1), (0, 0.005, 0.02, 0.05, 0.1, 0.15, 0.2)):
             async with connected(*urls) as connection:
                 inbox = Inbox()
                 await connection.subscribe("numbers", inbox.sink, "group")
@@ -140,7 +142,7 @@ async def test_move_survives_the_end_of_either_server(tmp_path, victim):
 
 
 async def test_connection_stays_while_there_is_no_other_server(tmp_path, log):
-    config = "lame_duck_grace_period: 1s\nlame_duck_duration: 30s"
+    config = "lame_duck_grace_period: 25s\nlame_duck_duration: 30s"
     with start(tmp_path, config) as nats, trio.fail_after(SECONDS * 2):
         async with connected(nats.url) as connection:
             gaps = []
@@ -151,9 +153,8 @@ async def test_connection_stays_while_there_is_no_other_server(tmp_path, log):
             await log.wait("is about to stop, and there is no other one yet: .*Connection refused")
             await connection.send(publish("works", b"still"))
             assert await inbox.wait(1) == [b"still"]
+            nats.stop()
             await log.wait("lost the connection to NATS")
-            nats.process.wait(SECONDS)
-            nats.process = None
             await trio.to_thread.run_sync(nats.start)
             await connection.wait_connected()
             await connection.flush()
@@ -179,7 +180,7 @@ async def send_until(condition, publisher):
 
 
 async def test_silent_server_is_left_and_what_it_kept_arrives(tmp_path, log, monkeypatch):
-    monkeypatch.setattr(link, "LOST_PINGS", 1_000_000)
+    be_patient(monkeypatch)
     with cluster(tmp_path, 2) as servers, trio.fail_after(SECONDS * 3):
         await wait_joined(servers)
         async with (
@@ -191,6 +192,7 @@ async def test_silent_server_is_left_and_what_it_kept_arrives(tmp_path, log, mon
             inbox = Inbox()
             await connection.subscribe("numbers", inbox.sink, "group")
             freeze(servers[0].process.pid)
+            monkeypatch.setattr(link, "SILENT_PINGS", 2)
             try:
                 sent = await send_until(lambda: connection.moves and inbox.values, publisher)
                 await log.wait(f"moved to NATS .* at {servers[1].url}, because .* does not answer")
@@ -201,7 +203,7 @@ async def test_silent_server_is_left_and_what_it_kept_arrives(tmp_path, log, mon
 
 
 async def test_silent_server_that_does_not_come_back_leaves_a_gap(tmp_path, monkeypatch):
-    monkeypatch.setattr(link, "LOST_PINGS", 10)
+    be_patient(monkeypatch)
     with cluster(tmp_path, 2) as servers, trio.fail_after(SECONDS * 3):
         await wait_joined(servers)
         async with (
@@ -211,8 +213,11 @@ async def test_silent_server_that_does_not_come_back_leaves_a_gap(tmp_path, monk
             gaps = []
             connection.on_gap = gaps.append
             await connection.subscribe("numbers", Inbox().sink, "group")
+            frozen = connection._link
             freeze(servers[0].process.pid)
+            monkeypatch.setattr(link, "SILENT_PINGS", 2)
             await send_until(lambda: connection.moves, publisher)
+            monkeypatch.setattr(link, "LOST_PINGS", frozen._unanswered + 2)
             while not gaps:
                 await trio.sleep(0.01)
             assert "was silent" in gaps[0].reason
@@ -221,12 +226,12 @@ async def test_silent_server_that_does_not_come_back_leaves_a_gap(tmp_path, monk
 
 async def test_only_server_may_be_silent_for_a_while(tmp_path, log, monkeypatch):
     monkeypatch.setattr(link, "LOST_PINGS", 1_000_000)
-    monkeypatch.setattr("liftbridge.net.nats.connection.CONNECT_TIMEOUT", 0.2)
     with start(tmp_path) as nats, trio.fail_after(SECONDS):
         async with connected(nats.url, ping_interval=0.1) as connection:
             inbox = Inbox()
             await connection.subscribe("numbers", inbox.sink)
             freeze(nats.process.pid)
+            monkeypatch.setattr("liftbridge.net.nats.connection.CONNECT_TIMEOUT", 0.2)
             await connection.send(publish("numbers", b"kept"))
             await log.wait("does not answer, and there is no other one yet")
             os.kill(nats.process.pid, signal.SIGCONT)

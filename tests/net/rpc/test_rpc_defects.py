@@ -13,6 +13,7 @@ import pytest
 import trio
 import trio.testing
 from hyperframe.frame import DataFrame, PingFrame, RstStreamFrame, WindowUpdateFrame
+from rounds import soak
 from rpc_support import LARGE, Api, RawClient, length_prefixed, serve, serve_plain, uses_purerpc
 
 from liftbridge.net.rpc.errors import leaves
@@ -323,7 +324,12 @@ async def test_defect_of_purerpc_does_not_occur(name):
     await play(name, plain=False)
 
 
-@pytest.mark.parametrize("name", SCENARIOS)
+# This tests the scenarios rather than the product, and purerpc is slow under load.
+QUICK = "reset_cancels_the_handler", "defect_of_a_handler_tells_no_secret", "context_of_the_call_is_known"
+
+
+@pytest.mark.soak
+@pytest.mark.parametrize("name", soak(QUICK, SCENARIOS))
 @uses_purerpc
 async def test_plain_purerpc_still_has_the_defect(name):
     with trio.fail_after(60), pytest.RaisesGroup(Defect, flatten_subgroups=True):

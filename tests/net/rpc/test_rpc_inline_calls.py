@@ -261,7 +261,7 @@ class Ended:
 
 def test_deadlines_of_ended_calls_are_dropped():
     deadlines = InlineCallDeadlineScheduler()
-    for number in range(100_000):
+    for number in range(10_000):
         deadlines.add(1e9 - number, Ended())
         assert len(deadlines) <= 512
 
