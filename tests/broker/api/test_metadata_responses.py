@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from rounds import soak
 
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses
@@ -103,7 +104,8 @@ class World:
         return api_pb2.FetchMetadataResponse.FromString(frames.data[5:])
 
 
-@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.soak
+@pytest.mark.parametrize("seed", range(soak(2, 5)))
 async def test_responses_match_the_cluster_state(seed):
     world, chosen = World(), random.Random(seed)
     changes = ("create", "delete", "grow", "pause", "readonly", "hold", "drop", "receive", "receive")

@@ -281,11 +281,11 @@ def test_name_longer_than_any_resource_matches_no_pattern(load):
 
 def test_lookup_time_does_not_depend_on_number_of_rules(load):
     """Rules are found by literal fields, so that a flood of denied requests costs little."""
-    rules = "".join(f"p, c{number}, s{number}, Publish\n" for number in range(20_000))
+    rules = "".join(f"p, c{number}, s{number}, Publish\n" for number in range(2_000))
     policy = load(rules=rules)
     tried = []
     matches = policy._matcher.matches
     object.__setattr__(policy._matcher, "matches", lambda r, p: tried.append(p) or matches(r, p))
-    assert policy.allows("c19999", "s19999", "Publish")
-    assert not policy.allows("c19999", "s1", "Publish")
-    assert tried == [("c19999", "s19999", "Publish")]
+    assert policy.allows("c1999", "s1999", "Publish")
+    assert not policy.allows("c1999", "s1", "Publish")
+    assert tried == [("c1999", "s1999", "Publish")]

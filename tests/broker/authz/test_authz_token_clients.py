@@ -2,6 +2,8 @@
 
 import threading
 import time
+from dataclasses import replace
+from unittest import mock
 
 import pytest
 import trio
@@ -24,6 +26,14 @@ def call(text: str | None, peer: str = "ipv4:10.0.0.1:1") -> CallContext:
 def _path(tmp_path):
     (tmp_path / "tokens").touch()
     return tmp_path / "tokens"
+
+
+def cheap_password():
+    """Return an entry and credentials for "ann". At the real cost, each check takes a quarter of a second."""
+    cost = 1 << 10, 8, 1
+    with mock.patch.object(tokens, "_SCRYPT_COST", cost):
+        entry, credentials = tokens.with_password("ann", NEVER, PASSWORD)
+    return replace(entry, cost=cost), credentials
 
 
 def put(path, *entries):
@@ -74,7 +84,7 @@ async def test_a_known_token_is_hashed_once(path, monkeypatch):
 
 
 async def test_password_is_checked_once_and_in_a_thread(path, monkeypatch):
-    entry, credentials = tokens.with_password("ann", NEVER, PASSWORD)
+    entry, credentials = cheap_password()
     put(path, entry)
     clients, threads = TokenAuthenticator(path), []
     check = TokenEntry.has_password
@@ -101,7 +111,7 @@ async def test_password_is_checked_once_and_in_a_thread(path, monkeypatch):
 
 
 async def test_checks_of_wrong_passwords_are_limited(path, monkeypatch):
-    put(path, tokens.with_password("ann", NEVER, PASSWORD)[0])
+    put(path, cheap_password()[0])
     clients, gate = TokenAuthenticator(path), threading.Event()
     running, most = [], []
 
@@ -140,7 +150,7 @@ async def test_token_is_valid_until_expiry_or_removal(path, monkeypatch):
     now = time.time()
     monkeypatch.setattr(token_clients.time, "time", lambda: now)
     (short, first), (long, second) = (tokens.with_token("x", float(int(now) + each)) for each in (10, 100))
-    password, third = tokens.with_password("ann", NEVER, PASSWORD)
+    password, third = cheap_password()
     put(path, short, long, password)
     clients = TokenAuthenticator(path)
     contexts = [call(f"Bearer {text}") for text in (first, second, third)]

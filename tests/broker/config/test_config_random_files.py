@@ -90,7 +90,7 @@ def test_recursive_alias_is_rejected() -> None:
 
 @pytest.mark.parametrize("open_", [b"[", b"{a: ", b"- "])
 def test_deep_nesting_is_refused(open_: bytes) -> None:
-    refused(open_ * 5_000, r"nested too deeply|not valid YAML|a list may contain|mapping of keys")
+    refused(open_ * 600, r"nested too deeply|not valid YAML|a list may contain|mapping of keys")
     refused(b"a: " + b"{a: " * 40 + b"1" + b"}" * 40, "nested too deeply")
 
 

@@ -7,6 +7,7 @@ import sqlite3
 from types import SimpleNamespace
 
 import pytest
+from rounds import soak
 
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex
 from liftbridge.broker.internal_streams.cursor_positions import CursorPosition, encode
@@ -72,10 +73,11 @@ async def test_missing_cursor_costs_one_table_lookup(partition, tmp_path):
         assert (index.reads, index.table.lookups) == (reads, lookups + 100)
 
 
+@pytest.mark.soak
 async def test_last_position_wins_across_tables_and_log(partition, tmp_path):
     chosen, expected = random.Random(1), {}
     index = CursorIndex(partition, MEMORY, tmp_path)
-    for step in range(20_000):
+    for step in range(soak(8_000, 20_000)):
         key = b"c%d" % chosen.randrange(2000)
         offset = None if chosen.random() < 0.1 else step
         partition.log.set(key, offset)

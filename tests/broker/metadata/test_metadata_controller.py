@@ -3,13 +3,12 @@
 from __future__ import annotations
 
 import os
-import subprocess
-import sys
 import uuid
 from pathlib import Path
 
 import pytest
 import trio
+from forked_programs import program
 from metadata_cases import create
 
 from liftbridge.broker.datadir.identity import DataDirectory
@@ -420,11 +419,7 @@ def test_acknowledged_operations_survive_kill_9(tmp_path):
     child = Path(__file__).with_name("metadata_crash_child.py")
     done: dict[str, bool] = {}  # name -> whether it exists
     for round_number in range(6):
-        with subprocess.Popen(
-            [sys.executable, str(child), str(directory), str(round_number)],
-            stdout=subprocess.PIPE,
-            text=True,
-        ) as process:
+        with program(child, directory, round_number) as process:
             assert process.stdout.readline() == "ready\n"
             said = [process.stdout.readline() for _ in range(10 + 3 * round_number)]
             process.kill()

@@ -13,6 +13,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from journals import CLUSTER, NODE, append, filled, numbered, read, snapshot, state_of
+from rounds import soak
 
 from liftbridge.broker.metadata.journal import (
     KEPT_JOURNALS,
@@ -252,6 +253,7 @@ def outcome(directory: Path) -> list[bytes] | None:
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("unsynced")
+@pytest.mark.soak
 def test_truncated_journal_recovers_its_complete_entries(tmp_path):
     directory = tmp_path / "metadata"
     payloads = [b"a" * 600, b"b" * 30, b"c" * 480]
@@ -260,7 +262,11 @@ def test_truncated_journal_recovers_its_complete_entries(tmp_path):
     whole = path.read_bytes()
     starts = [FIRST, FIRST + 2 * SECTOR, FIRST + 3 * SECTOR, FIRST + 5 * SECTOR]
     assert len(whole) == starts[-1]
+    ends = [start + OVERHEAD + len(payload) for start, payload in zip(starts, payloads, strict=False)]
+    edges = {edge + distance for edge in (0, SECTOR, *starts, *ends) for distance in range(-2, OVERHEAD + 2)}
     for size in range(len(whole)):
+        if size not in edges and size % soak(29, 1):
+            continue
         path.write_bytes(whole[:size])
         found = outcome(directory)
         if found is None:
@@ -276,6 +282,7 @@ def test_truncated_journal_recovers_its_complete_entries(tmp_path):
 
 @pytest.mark.usefixtures("unsynced")
 @pytest.mark.slow
+@pytest.mark.soak
 def test_flipped_byte_is_detected(tmp_path):
     directory = tmp_path / "metadata"
     payloads = [b"a" * 40, b"b" * 480, b"c" * 20]
@@ -287,7 +294,8 @@ def test_flipped_byte_is_detected(tmp_path):
     matters = {position for covered in checked for position in covered}
     # Of the filler, some.
     for position in sorted(matters | set(range(0, len(whole), 31))):
-        for changed in {whole[position] ^ 1, whole[position] ^ 0xFF, 0} - {whole[position]}:
+        changes = sorted({whole[position] ^ 1, whole[position] ^ 0xFF, 0} - {whole[position]})
+        for changed in soak([changes[position % len(changes)]], changes):
             path.write_bytes(whole[:position] + bytes([changed]) + whole[position + 1 :])
             assert outcome(directory) == (None if position in matters else payloads), position
             assert path.read_bytes()[position] == changed, "damage is left as it is"

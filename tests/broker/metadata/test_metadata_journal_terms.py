@@ -10,6 +10,7 @@ from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 from journals import CLUSTER, NODE, entry, filled, numbered, read, snapshot_of, state_of
+from rounds import soak
 
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal, RecoveredJournal
 from liftbridge.core.raft import RaftHardState, RaftLogEntry
@@ -220,7 +221,7 @@ def test_used_journal_without_its_snapshot_is_an_error(tmp_path):
         MetadataJournal.open(directory)
 
 
-@settings(max_examples=60, stateful_step_count=40, suppress_health_check=list(HealthCheck))
+@settings(max_examples=soak(20, 60), stateful_step_count=40, suppress_health_check=list(HealthCheck))
 class JournalMachine(RuleBasedStateMachine):
     """The journal against a list."""
 

@@ -106,6 +106,14 @@ def server(tmp_path, settings):
         assert "Traceback" not in running.log
 
 
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    """One server for the tests that count nothing."""
+    with Server(tmp_path_factory.mktemp("shared"), {"http.listen": "127.0.0.1:0"}) as running:
+        yield running
+        assert "Traceback" not in running.log
+
+
 def test_partitions_are_counted(server):
     api = server.api()
     create(api, "orders", partitions=2)
@@ -188,29 +196,29 @@ def test_counters_do_not_fall(server):
     assert received(server) == (2, 3)
 
 
-def test_every_metric_is_documented_and_exported(server):
-    create(server.api(), "orders")
-    body = ask(server, "/metrics")[2].decode()
+def test_every_metric_is_documented_and_exported(shared):
+    create(shared.api(), "orders")
+    body = ask(shared, "/metrics")[2].decode()
     told = set(re.findall(r"^# TYPE (\S+) (\S+)$", body, re.MULTILINE))
     text = (DOCS / "reference" / "metrics.md").read_text()
     documented = set(re.findall(r"^\| `(\w+)` \| (\w+) \|", text, re.MULTILINE))
     assert documented == told
 
 
-def test_health_paths_answer_and_others_return_404(server):
-    assert ask(server, "/healthz")[::2] == (200, b"alive\n")
-    status, headers, body = ask(server, "/readyz")
+def test_health_paths_answer_and_others_return_404(shared):
+    assert ask(shared, "/healthz")[::2] == (200, b"alive\n")
+    status, headers, body = ask(shared, "/readyz")
     assert (status, headers["content-type"]) == (200, "application/json")
     assert json.loads(body) == {"ready": True, "reasons": [], "problems": []}
-    status, headers, body = ask(server, "/healthz", "HEAD")
+    status, headers, body = ask(shared, "/healthz", "HEAD")
     assert (status, headers["content-length"], body) == (200, "6", b"")
-    assert ask(server, "/")[0] == 404
-    assert ask(server, "/metrics", "DELETE")[0] == 405
-    assert ask(server, "/metrics?x=1")[0] == 200
+    assert ask(shared, "/")[0] == 404
+    assert ask(shared, "/metrics", "DELETE")[0] == 405
+    assert ask(shared, "/metrics?x=1")[0] == 200
 
 
-def test_connection_serves_several_requests(server):
-    connection = http.client.HTTPConnection(*endpoint(server), timeout=TIMEOUT)
+def test_connection_serves_several_requests(shared):
+    connection = http.client.HTTPConnection(*endpoint(shared), timeout=TIMEOUT)
     for _ in range(3):
         connection.request("GET", "/healthz", body=b"ignored")
         assert connection.getresponse().read() == b"alive\n"
@@ -232,11 +240,17 @@ def test_server_without_nats_is_not_ready_with_a_reason(tmp_path):
             until(lambda: ask(server, "/readyz")[0] == 200)
 
 
-@pytest.mark.slow  # the server waits ten seconds for an answer
+QUICK_PINGS = """
+from liftbridge.net.nats import connection, link
+connection.NatsConnection.__init__.__kwdefaults__["ping_interval"] = 0.2
+link.LOST_PINGS = 1_000_000
+"""
+
+
 def test_server_with_a_silent_nats_is_not_ready_with_a_reason(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {"http.listen": "127.0.0.1:0", "nats.servers": nats.url}
-        with Server(tmp_path / "server", config, embedded=False) as server:
+        with Server(tmp_path / "server", config, embedded=False, prepare=QUICK_PINGS) as server:
             freeze(nats.process.pid)
             until(lambda: ask(server, "/readyz")[0] == 503)
             reasons = json.loads(ask(server, "/readyz")[2])["reasons"]
@@ -306,9 +320,9 @@ def raw(server: Server, data: bytes) -> bytes:
     ("data", "status"),
     [(b"\x00\xff\r\n\r\n", b"400"), (b"GET / HTTP/1.1\r\n\r\n", b"400"), (b"GET /" + b"x" * 20_000, b"431")],
 )
-def test_garbage_gets_an_error_and_closes_its_connection(server, data, status):
-    assert raw(server, data).split(b" ")[1] == status
-    assert ask(server, "/healthz")[0] == 200
+def test_garbage_gets_an_error_and_closes_its_connection(shared, data, status):
+    assert raw(shared, data).split(b" ")[1] == status
+    assert ask(shared, "/healthz")[0] == 200
 
 
 def test_connections_beyond_the_limit_are_closed(server):

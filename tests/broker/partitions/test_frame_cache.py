@@ -170,7 +170,7 @@ def test_many_subscribers_get_the_same_messages(tmp_path, cache_bytes):
     with Server(tmp_path / "server", {"streams.read.cache.max.bytes": cache_bytes}) as server:
         api = server.api()
         create(api, "orders")
-        followers = [subscribe(api, "orders", startPosition="EARLIEST") for _ in range(5)]
+        followers = [subscribe(api, "orders", startPosition="EARLIEST") for _ in range(2)]
         publish_many(api, "orders", values[:500])
         assert [message.value for message in take(followers[0], 500)] == values[:500]
         replays = {

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 import trio
-from hypothesis import given, settings
+from hypothesis import given
 from hypothesis import strategies as st
 
 from liftbridge.broker.peers import LinkError, link_limits
@@ -16,7 +16,6 @@ def taken(out):
     return split(out.take())
 
 
-@settings(max_examples=100, deadline=None)
 @given(st.lists(st.tuples(st.sampled_from(MessagePriority), st.integers(0, 200_000)), max_size=12), st.data())
 def test_messages_arrive_complete_and_in_order_of_their_queue(messages, data):
     async def check():
