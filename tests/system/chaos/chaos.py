@@ -24,12 +24,11 @@ import math
 import random
 import shutil
 import signal
-import subprocess
 import sys
 import tempfile
 import time
 from collections import Counter
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, nullcontext
 from functools import partial
 from pathlib import Path
@@ -41,7 +40,7 @@ sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
 
 import harness
-from harness import Server
+from harness import Server, run_command
 from servers import described, metadata, until
 
 from chaos.clients import (
@@ -77,6 +76,7 @@ class Chaos:
         findings: what cannot be.
         trouble: its faults.
         patience: seconds after which all has to be well again.
+        first_starts: how many new clusters start before each round.
         counts: what was done and checked.
     """
 
@@ -87,6 +87,7 @@ class Chaos:
         self.counts: Counter[str] = Counter()
         self.longest_healing = 0.0
         self.patience = HEAL_SECONDS
+        self.first_starts = FIRST_STARTS
         self._network = network
         self._seed = seed
         self._pause = pause
@@ -110,7 +111,7 @@ class Chaos:
             self._round(min(left, ROUND_SECONDS))
 
     def _start_seeds(self) -> None:
-        for _ in range(FIRST_STARTS):
+        for _ in range(self.first_starts):
             self.counts["first starts"] += 1
             number = self.counts["first starts"]
             directory = self._network.directory / f"first-start{number}"
@@ -136,6 +137,7 @@ class Chaos:
             with ExitStack() as stack:
                 for scene, its_clients in zip(scenes, clients.values(), strict=True):
                     stack.enter_context(at_work(scene, its_clients))
+                self._wait_for_clients(scenes)
                 if self._profile == "lame-duck":
                     self._run_with_plain_messages(f"plain{number}", scenes[0].stream, seconds)
                 else:
@@ -164,6 +166,24 @@ class Chaos:
             if "Traceback" in server.log
         ]
         self._say(f"round {number}: {len(self.findings)} findings")
+
+    def _wait_for_clients(self, scenes: Sequence[Scene]) -> None:
+        """Wait until each kind of client has succeeded, so that the faults hit running work."""
+        main, _, resent, *_ = scenes
+        conditions: dict[str, Callable[[], Any]] = {
+            "acks in every stream": lambda: all(scene.history.acked for scene in scenes),
+            "reads": lambda: main.history.read,
+            "operations on cursors": lambda: main.cursors.counts,
+            "operations on streams": lambda: main.names.counts,
+            "acks of messages with ids": lambda: resent.counts["acked with ids"],
+            "acks of numbered messages": lambda: resent.counts["acked with numbers"],
+        }
+        end = time.monotonic() + self.patience
+        self.findings += [
+            f"there are no {what} even without faults"
+            for what, condition in conditions.items()
+            if not _comes_true(condition, end)
+        ]
 
     def _run_with_plain_messages(self, stream: str, target: str, seconds: float) -> None:
         """Faults while programs publish plain NATS messages, of which none may be lost or repeated."""
@@ -215,9 +235,9 @@ class Chaos:
 
     def _stored(self, stream: str) -> list[Any]:
         """What the leader of a stream holds."""
-        leader = self._network.leader_of(stream)
-        newest = described(leader.api(), stream).newestOffset
-        return list(piece(leader.api(), stream, 0, newest, self.patience)) if newest >= 0 else []
+        api = self._network.api(self._network.leader_of(stream))
+        newest = described(api, stream).newestOffset
+        return list(piece(api, stream, 0, newest, self.patience)) if newest >= 0 else []
 
     def create(self, stream: str) -> bool:
         """Create the stream of a scene, if it can be; whether it is there."""
@@ -253,7 +273,7 @@ class Chaos:
             conditions += [
                 (
                     f"servers do not agree on a leader of {scene.stream}",
-                    partial(network.leader_of, scene.stream),
+                    partial(self._agree_on_leader, scene.stream),
                 ),
                 (f"replicas of {scene.stream} are not in sync", partial(self._in_sync, scene.stream)),
                 (f"no message to {scene.stream} is acked", partial(self._acked, scene)),
@@ -269,14 +289,22 @@ class Chaos:
         self._say(f"healed within {seconds:.1f} seconds")
         return True
 
+    def _views(self, stream: str) -> Iterator[Any]:
+        """Yield each server's description of the partition of a stream."""
+        return (described(self._network.api(server), stream) for server in self._network.all)
+
+    def _agree_on_leader(self, stream: str) -> bool:
+        leaders = {view.leader for view in self._views(stream)}
+        return len(leaders) == 1 and "" not in leaders
+
     def _in_sync(self, stream: str) -> bool:
-        return all(len(described(server.api(), stream).isr) == REPLICAS for server in self._network.all)
+        return all(len(view.isr) == REPLICAS for view in self._views(stream))
 
     def _agree(self) -> bool:
         """Whether all servers say the same of every stream; clients go on changing some meanwhile."""
         found = set()
         for server in self._network.all:
-            streams = sorted(metadata(server.api()).streamMetadata, key=lambda stream: stream.name)
+            streams = sorted(metadata(self._network.api(server)).streamMetadata, key=lambda each: each.name)
             found.add(
                 tuple(
                     (stream.name, number, partition.leader, tuple(sorted(partition.isr)), partition.readonly)
@@ -300,7 +328,7 @@ class Chaos:
     def _compare(self, scene: Scene) -> None:
         """Check what clients have seen, with what every replica holds now."""
         leader = self._network.leader_of(scene.stream)
-        found = described(leader.api(), scene.stream)
+        found = described(self._network.api(leader), scene.stream)
         replicas = {
             name: self._content(self._network.named(name), scene.stream, found.newestOffset)
             for name in found.replicas
@@ -320,7 +348,9 @@ class Chaos:
 
     def _content(self, server: Server, stream: str, newest: int) -> dict[int, Held]:
         """What a replica holds, up to an offset that all have to have."""
-        messages = piece(server.api(), stream, 0, newest, self.patience)
+        api = self._network.api(server)
+        # A server that is short of processor time leaves the ISR for a moment, and then refuses readers.
+        messages = until(lambda: list(piece(api, stream, 0, newest, self.patience)), self.patience)
         return {message.offset: Held.of(message) for message in messages}
 
     def stop(self) -> None:
@@ -331,13 +361,10 @@ class Chaos:
         for server in self._network.all:
             if not any(server.data_dir.glob("streams/*/*/*.log")):
                 continue
-            command = [sys.executable, "-m", "liftbridge.cli.main", "log", "verify", "--quiet"]
-            verified = subprocess.run(
-                [*command, str(server.data_dir)], capture_output=True, text=True, check=False
-            )
+            verified = run_command("log", "verify", "--quiet", str(server.data_dir))
             self.counts["data directories verified"] += 1
-            if verified.returncode != 0:
-                self.findings.append(f"{server.data_dir}: {verified.stdout}{verified.stderr}")
+            if verified.status != 0:
+                self.findings.append(f"{server.data_dir}: {verified.out}{verified.err}")
 
     def _say(self, text: str) -> None:
         print(f"{time.monotonic() - self._begun:7.1f} {text}", flush=True)

@@ -401,7 +401,7 @@ def take_part(scene: Scene, who: str) -> None:
     """Read the stream as a member of a group, whenever it is one's turn."""
     chance, newest = scene.chance(who), 0
     group, member = f"{scene.stream}-group", {"groupId": f"{scene.stream}-group", "consumerId": who}
-    while not scene.over.wait(scene.again):
+    while not scene.over.wait(5 * scene.pause):  # a member without a partition polls all the time
         with (
             contextlib.suppress(grpc.RpcError),
             scene.network.client(chance.choice(scene.network.all)) as api,

@@ -33,6 +33,8 @@ from typing import Any
 sys.path.insert(0, str(Path(__file__).parents[1]))
 sys.path.insert(0, str(Path(__file__).parents[2] / "support"))
 
+from waiting import until
+
 from chaos.damaged_jetstream import JetStream
 from chaos.damaged_liftbridge import Liftbridge
 from chaos.file_damage import Damage, damage, damage_disk, some_target
@@ -84,6 +86,9 @@ class DiskFaults:
         self._system.fill(messages)
         self._say(f"{messages} messages in each stream")
         with self._system.clients():
+            # Faults begin when the readers are at work, however slow the machine is.
+            histories = self._system.histories.values()
+            until(lambda: sum(len(history.read) for history in histories) > messages, 3 * self._patience)
             while (done := self.faults.total()) < faults and not self.over:
                 if self.counts["rounds"] % ROUNDS_OF_A_COPY == 0:
                     self._copy()

@@ -34,7 +34,8 @@ static const struct moods calm;
 static const volatile struct moods *moods = &calm;
 static char root[PATH_MAX];
 
-__attribute__((constructor)) static void look(void)
+/* A forked server calls this again, because its parent loaded the library without the variables. */
+__attribute__((constructor)) void machine_attach(void)
 {
     const char *path = getenv("CHAOS_MACHINE"), *below = getenv("CHAOS_ROOT");
     int fd = path && below ? open(path, O_RDONLY | O_CLOEXEC) : -1;

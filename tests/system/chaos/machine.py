@@ -3,34 +3,43 @@
 from __future__ import annotations
 
 import errno
+import hashlib
 import mmap
 import os
+import platform
 import shutil
 import struct
 import subprocess
 import sys
 from pathlib import Path
 
+import no_sync
+from build_cache import cached
+from harness import Server
+
 _MOODS = struct.Struct("qii")  # as in machine.c
 HANGS = -1
 
 
-def build(directory: Path) -> Path | None:
-    """Compile what is preloaded; None where that cannot be."""
+def build() -> Path | None:
+    """Return the library to preload, which is compiled once; None where that is not possible."""
     if sys.platform != "linux" or shutil.which("cc") is None:
         return None
-    library = directory / "machine.so"
     source = Path(__file__).with_name("machine.c")
-    command = ["cc", "-O2", "-Wall", "-Wextra", "-shared", "-fPIC", "-o", library, source, "-ldl"]
-    subprocess.run(command, check=True)
-    return library
+    digest = hashlib.sha256(source.read_bytes()).hexdigest()[:12]
+
+    def compile_into(directory: Path) -> None:
+        options = ["-O2", "-Wall", "-Wextra", "-shared", "-fPIC"]
+        subprocess.run(["cc", *options, "-o", directory / "machine.so", source, "-ldl"], check=True)
+
+    return cached(f"chaos-machine/{digest}-{platform.machine()}", compile_into) / "machine.so"
 
 
 class Machine:
     """Change it at any time; the server below notices at its next call.
 
     Attributes:
-        environment: for the server.
+        environment: for a new process. A server needs `host` instead.
         clock_error: seconds that its clock is ahead.
     """
 
@@ -43,6 +52,15 @@ class Machine:
         if before := os.environ.get("LD_PRELOAD"):
             self.environment["LD_PRELOAD"] += f":{before}"
         self.clock_error = 0.0
+        self._library = library
+
+    def host(self, server: Server) -> None:
+        """Run a server on this machine from its next start."""
+        server.environment |= self.environment
+        server.prepare += "\nimport ctypes; ctypes.CDLL(None).machine_attach()"
+        if server.under_pytest and not server.real_syncs and (others := no_sync.preload()):
+            # The machine comes first, so that it can still make a sync fail.
+            server.environment |= no_sync.SWITCH | {"LD_PRELOAD": f"{self._library}:{others['LD_PRELOAD']}"}
 
     def clock(self, seconds: float) -> None:
         """The time of day is wrong by so much from now on."""

@@ -11,7 +11,8 @@ import contextlib
 import json
 import shutil
 import signal
-from collections.abc import Iterator, Sequence
+import threading
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -20,7 +21,7 @@ import grpc
 import trustme
 from harness import Api, Nats, Server
 from ports import free_port
-from servers import Servers
+from servers import Servers, constants
 
 from liftbridge.client import sync, tls_context
 
@@ -33,25 +34,35 @@ JOINED = "# cluster"  # begins a part of the configuration of NATS
 # A member of a group that was silent for so long is none any more.
 GROUPS = {"groups.consumer.timeout": "3s"}
 CURSORS = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 3}
+# In a NATS cluster, a seed waits for other seeds. There are none here; `first_starts.py` has them.
+ONLY_SEED = "\n" + constants("broker.cluster.seed_election", NATS_CLUSTER_SECONDS=0.1)
 
 
 class Network(Servers):
     """Servers, two NATS servers with a route between them, and a proxy before each.
 
-    With `tls`, the servers use TLS to their clients, to each other and to NATS.
+    With `tls`, the servers use TLS to their clients, to each other and to NATS. Without `machines`, they have
+    the real disk and clock, and start sooner.
 
     Attributes:
         proxies: what is between them.
         nats_servers: the NATS servers. Both are "nats" for the proxies.
-        machines: what each server runs on, by its name; empty where there is no compiler.
+        machines: what each server runs on, by its name; empty without a compiler.
         nats_port: where clients reach the first NATS server.
         directory: has the files of all of them.
         ca_file: the certificate that clients trust; empty without TLS.
+        starting: held while a process starts. Two threads must not fork from different starters at once.
         held: names of what a fault has in its hands; nothing else touches it meanwhile.
     """
 
     def __init__(
-        self, directory: Path, count: int, config: dict[str, Any] | None = None, *, tls: bool = False
+        self,
+        directory: Path,
+        count: int,
+        config: dict[str, Any] | None = None,
+        *,
+        tls: bool = False,
+        machines: bool = True,
     ) -> None:
         super().__init__(directory, count, {**GROUPS, **(config or {})})
         self.directory = directory
@@ -67,13 +78,21 @@ class Network(Servers):
         self._wiped = 0
         self.machines: dict[str, Machine] = {}
         directory.mkdir(exist_ok=True)
-        library = build(directory)
+        library = build() if machines else None
         for server in self.all if library is not None else ():
             moods = directory / f"{server.server_id}.moods"
             machine = self.machines[server.server_id] = Machine(library, moods, server.data_dir)
-            server.environment |= machine.environment
+            machine.host(server)
+        self.all[0].prepare += ONLY_SEED
+        self.starting = threading.Lock()
+        for server in self.all:
+            server.spawn = partial(self._spawn, server.spawn)
         self.ca_file = ""
         self._credentials = self._use_tls() if tls else None
+
+    def _spawn(self, spawn: Callable[[], None]) -> None:
+        with self.starting:
+            spawn()
 
     def _use_tls(self) -> grpc.ChannelCredentials:
         """Configure TLS everywhere, and return the credentials for clients."""
@@ -101,6 +120,10 @@ class Network(Servers):
         options = [("grpc.use_local_subchannel_pool", 1)]
         with grpc.secure_channel(self.address(server), self._credentials, options=options) as channel:
             yield Api(channel)
+
+    def api(self, server: Server) -> Api:
+        """Stubs to a server that is up, past its proxy. They share one connection until it restarts."""
+        return self._api(server)
 
     def connect(self) -> contextlib.AbstractContextManager[sync.Client]:
         """Connect the Python client through the proxies."""

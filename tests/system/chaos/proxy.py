@@ -38,6 +38,7 @@ class Way:
         delay: seconds that they take.
         rate: bytes that pass in a second, 0 for as many as come.
         passed: bytes that have arrived.
+        lost: bytes that were swallowed.
     """
 
     def __init__(self) -> None:
@@ -47,6 +48,7 @@ class Way:
         self.delay = 0.0
         self.rate = 0
         self.passed = 0
+        self.lost = 0
 
 
 class _Connection:
@@ -139,6 +141,10 @@ class Proxies:
     def passed(self, source: str, target: str) -> int:
         """Bytes that have arrived from one at the other."""
         return self._call(self._look(source, target)).passed
+
+    def lost(self, source: str, target: str) -> int:
+        """Bytes from one to the other that were swallowed."""
+        return self._call(self._look(source, target)).lost
 
     # -- in the thread
 
@@ -246,10 +252,14 @@ async def _pump(
     try:
         while True:
             data = await reader.read(CHUNK_BYTES)
-            putting = asyncio.ensure_future(queue.put((loop.time() + way.delay, data)))
-            await asyncio.wait({putting, deliver}, return_when=asyncio.FIRST_COMPLETED)
+            chunk = loop.time() + way.delay, data
+            if queue.full():
+                putting = asyncio.ensure_future(queue.put(chunk))
+                await asyncio.wait({putting, deliver}, return_when=asyncio.FIRST_COMPLETED)
+                putting.cancel()
+            else:
+                queue.put_nowait(chunk)
             if not data or deliver.done():
-                putting.cancel() if deliver.done() else await putting
                 break
         await deliver
     finally:
@@ -263,12 +273,14 @@ async def _deliver(
     loop = asyncio.get_running_loop()
     while True:
         due, data = await queue.get()
-        await asyncio.sleep(max(0.0, due - loop.time()))
+        if (delay := due - loop.time()) > 0:
+            await asyncio.sleep(delay)
         if way.rate:
             await asyncio.sleep(len(data) / way.rate)
         await way.open.wait()
         if way.swallows:
             connection.broken = True
+            way.lost += len(data)
             continue
         if not data:
             with contextlib.suppress(OSError):

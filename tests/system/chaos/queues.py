@@ -9,9 +9,9 @@ The checks are the guarantees of docs/reference/queue-protocol.md:
 from __future__ import annotations
 
 import math
+import os
 import signal
 import subprocess
-import sys
 import threading
 import time
 from collections import Counter
@@ -19,6 +19,9 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
+
+from harness import start_python
+from starter import Process
 
 from . import queue_worker
 from .clients import Scene, produce_numbered
@@ -77,14 +80,15 @@ class Workers:
 
     def _supervise(self, ended: threading.Event) -> None:
         chance = self._scene.chance("workers")
-        processes = [self._start(style) for style in STYLES]
+        # Workers exit when this pipe closes, even if this process is killed.
+        lifeline, held = os.pipe()
+        processes = [self._start(style, lifeline) for style in STYLES]
         next_fault = time.monotonic() + chance.uniform(1, 8)
         try:
             while not ended.wait(POLL_INTERVAL):
                 for number, process in enumerate(processes):
                     if process.poll() is not None:
-                        process.communicate()
-                        processes[number] = self._start(STYLES[number])
+                        processes[number] = self._start(STYLES[number], lifeline)
                 if time.monotonic() > next_fault and not self._scene.over.is_set():
                     victim, fault = chance.choice(processes), chance.choice(SIGNALS)
                     self.counts[f"workers: {fault.name}"] += 1
@@ -96,17 +100,19 @@ class Workers:
         finally:
             for process in processes:
                 process.kill()
-                process.communicate()
+                process.wait()
+            os.close(lifeline)
+            os.close(held)
 
-    def _start(self, style: str) -> subprocess.Popen[bytes]:
+    def _start(self, style: str, stdin: int) -> subprocess.Popen[bytes] | Process:
         network, stream = self._scene.network, self._scene.stream
         file = network.directory / f"{stream}-worker{len(self._event_files)}.events"
         file.touch()
         self._event_files.append(file)
         self.counts["workers: started"] += 1
-        command = [sys.executable, queue_worker.__file__, style, stream, file, network.ca_file]
-        with file.with_suffix(".log").open("wb") as log:
-            return subprocess.Popen([*command, *network.addresses], stdin=subprocess.PIPE, stderr=log)
+        words = [queue_worker.__file__, style, stream, str(file), network.ca_file, *network.addresses]
+        with file.with_suffix(".log").open("wb") as log, network.starting:
+            return start_python(words, {}, (stdin, log.fileno(), log.fileno()))
 
 
 def check_jobs(acked: Iterable[bytes], events: Sequence[Event], letters: Sequence[Any]) -> list[str]:

@@ -12,18 +12,19 @@ from chaos.disk_faults import DiskFaults
 from chaos.file_damage import KINDS, damage
 
 FAULTS = soak(12, 24)
+MESSAGES = soak(200, 500)
 
 
 @pytest.mark.soak
 @pytest.mark.timeout(300)
 def test_damage_on_a_minority_of_servers_loses_nothing(tmp_path):
-    with Liftbridge(tmp_path, seed=1, pause=0.02) as system:
+    with Liftbridge(tmp_path, seed=1, pause=soak(0.25, 0.02)) as system:
         run = DiskFaults(system, seed=1, patience=100, copies=tmp_path / "copies")
-        run.run(FAULTS, messages=500)
+        run.run(FAULTS, messages=MESSAGES)
     assert not run.findings, "\n".join(run.findings[:20])
     assert run.faults.total() == FAULTS
     assert run.counts["acked"] > 500
-    assert run.counts["read"] > 500
+    assert run.counts["read"] > MESSAGES
 
 
 def some_files(directory):

@@ -26,8 +26,8 @@ for _ in sys.stdin:
 
 
 @pytest.fixture
-def library(tmp_path):
-    found = build(tmp_path)
+def library():
+    found = build()
     if found is None:
         pytest.skip("needs Linux and a C compiler")
     return found

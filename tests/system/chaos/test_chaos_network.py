@@ -23,7 +23,7 @@ pytestmark = [
 
 @pytest.fixture
 def network(tmp_path):
-    with Network(tmp_path, 3) as made:
+    with Network(tmp_path, 3, machines=False) as made:
         yield made
 
 
@@ -38,10 +38,10 @@ def test_run_detects_servers_that_do_not_recover(network):
     for name in ("s0", "s1"):
         network.proxies.cut("s2", name)
         network.proxies.cut(name, "s2")
-    until(lambda: "s2" not in described(network[0].api(), scene.stream).isr)
-    run.patience = 3.0
+    until(lambda: "s2" not in described(network.api(network[0]), scene.stream).isr)
+    run.patience = 0.5
     assert not run.heal([scene])
-    assert [finding.endswith("3 seconds after the last fault") for finding in run.findings] == [True]
+    assert [finding.endswith("0.5 seconds after the last fault") for finding in run.findings] == [True]
     network.proxies.heal_all()
     run.patience = chaos.HEAL_SECONDS
     assert run.heal([scene])

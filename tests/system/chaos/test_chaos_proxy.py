@@ -9,6 +9,7 @@ import sys
 import threading
 
 import pytest
+from waiting import until
 
 from chaos.proxy import Proxies
 
@@ -101,9 +102,10 @@ def test_data_held_by_a_cut_arrives_after_it(proxies, echo, way):
         ask(connection)
         proxies.cut(*way)
         connection.sendall(b"later")
+        arrived = 1 if way == ("me", "it") else 6
+        until(lambda: proxies.passed("me", "it") >= arrived)
         assert silent(connection)
-        arrived = proxies.passed("me", "it")
-        assert arrived == (1 if way == ("me", "it") else 6)
+        assert proxies.passed("me", "it") == arrived
         proxies.heal(*way)
         assert connection.recv(5) == b"later"
 
@@ -123,6 +125,7 @@ def test_dropped_data_closes_the_connection(proxies, echo):
         ask(connection)
         proxies.swallow("me", "it")
         connection.sendall(b"lost")
+        until(lambda: proxies.lost("me", "it") == 4)
         assert silent(connection)
         proxies.heal("me", "it")
         with pytest.raises(ConnectionResetError):

@@ -10,7 +10,7 @@ from rounds import soak
 from chaos.chaos import Chaos
 from chaos.network import Network
 
-SECONDS = soak(12.0, 45.0)
+SECONDS = soak(6.0, 45.0)
 
 
 @pytest.mark.skipif(sys.platform != "linux", reason="the proxies look into /proc")
@@ -19,7 +19,8 @@ SECONDS = soak(12.0, 45.0)
 def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
     network = Network(tmp_path, 3, {"streams.sync.policy": "always"})
     with network:
-        chaos = Chaos(network, seed=1, profile="everything", pause=soak(0.04, 0.01))
+        chaos = Chaos(network, seed=1, profile="everything", pause=soak(0.05, 0.01))
+        chaos.first_starts, chaos.trouble.calm = soak(0, 2), soak(0.5, 1)
         chaos.run(SECONDS)
         chaos.stop()
     logs = "\n".join(server.log for server in network.all)

@@ -17,7 +17,7 @@ CURSOR = {"stream": "orders", "cursorId": "c"}
 
 @pytest.fixture
 def network(tmp_path):
-    with Network(tmp_path, 3) as made:
+    with Network(tmp_path, 3, machines=False) as made:
         yield made
 
 
@@ -38,7 +38,7 @@ def test_disconnected_server_returns_no_old_cursor(network):
     for other in others:
         network.proxies.cut(old.server_id, other.server_id)
         network.proxies.cut(other.server_id, old.server_id)
-    leader = until(lambda: described(others[0].api(), "__cursors").leader.replace(old.server_id, ""))
+    leader = until(lambda: described(network.api(others[0]), "__cursors").leader.replace(old.server_id, ""))
     until(lambda: store(network.named(leader), 2))
     with pytest.raises(grpc.RpcError):
         old.api().FetchCursor(fetch, timeout=TIMEOUT)

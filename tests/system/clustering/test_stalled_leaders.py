@@ -7,16 +7,27 @@ import sys
 import pytest
 from calls import create, publish
 from chaos.network import Network
-from servers import described, until, values
+from servers import NO_FAILOVER, described, until, values
 
 from liftbridge.proto import api_pb2
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="the proxies look into /proc")
 
+LEADER_TIMEOUT = {"clustering.replica.max.leader.timeout": "2s"}
+
 
 @pytest.fixture
 def network(tmp_path):
-    with Network(tmp_path, 3, {"clustering.replica.max.leader.timeout": "2s"}) as made:
+    # A follower notices a cut link after half of the session timeout.
+    with Network(tmp_path, 3, LEADER_TIMEOUT | {"clustering.session.timeout": "6s"}, machines=False) as made:
+        yield made
+
+
+@pytest.fixture
+def with_disks(tmp_path):
+    # A follower blames its leader for missing commits only after the maximum lag time.
+    config = LEADER_TIMEOUT | NO_FAILOVER | {"clustering.replica.max.lag.time": "4s"}
+    with Network(tmp_path, 3, config) as made:
         yield made
 
 
@@ -40,13 +51,13 @@ def acked(network, number, value):
         request = api_pb2.PublishRequest(
             stream="orders", partition=number, value=value, ackPolicy=api_pb2.ALL
         )
-        return network[0].api().Publish(request, timeout=2).ack.offset
+        return network.any_api().Publish(request, timeout=2).ack.offset
 
     until(once)
 
 
 def leader_at_s0(network, number):
-    return described(network[0].api(), "orders", number).leader
+    return described(network.any_api(), "orders", number).leader
 
 
 def test_follower_disconnected_only_from_its_leader_takes_over(network):
@@ -59,10 +70,11 @@ def test_follower_disconnected_only_from_its_leader_takes_over(network):
     assert found == [b"before", b"after"]
     # Under load the metadata may have got another controller than s0.
     reason = f"{leader} is alive, but its followers receive nothing from it"
-    assert any(reason in network[number].log for number in range(3))
+    until(lambda: any(reason in server.log for server in network.all))
 
 
-def test_leader_with_a_hanging_disk_is_replaced(network):
+def test_leader_with_a_hanging_disk_is_replaced(with_disks):
+    network = with_disks
     number, leader, follower = between_two(network)
     if not network.machines:
         pytest.skip("needs a C compiler")
