@@ -37,6 +37,7 @@ class Member:
         environment: dict[str, str] | None = None,
     ) -> None:
         self.name = name
+        self.environment = environment or {}
         self.partitions: set[int] = set()
         """Those it has handled messages of."""
         self.values: set[int] = set()
@@ -49,7 +50,7 @@ class Member:
         words = [str(SCRIPT), backend, address, group, name, stream, str(self._file)]
         with Path(os.devnull).open() as nothing:
             files = nothing.fileno(), self._log.fileno(), self._log.fileno()
-            self.process = start_python(words, environment or {}, files)
+            self.process = start_python(words, self.environment, files)
 
     def read(self) -> list[Handled]:
         """Everything it has handled so far."""

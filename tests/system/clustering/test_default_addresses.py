@@ -8,15 +8,30 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 
+import no_sync
 import pytest
+from harness import run_python, start_python
+from waiting import until
 
 from liftbridge.nats.embedded import find_nats_server
 
 PREFIX = "10.213.77"
 SECONDS = 60
+# These settings have no effect on addresses.
+UNRELATED = {
+    "LIFTBRIDGE_BUSY_POLLING": "false",
+    "LIFTBRIDGE_CLUSTERING_SESSION_TIMEOUT": "15s",
+    **no_sync.SWITCH,
+}
+IN_NAMESPACE = """
+import ctypes, sys
+from liftbridge.cli.main import main
+with open(sys.argv.pop(1)) as namespace:
+    assert ctypes.CDLL(None).setns(namespace.fileno(), 0) == 0
+sys.exit(main())
+"""
 
 pytestmark = pytest.mark.skipif(
     os.geteuid() != 0 or not shutil.which("ip"), reason="network namespaces need root and the command ip"
@@ -59,55 +74,72 @@ class Machines:
         self.network = network
         self.directory = directory
         self.processes = []
-        self.environ = {name: text for name, text in os.environ.items() if not name.startswith("LIFTBRIDGE_")}
 
-    def within(self, number, command):
-        return ["ip", "netns", "exec", self.network[number], *map(str, command)]
+    def _log(self):
+        return self.directory / f"log{len(self.processes)}"
+
+    def _words(self, number, arguments):
+        """Return the arguments of a forked interpreter that runs `liftbridge ARGUMENTS` on a machine."""
+        return ["-c", IN_NAMESPACE, f"/var/run/netns/{self.network[number]}", *map(str, arguments)]
 
     def start(self, number, *command):
         """Start a program; returns the file with its output."""
-        path = self.directory / f"log{len(self.processes)}"
+        path, words = self._log(), ["ip", "netns", "exec", self.network[number], *map(str, command)]
         with path.open("w") as log:
-            process = subprocess.Popen(self.within(number, command), stdout=log, stderr=log, env=self.environ)
-        self.processes.append(process)
+            self.processes.append(subprocess.Popen(words, stdout=log, stderr=log))
         return path
+
+    def start_nats(self):
+        """Start NATS on the first machine, and wait until it listens."""
+        self._wait(self.start(0, find_nats_server(), "-a", "0.0.0.0", "-p", 4222), "Server is ready")
+
+    def start_server(self, number, *arguments):
+        """Start a server, and wait until it serves clients."""
+        path = self._log()
+        with open(os.devnull) as nothing, path.open("w") as log:
+            files = nothing.fileno(), log.fileno(), log.fileno()
+            self.processes.append(start_python(self._words(number, arguments), UNRELATED, files))
+        self._wait(path, "serving clients on")
 
     def liftbridge(self, number, *arguments):
         """Run a command and return its output."""
-        command = self.within(number, [sys.executable, "-m", "liftbridge.cli.main", *arguments])
-        done = subprocess.run(command, capture_output=True, text=True, env=self.environ)
-        assert done.returncode == 0, done.stderr
-        return done.stdout
+        done = run_python(*self._words(number, arguments), folder=self.directory, seconds=SECONDS)
+        assert done.status == 0, done.err
+        return done.out
 
-    def wait_serving(self, logs):
-        """Wait until all servers with these logs serve clients."""
-        until = time.monotonic() + SECONDS
-        while not all("serving clients on" in log.read_text() for log in logs):
-            assert time.monotonic() < until, "\n".join(log.read_text()[-2000:] for log in logs)
-            time.sleep(0.1)
+    def _wait(self, log, text):
+        until(
+            lambda: text in log.read_text(),
+            SECONDS,
+            alive=lambda: all(process.poll() is None for process in self.processes),
+            describe=log.read_text,
+        )
 
     def __enter__(self):
         return self
 
     def __exit__(self, *_):
-        for process in reversed(self.processes):
-            process.terminate()
         for process in self.processes:
+            process.kill()
             process.wait(30)
+
+
+@pytest.fixture(autouse=True)
+def _no_settings_in_the_environment(monkeypatch):
+    for name in [name for name in os.environ if name.startswith("LIFTBRIDGE_")]:
+        monkeypatch.delenv(name)
 
 
 def test_servers_with_default_settings_form_a_cluster_over_nats_alone(network, tmp_path):
     with Machines(network, tmp_path) as machines:
-        machines.start(0, find_nats_server(), "-a", "0.0.0.0", "-p", 4222)
-        logs = []
+        machines.start_nats()
         for number in range(3):
             settings = ["--data-dir", tmp_path / f"data{number}", "--server-id", f"server-{number}"]
             settings += ["--nats-servers", f"nats://{PREFIX}.1:4222"]
             settings += ["--raft-bootstrap-seed"] if number == 0 else []
-            logs.append(machines.start(number, sys.executable, "-m", "liftbridge.cli.main", *settings))
-        machines.wait_serving(logs)
+            machines.start_server(number, *settings)
         machines.liftbridge(2, "stream", "create", "orders", "--replication-factor", "3")
-        machines.liftbridge(1, "publish", "orders", "hello")
+        machines.liftbridge(1, "publish", "orders", "hello", "--ack", "all")
         assert "hello" in machines.liftbridge(2, "subscribe", "orders", "--until-end")
         brokers = machines.liftbridge(0, "cluster", "brokers")
         assert set(re.findall(r"10\.213\.77\.\d:9292", brokers)) == {f"{PREFIX}.{n}:9292" for n in (1, 2, 3)}
@@ -117,8 +149,8 @@ def test_servers_behind_port_mappings_reach_each_other(network, tmp_path):
     """Other machines reach no server at the port where it listens. One has a port for servers only."""
     mapping = Path(__file__).with_name("port_mapping.py")
     with Machines(network, tmp_path) as machines:
-        machines.start(0, find_nats_server(), "-a", "0.0.0.0", "-p", 4222)
-        logs, mapped = [], []
+        machines.start_nats()
+        mapped = []
         for number in range(3):
             host = f"{PREFIX}.{number + 1}"
             lines = ["listen: 127.0.0.1:9292", f"host: {host}", "port: 19292"]
@@ -128,17 +160,15 @@ def test_servers_behind_port_mappings_reach_each_other(network, tmp_path):
             file = tmp_path / f"server{number}.yaml"
             file.write_text("\n".join(lines))
             for port in (19292, 29292) if number == 0 else (19292,):
-                command = [sys.executable, mapping, host, port, "127.0.0.1", 9292]
+                command = [sys.executable, "-S", mapping, host, port, "127.0.0.1", 9292]
                 mapped.append(machines.start(number, *command))
-            command = [sys.executable, "-m", "liftbridge.cli.main", "--config", file]
-            logs.append(machines.start(number, *command))
-        machines.wait_serving(logs)
+            machines.start_server(number, "--config", file)
         clients, servers, *_ = (log.read_text() for log in mapped)
         assert "connected" in servers
         assert not clients
         machines.liftbridge(2, "stream", "create", "orders", "--partitions", "3", "--replication-factor", "3")
         for number in range(3):
             words = ["--stream", "orders", "--partition", str(number), f"value {number}"]
-            machines.liftbridge(1, "publish", *words)
+            machines.liftbridge(1, "publish", "--ack", "all", *words)
         read = machines.liftbridge(2, "subscribe", "orders", "--all-partitions", "--until-end")
         assert len(re.findall("value", read)) == 3

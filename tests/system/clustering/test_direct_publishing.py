@@ -11,39 +11,49 @@ from servers import NO_FAILOVER, Servers, until, values
 from liftbridge.proto import api_pb2
 
 
-@pytest.fixture
-def three(tmp_path):
-    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("three"), 3, NO_FAILOVER) as servers:
         yield servers
 
 
+@pytest.fixture
+def three(shared):
+    """The shared cluster, in which the servers that other tests have stopped run again."""
+    for server in shared.all:
+        if server.process is None:
+            server.start()
+    shared.wait_members(3)
+    return shared
+
+
 def test_next_leader_drops_the_copies_of_the_last_one(three):
-    create(three.any_api(), "orders", replicationFactor=3)
-    leader = three.leader_of("orders")
+    name = create(three.any_api(), replicationFactor=3)
+    leader = three.leader_of(name)
     api, numbers, sent = leader.api(), itertools.count(), []
     with NatsClient(three.nats.url) as nats:
-        arrived = nats.subscribe("orders")
+        arrived = nats.subscribe(name)
 
         def publish_for_copy():
             sent.append(b"%d" % next(numbers))
-            publish(api, "orders", sent[-1], ackPolicy=api_pb2.ALL)
+            publish(api, name, sent[-1], ackPolicy=api_pb2.ALL)
             data = arrived.get(timeout=TIMEOUT).data
             return data if api_pb2.Message.FromString(data[8:]).copyOf else None
 
         copy = until(publish_for_copy)
         assert leader.stop() == 0
-        successor = three.leader_of("orders")
-        publish(successor.api(), "orders", b"new leader", ackPolicy=api_pb2.ALL)
-        nats.publish("orders", copy, b"end")
-    assert values(successor.api(), "orders", len(sent) + 2) == [*sent, b"new leader", b"end"]
+        successor = three.leader_of(name)
+        publish(successor.api(), name, b"new leader", ackPolicy=api_pb2.ALL)
+        nats.publish(name, copy, b"end")
+    assert values(successor.api(), name, len(sent) + 2) == [*sent, b"new leader", b"end"]
 
 
 def test_server_that_does_not_lead_sends_messages_through_nats(three):
-    create(three.any_api(), "orders", replicationFactor=3)
-    leader = three.leader_of("orders")
+    name = create(three.any_api(), replicationFactor=3)
+    leader = three.leader_of(name)
     api = next(server for server in three.all if server is not leader).api()
     with NatsClient(three.nats.url) as nats:
-        arrived = nats.subscribe("orders")
+        arrived = nats.subscribe(name)
         for offset in range(20):
-            assert publish(api, "orders", b"v", ackPolicy=api_pb2.ALL).offset == offset
+            assert publish(api, name, b"v", ackPolicy=api_pb2.ALL).offset == offset
             assert not api_pb2.Message.FromString(arrived.get(timeout=TIMEOUT).data[8:]).copyOf

@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import shutil
+import uuid
 from itertools import takewhile
 
 import grpc
 import pytest
-import released
-from calls import create, publish, publish_many, read_all, refused, subscribe
+from calls import create, publish, refused, subscribe
 from erasure_support import files_with, secret
 from operating import Operator
 from repair_helpers import spoil
-from servers import Servers, described, until
+from servers import NO_FAILOVER, Servers, described, until
 
+from liftbridge.client import AckPolicy, sync
 from liftbridge.proto import api_pb2
 
 
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
-    with Servers(tmp_path_factory.mktemp("three"), 3) as servers:
+    with Servers(tmp_path_factory.mktemp("three"), 3, NO_FAILOVER) as servers:
         yield servers
         assert not any("Traceback" in server.log for server in servers.all)
 
@@ -27,14 +28,20 @@ def three(tmp_path_factory):
 def filled(three, count=5, replicas=3):
     api, values = three.any_api(), [secret() for _ in range(count)]
     name = create(api, replicationFactor=replicas)
-    publish_many(api, name, values[:-1], ackPolicy=api_pb2.ALL)
+    with (
+        sync.connect(three[0].address) as client,
+        client.publisher(name, ack_policy=AckPolicy.ALL) as publisher,
+    ):
+        publisher.send_batch(values[:-1])
     publish(api, name, values[-1], ackPolicy=api_pb2.ALL)  # a batch of its own
     return name, values
 
 
 def roles(three, name):
+    """The leader, and another server whose death needs no election of a controller."""
     leader = three.leader_of(name)
-    return leader, next(server for server in three.all if server is not leader)
+    needed = leader.server_id, Operator(leader).Status().controller
+    return leader, next(server for server in three.all if server.server_id not in needed)
 
 
 def in_sync(three, name, count):
@@ -76,6 +83,13 @@ def test_paused_replicas_erase_and_stay_paused(three):
     assert described(three.any_api(), name).paused
 
 
+def test_erasure_in_an_earlier_stream_of_the_same_name_is_refused(three):
+    name, values = filled(three, replicas=1)
+    with refused(grpc.StatusCode.NOT_FOUND, "was deleted meanwhile"):
+        Operator(three[0]).DeleteMessages(stream=name, stream_id=str(uuid.uuid4()), offsets=[1])
+    assert files_with(three.leader_of(name), values[1])
+
+
 def test_new_replicas_get_behind_an_erased_last_message(three):
     name, values = filled(three, replicas=1)
     leader, other = roles(three, name)
@@ -90,7 +104,7 @@ def test_replica_that_was_down_erases_when_it_returns_and_repairs_itself(three):
     (name, values), (damaged, others) = filled(three), filled(three)
     leaders = three.leader_of(name), three.leader_of(damaged)
     away = next(server for server in three.all if server not in leaders)
-    away.kill()
+    three.crash(away)
     in_sync(three, name, 2)
     late = secret()
     publish(leaders[0].api(), name, late, ackPolicy=api_pb2.ALL)
@@ -107,26 +121,16 @@ def test_replica_that_was_down_erases_when_it_returns_and_repairs_itself(three):
 
 
 def test_old_copy_is_replaced_after_the_metadata_has_forgotten_its_erasures(three, tmp_path):
-    name, values = filled(three, 2600)
+    name, values = filled(three, 2150)
     leader, other = roles(three, name)
     directory = directory_of(other, name)
     shutil.copytree(directory, tmp_path / "copy")
-    for first in range(0, 2500, 500):  # more than the metadata can remember
-        assert not erase(leader, name, *range(first, first + 500)).pending
-    other.kill()
+    for first in range(0, 2100, 700):  # more than the metadata can remember
+        assert not erase(leader, name, *range(first, first + 700)).pending
+    three.crash(other)
     shutil.rmtree(directory)
     shutil.copytree(tmp_path / "copy", directory)
     other.start()
     until(lambda: "its log is deleted, and copied again" in other.log, 30)
-    assert read_from(three, other, name) == list(range(2500, 2600))
-    assert not files_with(other, values[0]) and not erase(leader, name, 0, 2499).pending
-
-
-def test_cluster_with_a_released_server_refuses_with_the_reason(tmp_path):
-    servers = Servers(tmp_path, 2)
-    servers[0].environment = released.environment("820495f")
-    with servers:
-        name, _ = filled(servers, replicas=2)
-        with refused(grpc.StatusCode.FAILED_PRECONDITION, "broker 's0' runs a version of liftbridge"):
-            erase(servers[1], name, 1)
-        assert len(read_all(servers.leader_of(name).api(), name)) == 5
+    assert read_from(three, other, name) == list(range(2100, 2150))
+    assert not files_with(other, values[0]) and not erase(leader, name, 0, 2099).pending

@@ -50,6 +50,50 @@ def move(servers, name, target):
     until(lambda: servers.leader_of(name) is target)
 
 
+# Tests with their own servers come first, so that the shared ones do not run idle meanwhile.
+def test_stopping_server_ends_subscriptions_before_the_go_client_closes_their_connection(tmp_path):
+    go = {"grpc.primary_user_agent": "grpc-go/1.0"}
+    balanced = {"grpc.default_authority": "balancer:1"}
+    with Servers(tmp_path, 2, NO_FAILOVER | {"external.addresses": ["*=balancer:1"]}) as servers:
+        name, leader, other = stream_and_servers(servers)
+        ending = [subscribe(leader.api(**go, **balanced), name), subscribe(other.api(**go), name)]
+        staying = [subscribe(leader.api(**go), name), subscribe(leader.api(**balanced), name)]
+        assert other.stop() == 0
+        for reading in ending:
+            assert (drain(reading)[1], reading.details()) == (
+                Code.UNAVAILABLE,
+                "a server is shutting down; subscribe again",
+            )
+        staying.append(subscribe(leader.api(**go, **balanced), name))
+        publish(leader.api(), name, b"x")
+        assert [next(reading).value for reading in staying] == [b"x"] * 3
+
+
+def test_calls_continue_when_leaders_are_frozen_and_killed(tmp_path):
+    with Servers(tmp_path, 3, CONFIG) as servers:
+        name, first, other = stream_and_servers(servers, replicationFactor=3)
+        api = other.api()
+        until(lambda: len(described(api, name).isr) == 3)
+        publish(first.api(), name, b"stored", ackPolicy=api_pb2.ALL)
+        reading = subscribe(api, name)
+        freeze(first.pid)
+        try:
+            assert drain(reading)[1] is Code.UNAVAILABLE
+        finally:
+            os.kill(first.pid, signal.SIGCONT)
+
+        until(lambda: len(described(api, name).isr) == 3)
+        second = servers.leader_of(name)
+        api = next(server for server in servers.all if server is not second).api()
+        reading = until(lambda: subscribe(api, name))
+        second.kill()
+        assert drain(reading)[1] is Code.UNAVAILABLE
+        assert "forwards this call to server" in reading.details()
+        reading = until(lambda: subscribe(api, name, startPosition="EARLIEST"))
+        assert next(reading).value == b"stored"
+        reading.cancel()
+
+
 @pytest.mark.parametrize("replicas", [1, 3])
 def test_every_server_gives_the_same_responses(shared, replicas):
     name, leader, _ = stream_and_servers(shared, replicationFactor=replicas)
@@ -123,8 +167,8 @@ def test_cancellation_and_deadline_end_the_call_at_the_leader(shared):
 
 def test_stalled_subscriber_stalls_the_leader_and_no_other_call(shared):
     name, leader, other = stream_and_servers(shared)
-    count = 256
-    publish_many(leader.api(), name, [bytes(65536)] * count)
+    count = 64
+    publish_many(leader.api(), name, [bytes(262_144)] * count)
     small_windows = {"grpc.http2.bdp_probe": 0}
     stalled = subscribe(other.api(**small_windows), name, startPosition="EARLIEST")
     reading = subscribe(other.api(), name, startPosition="EARLIEST", stopPosition="STOP_LATEST")
@@ -153,45 +197,3 @@ def test_go_client_is_sent_to_the_new_leader_once(shared):
     forwarded = subscribe(api, name)
     move(shared, name, leader)
     assert drain(forwarded)[1] is Code.UNAVAILABLE
-
-
-def test_stopping_server_ends_subscriptions_before_the_go_client_closes_their_connection(tmp_path):
-    go = {"grpc.primary_user_agent": "grpc-go/1.0"}
-    balanced = {"grpc.default_authority": "balancer:1"}
-    with Servers(tmp_path, 2, NO_FAILOVER | {"external.addresses": ["*=balancer:1"]}) as servers:
-        name, leader, other = stream_and_servers(servers)
-        ending = [subscribe(leader.api(**go, **balanced), name), subscribe(other.api(**go), name)]
-        staying = [subscribe(leader.api(**go), name), subscribe(leader.api(**balanced), name)]
-        assert other.stop() == 0
-        for reading in ending:
-            assert (drain(reading)[1], reading.details()) == (
-                Code.UNAVAILABLE,
-                "a server is shutting down; subscribe again",
-            )
-        staying.append(subscribe(leader.api(**go, **balanced), name))
-        publish(leader.api(), name, b"x")
-        assert [next(reading).value for reading in staying] == [b"x"] * 3
-
-
-def test_calls_continue_when_leaders_are_frozen_and_killed(tmp_path):
-    with Servers(tmp_path, 3, CONFIG) as servers:
-        name, first, other = stream_and_servers(servers, replicationFactor=3)
-        until(lambda: len(described(other.api(), name).isr) == 3)
-        publish(first.api(), name, b"stored", ackPolicy=api_pb2.ALL)
-        reading = subscribe(other.api(), name)
-        freeze(first.pid)
-        try:
-            assert drain(reading)[1] is Code.UNAVAILABLE
-        finally:
-            os.kill(first.pid, signal.SIGCONT)
-
-        until(lambda: len(described(other.api(), name).isr) == 3)
-        second = servers.leader_of(name)
-        api = next(server for server in servers.all if server is not second).api()
-        reading = until(lambda: subscribe(api, name))
-        second.kill()
-        assert drain(reading)[1] is Code.UNAVAILABLE
-        assert "forwards this call to server" in reading.details()
-        reading = until(lambda: subscribe(api, name, startPosition="EARLIEST"))
-        assert next(reading).value == b"stored"
-        reading.cancel()

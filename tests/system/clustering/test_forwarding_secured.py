@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import signal
 
 import grpc
 import pytest
@@ -21,7 +22,8 @@ ACTIONS = "CreateStream", "Publish", "Subscribe", "SetCursor", "DescribeReaders"
 class SecuredServers(Servers):
     """Two servers with mutual TLS, tokens and no cluster secret. `admin` and `reader` have rights."""
 
-    def __init__(self, directory):
+    def __init__(self, directory, settings):
+        self._admins = {}
         self.files = files = Files(directory / "files")
         self.names = "one", "two"
         self.token = files.add_token("reader")
@@ -31,14 +33,16 @@ class SecuredServers(Servers):
             clustering_tls_ca=str(files.directory / "ca.pem"),
             cursors_stream_partitions=1,
         )
-        super().__init__(directory, 2, config | NO_FAILOVER)
+        super().__init__(directory, 2, config | settings)
 
     def allow(self, *rules):
         admin = (f"p, admin, {name}, {action}" for name in self.names for action in ACTIONS)
         self.files.write_policy("p, admin, *, FetchMetadata", *admin, *rules)
 
     def _api(self, server):
-        return self.files.api(server, "admin")
+        if server.process not in self._admins:
+            self._admins[server.process] = self.files.api(server, "admin")
+        return self._admins[server.process]
 
     def wait_members(self, count):
         for api in map(self._api, self.all):
@@ -54,7 +58,7 @@ class SecuredServers(Servers):
 
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
-    with SecuredServers(tmp_path_factory.mktemp("secured")) as made:
+    with SecuredServers(tmp_path_factory.mktemp("secured"), NO_FAILOVER) as made:
         yield made
 
 
@@ -69,6 +73,23 @@ def readers(servers, name):
     method = servers.any_api().channel.unary_unary("/liftbridge.cluster.Cluster/DescribeReaders")
     raw = method(cluster_pb2.DescribeReadersRequest(stream=name).SerializeToString(), timeout=TIMEOUT)
     return cluster_pb2.DescribeReadersResponse.FromString(raw).subscriptions
+
+
+# Tests with their own servers come first, so that the shared ones do not run idle meanwhile.
+@pytest.mark.timeout(900)  # the released version may have to be built first
+def test_released_leader_gets_calls_with_a_token_until_it_is_upgraded(tmp_path):
+    servers = SecuredServers(tmp_path, {})
+    old, new = servers.all
+    old.environment = released.environment(released.RELEASES["0.3.0"])
+    with servers:
+        name, api = servers.stream_led_by(old), servers.files.api(new, "admin")
+        subscribe(api, name, [("authorization", f"Bearer {servers.token}")]).cancel()
+        with refused(Code.FAILED_PRECONDITION, "Server not partition leader"):
+            subscribe(api, name)
+        old.stop()
+        old.environment = {}
+        old.start()
+        until(lambda: subscribe(api, name)).cancel()
 
 
 def test_leader_knows_the_client_by_its_certificate_or_token(servers):
@@ -110,24 +131,14 @@ def test_client_cannot_state_another_identity(servers, key):
 def test_new_policy_ends_a_forwarded_subscription(servers):
     name = servers.stream_led_by(servers[1])
     readers = [f"p, reader, {each}, Subscribe" for each in servers.names]
-    servers.allow(*readers, f"p, guest, {name}, Subscribe")
-    call = until(lambda: subscribe(servers.files.api(servers[0], "guest"), name))
-    servers.allow(*readers)
+    guest = servers.files.api(servers[0], "guest")
+
+    def allow_now(*rules):
+        servers.allow(*rules)
+        for server in servers.all:
+            server.process.send_signal(signal.SIGHUP)
+
+    allow_now(*readers, f"p, guest, {name}, Subscribe")
+    call = until(lambda: subscribe(guest, name))
+    allow_now(*readers)
     assert drain(call)[1] is Code.PERMISSION_DENIED
-
-
-@pytest.mark.timeout(900)  # the released version may have to be built first
-def test_released_leader_gets_calls_with_a_token_until_it_is_upgraded(tmp_path):
-    servers = SecuredServers(tmp_path)
-    old, new = servers.all
-    old.environment = released.environment(released.RELEASES["0.3.0"])
-    del old.config["clustering.session.timeout"]  # it has no such key
-    with servers:
-        name, api = servers.stream_led_by(old), servers.files.api(new, "admin")
-        subscribe(api, name, [("authorization", f"Bearer {servers.token}")]).cancel()
-        with refused(Code.FAILED_PRECONDITION, "Server not partition leader"):
-            subscribe(api, name)
-        old.stop()
-        old.environment = {}
-        old.start()
-        until(lambda: subscribe(api, name)).cancel()

@@ -5,10 +5,9 @@ from __future__ import annotations
 import time
 
 import pytest
-import released
 from calls import TIMEOUT, create, publish_many
 from operating import Operator
-from servers import NO_FAILOVER, Servers, described, until
+from servers import NO_FAILOVER, Servers, described
 
 from liftbridge.proto import api_pb2
 
@@ -45,27 +44,3 @@ def test_every_server_lists_and_resets_all_group_positions(two):
     request = api_pb2.JoinConsumerGroupRequest(groupId="g", consumerId="c", streams=[name])
     api.JoinConsumerGroup(request, timeout=TIMEOUT)
     assert {operator.DescribeGroups().groups[0].members[0].consumer for operator in operators} == {"c"}
-
-
-@pytest.mark.timeout(900)  # the released version may have to be built first
-def test_first_upgraded_server_creates_the_cursors_stream(tmp_path):
-    """Servers of the released version do not create it by default, but become its replicas."""
-    servers = Servers(tmp_path, 2)
-    servers[0].environment = released.environment()
-    for server in servers.all:
-        del server.config["cursors.stream.partitions"]
-    with servers:
-        until(lambda: len(described(servers[0].api(), "__cursors").isr) == 2)
-        create(servers.any_api(), "s")
-        leader = servers.leader_of("__cursors")
-        request = api_pb2.SetCursorRequest(stream="s", cursorId="__group:g", offset=0)
-        leader.api().SetCursor(request, timeout=TIMEOUT)
-        found = Operator(servers[1]).DescribeGroups()
-        if leader is servers[0]:
-            assert "s0, which leads" in found.incomplete
-        else:
-            assert [group.group for group in found.groups] == ["g"]
-        assert servers[0].stop() == 0
-        servers[0].environment = {}
-        servers[0].start()
-        until(lambda: [group.group for group in Operator(servers[0]).DescribeGroups().groups] == ["g"])

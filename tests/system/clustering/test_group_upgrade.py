@@ -7,22 +7,26 @@
 from __future__ import annotations
 
 import itertools
+import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
+import grpc
 import pytest
 import released
 from calls import TIMEOUT, create, publish_many
 from group_members import Handled, Member
+from harness import Api
 from operating import Operator
 from rounds import soak
 from servers import Servers, described, until
 
 from liftbridge.proto import api_pb2
 
-GROUP, STREAM, PARTITIONS = "workers", "orders", 6
-EACH = 20  # messages for each partition in each state of the cluster
+GROUP, STREAM, PARTITIONS = "workers", "orders", soak(3, 6)
+EACH = soak(5, 20)  # messages for each partition in each state of the cluster
+FEED_INTERVAL = soak(0.3, 0.05)
 
 
 class Work:
@@ -33,6 +37,7 @@ class Work:
         self._directory = directory
         self._numbers = itertools.count()
         self._runs: list[Member] = []
+        self._cursors: Api | None = None
         self._settled: list[tuple[int, dict[int, int]]] = []
 
     def __enter__(self) -> Work:
@@ -50,20 +55,32 @@ class Work:
         self._runs.append(Member(address, directory, name, GROUP, STREAM, environment=environment))
         return self._runs[-1]
 
-    def restart(self, member: Member, environment: dict[str, str]) -> Member:
-        """Kill a member and start it until it is one again, as a service manager does."""
-        member.kill()
-        again = self.start(member.name, environment)
+    def restart(self, *members: Member) -> list[Member]:
+        """Kill members and start them until they are members again, as a service manager does."""
+        for member in members:
+            member.kill()
+        running = list(members)
 
-        def is_back() -> bool:
-            nonlocal again
+        def start_exited() -> list[Member]:
+            running[:] = [
+                each if each.process.poll() is None else self.start(each.name, each.environment)
+                for each in running
+            ]
+            return running
+
+        self.feed(start_exited)
+        return running
+
+    def feed(self, members: Callable[[], Sequence[Member]]) -> None:
+        """Publish until each of these members has handled a message."""
+
+        def all_have_handled() -> bool:
+            current = members()
             self.publish(1)
-            if again.process.poll() is not None:
-                again = self.start(member.name, environment)
-            return bool(again.read())
+            time.sleep(FEED_INTERVAL)
+            return all(member.read() for member in current)
 
-        until(is_back)
-        return again
+        until(all_have_handled)
 
     def publish(self, count: int) -> None:
         """Publish to every partition."""
@@ -83,14 +100,20 @@ class Work:
             number: described(self._servers.leader_of(STREAM, number).api(), STREAM, number).newestOffset
             for number in range(PARTITIONS)
         }
-        until(lambda: all(self._position(number) == end for number, end in ends.items()))
+        for number, end in ends.items():
+            until(lambda number=number, end=end: self._position(number) == end)
         newest = max(record.time for record in self.records())
         self._settled.append((newest, ends))
 
     def _position(self, partition: int) -> int:
         request = api_pb2.FetchCursorRequest(stream=STREAM, partition=partition, cursorId=f"__group:{GROUP}")
-        leader = self._servers.leader_of("__cursors")
-        return leader.api().FetchCursor(request, timeout=TIMEOUT).offset
+        if self._cursors is None:
+            self._cursors = self._servers.leader_of("__cursors").api()
+        try:
+            return self._cursors.FetchCursor(request, timeout=TIMEOUT).offset
+        except grpc.RpcError:
+            self._cursors = None  # released servers do not forward the call to a new leader
+            raise
 
     def records(self) -> list[Handled]:
         """What all members have handled, in the order of time."""
@@ -106,7 +129,7 @@ class Work:
             for record in records:
                 assert record.offset <= following, (following, record)
                 following = max(following, record.offset + 1)
-                stored = [ends[partition] for time, ends in self._settled if time < record.time]
+                stored = [ends[partition] for moment, ends in self._settled if moment < record.time]
                 assert record.offset > max(stored, default=-1), (stored, record)
             assert following == self._settled[-1][1][partition] + 1
 
@@ -121,7 +144,7 @@ def test_groups_continue_through_a_rolling_upgrade(tmp_path):
     with servers, Work(servers, tmp_path) as work:
         create(servers.any_api(), STREAM, partitions=PARTITIONS, replicationFactor=3)
         old, new = work.start("old", before), work.start("new", {})
-        until(lambda: work.publish(1) or (old.read() and new.read()))
+        work.feed(lambda: [old, new])
         work.settle()
         for server in servers.all:
             assert server.stop() == 0
@@ -129,18 +152,45 @@ def test_groups_continue_through_a_rolling_upgrade(tmp_path):
             server.environment = {}
             server.start()
             until(lambda: len(described(servers.any_api(), STREAM).isr) == 3)
-            work.settle()
-            # Each restart waits for the timeout of a member. A short run has them in a mixed cluster only.
-            if server in soak([servers[1]], servers.all):
-                new = work.restart(new, {})
-                old = work.restart(old, before)
+            work.publish(EACH)
+            # Each restart waits for the timeout of a member. A short run has one, in a mixed cluster.
+            if soak(False, True):
+                work.settle()
+                (new,), (old,) = work.restart(new), work.restart(old)
+                work.settle()
+            elif server is servers[1]:
+                new, old = work.restart(new, old)
                 work.settle()
         # After the upgrade, a member takes its place again at the first attempt.
         Operator(servers[0]).FinishUpgrade()
         new.kill()
         again = work.start("new", {})
-        until(lambda: work.publish(1) or again.read())
+        work.feed(lambda: [again])
         work.settle()
         work.check()
         again.leave()
         old.leave()
+
+
+@pytest.mark.timeout(900)  # the released version may have to be built first
+def test_first_upgraded_server_creates_the_cursors_stream(tmp_path):
+    """Servers of the released version do not create it by default, but become its replicas."""
+    servers = Servers(tmp_path, 2)
+    servers[0].environment = released.environment()
+    for server in servers.all:
+        del server.config["cursors.stream.partitions"]
+    with servers:
+        until(lambda: len(described(servers[0].api(), "__cursors").isr) == 2)
+        create(servers.any_api(), "s")
+        leader = servers.leader_of("__cursors")
+        request = api_pb2.SetCursorRequest(stream="s", cursorId="__group:g", offset=0)
+        leader.api().SetCursor(request, timeout=TIMEOUT)
+        found = Operator(servers[1]).DescribeGroups()
+        if leader is servers[0]:
+            assert "s0, which leads" in found.incomplete
+        else:
+            assert [group.group for group in found.groups] == ["g"]
+        assert servers[0].stop() == 0
+        servers[0].environment = {}
+        servers[0].start()
+        until(lambda: [group.group for group in Operator(servers[0]).DescribeGroups().groups] == ["g"])

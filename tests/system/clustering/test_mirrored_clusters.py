@@ -7,79 +7,27 @@ from functools import partial
 
 import grpc
 import pytest
-from calls import create, publish, publish_many, refused
+from calls import TIMEOUT, create, publish, publish_many, refused
 from harness import Server, run_command
 from mirroring import content, problem, stored_form, wait_copied, write_sources
 from operating import Operator
 from queue_support import GROUP, counted, filled
-from servers import Servers, described, messages, until
+from servers import NO_FAILOVER, Servers, constants, described, messages, until
 
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
 
-def test_mirror_changes_its_leader_and_is_promoted_on_all_replicas(tmp_path):
-    with Server(tmp_path / "source") as source:
-        there, config = source.api(), write_sources(tmp_path / "eu.yaml", eu={"servers": [source.address]})
-        publish_many(there, create(there, "orders"), [b"purged"] * 5 + [b"a"])
-        Operator(source).PurgeStream(stream="orders", before_offset=5)
-        with Servers(tmp_path, 3, config) as three:
-            Operator(three[0]).CreateMirror(stream="orders", source="eu", replication_factor=3)
-            wait_copied(three[0], "orders", 6)
-            first = three.leader_of("orders")
-            first.kill()
-            publish(there, "orders", b"b")
-            second = three.leader_of("orders")
-            wait_copied(second, "orders", 7)
-            first.start()
-            until(lambda: len(described(second.api(), "orders").isr) == 3)
-            (promoted,) = Operator(first).PromoteMirror(stream="orders").partitions
-            assert promoted.last_offset == 6
-            assert publish(first.api(), "orders", b"own", ackPolicy=api_pb2.ALL).offset == 7
-            for server in three.all:
-                *copied, own = messages(server.api(), "orders", 3, readISRReplica=True)
-                assert (list(map(stored_form, copied)), own.value) == (content(there, "orders"), b"own")
-
-
-def test_queue_of_a_replicated_mirror_and_of_a_paused_backup_survives_a_new_leader(tmp_path):
-    # The cluster is its own source, so that three servers are enough.
-    config = write_sources(file := tmp_path / "eu.yaml", eu={"servers": ["127.0.0.1:1"]})
-    with Servers(tmp_path, 3, config | {"cursors.stream.partitions": 3}) as three:
-        write_sources(file, eu={"servers": [each.address for each in three.all]})
-        with sync.connect(*(each.address for each in three.all)) as client:
-            filled(client, 6, partitions=3, name="jobs", replication_factor=3)
-            client.cluster.create_mirror("copy", "eu", source_stream="jobs")
-            with client.queue("jobs", group=GROUP) as jobs:
-                for job in [next(jobs) for _ in range(6)]:
-                    job.reject("bad") if job.value == b"0" else job.done()
-            counted(client, "jobs", done=5, dead=1)
-            victim = three.leader_of("copy")
-            victim.kill()
-            assert three.leader_of("copy") is not victim
-            victim.start()
-            until(lambda: not (status := Operator(victim).Status()).under_replicated and not status.offline)
-            client.set_cursor("mine", "jobs", 1, 1)
-            client.pause_stream("jobs")
-            done = run_command("stream", "copy", "jobs", "restored", "--server", victim.address)
-            assert done.status == 0, done
-            assert all(each.paused for each in client.stream("jobs").partitions.values())
-            assert client.cluster.promote("copy", catch_up=timedelta(minutes=1)).warnings == ()
-            for name in ("copy", "restored"):
-                counted(client, name, done=5, dead=1, waiting=0)
-                assert client.fetch_cursor("mine", name, 1) == 1
-                assert client.cluster.retry_dead_jobs(name, GROUP).retried == 1
-
-
 @pytest.fixture
 def three(tmp_path):
-    with Servers(tmp_path, 3) as servers:
+    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
         yield servers
 
 
 def test_server_that_is_down_costs_a_mirror_no_replica(tmp_path):
     # The cluster is its own source, so that three servers are enough.
     config = write_sources(file := tmp_path / "eu.yaml", eu={"servers": ["127.0.0.1:1"]})
-    with Servers(tmp_path, 3, config) as three:
+    with Servers(tmp_path, 3, config | NO_FAILOVER) as three:
         write_sources(file, eu={"servers": [three[0].address]})
         create(three[0].api(), "orders", replicationFactor=3)
         three[2].stop()
@@ -95,25 +43,90 @@ def test_unclean_election_stops_only_the_mirrors_that_have_lost_messages(three, 
     create(api, "orders", replicationFactor=2)  # on the first two, as nobody has anything yet
     publish_many(api, "orders", [b"common"] * 3, ackPolicy=api_pb2.ALL)
     config = write_sources(tmp_path / "eu.yaml", eu={"servers": [each.address for each in three.all]})
-    with Server(tmp_path / "target", config) as target:
+    report_at_once = constants("broker.mirrors.copier", PROBLEM_DELAY=0.1)
+    with Server(tmp_path / "target", config, prepare=report_at_once) as target:
         here = target.api()
         for name in ("ahead", "behind"):
             Operator(target).CreateMirror(stream=name, source="eu", source_stream="orders")
             wait_copied(target, name, 3)
-        here.PauseStream(api_pb2.PauseStreamRequest(name="behind"))
-        three[0].kill()
+        here.PauseStream(api_pb2.PauseStreamRequest(name="behind"), timeout=TIMEOUT)
+        three.crash(three[0])
         # Only the new leader knows when it receives messages. Others may publish before that.
         successor = three[1].api()
         until(lambda: list(described(successor, "orders").isr) == ["s1"])
         publish_many(successor, "orders", [b"lost"] * 2, ackPolicy=api_pb2.ALL)
         wait_copied(target, "ahead", 5)
-        three[1].kill()
+        three.crash(three[1])
         three[0].start()
-        until(lambda: Operator(three[2]).Status().offline)
-        Operator(three[2]).ElectLeaders(stream="orders", unclean=True)
+        operator = Operator(three[2])
+        until(lambda: operator.Status().offline)
+        operator.ElectLeaders(stream="orders", unclean=True)
         until(lambda: "3 to 4 in an unclean election" in problem(target, "ahead", "mirror_diverged").reason)
         publish_many(three[0].api(), "orders", [b"after"] * 4, ackPolicy=api_pb2.ALL)
         (promoted,) = Operator(target).PromoteMirror(stream="behind", catch_up_ms=30_000).partitions
         assert promoted.last_offset == 6
         assert content(here, "behind") == content(three[0].api(), "orders")
         assert [each[3] for each in content(here, "ahead")] == [b"common"] * 3 + [b"lost"] * 2
+
+
+@pytest.fixture(scope="module")
+def failed_over(tmp_path_factory):
+    """A cluster with two mirrors, whose leader was killed and has returned as a follower.
+
+    `orders` mirrors a purged stream of another cluster, and `copy` the queue `jobs` of this one. Yields stubs
+    to the other cluster, a client of this one, its servers, and the server that was killed.
+    """
+    directory = tmp_path_factory.mktemp("failed-over")
+    with Server(directory / "source") as source:
+        there, other = source.api(), {"servers": [source.address]}
+        publish_many(there, create(there, "orders"), [b"purged"] * 5 + [b"a"])
+        Operator(source).PurgeStream(stream="orders", before_offset=5)
+        config = write_sources(file := directory / "eu.yaml", eu=other) | {"cursors.stream.partitions": 3}
+        with Servers(directory, 3, config | NO_FAILOVER) as three:
+            addresses = [each.address for each in three.all]
+            write_sources(file, eu=other, own={"servers": addresses})
+            with sync.connect(*addresses) as client:
+                Operator(three[0]).CreateMirror(stream="orders", source="eu", replication_factor=3)
+                filled(client, 6, partitions=3, name="jobs", replication_factor=3)
+                client.cluster.create_mirror("copy", "own", source_stream="jobs")
+                with client.queue("jobs", group=GROUP) as jobs:
+                    for job in [next(jobs) for _ in range(6)]:
+                        job.reject("bad") if job.value == b"0" else job.done()
+                counted(client, "jobs", done=5, dead=1)
+                wait_copied(three[0], "orders", 6)
+                victim = three.leader_of("copy")
+                Operator(victim).ElectLeaders(stream="orders", leader=victim.server_id)
+                until(lambda: three.leader_of("orders") is victim)
+
+                three.crash(victim)
+                publish(there, "orders", b"b")
+                assert three.leader_of("copy") is not victim
+                wait_copied(three.leader_of("orders"), "orders", 7)
+                victim.start()
+                operator = Operator(victim)
+                until(lambda: not (status := operator.Status()).under_replicated and not status.offline)
+                yield there, client, three, victim
+
+
+def test_mirror_changes_its_leader_and_is_promoted_on_all_replicas(failed_over):
+    there, _, three, victim = failed_over
+    (promoted,) = Operator(victim).PromoteMirror(stream="orders").partitions
+    assert promoted.last_offset == 6
+    assert publish(victim.api(), "orders", b"own", ackPolicy=api_pb2.ALL).offset == 7
+    for server in three.all:
+        *copied, own = messages(server.api(), "orders", 3, readISRReplica=True)
+        assert (list(map(stored_form, copied)), own.value) == (content(there, "orders"), b"own")
+
+
+def test_queue_of_a_replicated_mirror_and_of_a_paused_backup_survives_a_new_leader(failed_over):
+    _, client, _, victim = failed_over
+    client.set_cursor("mine", "jobs", 1, 1)
+    client.pause_stream("jobs")
+    done = run_command("stream", "copy", "jobs", "restored", "--server", victim.address)
+    assert done.status == 0, done
+    assert all(each.paused for each in client.stream("jobs").partitions.values())
+    assert client.cluster.promote("copy", catch_up=timedelta(minutes=1)).warnings == ()
+    for name in ("copy", "restored"):
+        counted(client, name, done=5, dead=1, waiting=0)
+        assert client.fetch_cursor("mine", name, 1) == 1
+        assert client.cluster.retry_dead_jobs(name, GROUP).retried == 1

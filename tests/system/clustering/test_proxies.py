@@ -22,6 +22,7 @@ from calls import (
 from harness import Api, Server, run_command
 from ports import free_port
 from proxies import HAPROXY, NGINX, TCP, documented, fix_ports, running
+from rounds import soak
 from secured import Files
 from servers import NO_FAILOVER, Servers, metadata
 
@@ -33,7 +34,9 @@ from liftbridge.protocol.grpc_messages import message_frame
 
 LINE = b"x" * 10_000
 COUNT = 600  # nearly six times the default limit of nginx for a call; the client warns after three breaks
-BACKLOG = 1000  # more than the windows of a subscription
+FEW = 200  # nearly twice that limit
+BACKLOG = 200  # of five lines each, which is more than the windows of a subscription
+CALLS = soak(30, 100)  # beside a subscription that nobody reads
 
 
 @pytest.fixture(name="port", scope="module")
@@ -54,7 +57,7 @@ def _servers(tmp_path_factory, port):
 @pytest.fixture(name="backlog", scope="module")
 def _backlog(servers):
     stream = create(servers.any_api())
-    publish_many(servers.any_api(), stream, [LINE] * BACKLOG)
+    publish_many(servers.any_api(), stream, [LINE * 5] * BACKLOG)
     return stream
 
 
@@ -76,18 +79,19 @@ def stored(servers, stream):
     return partition_metadata(servers.any_api(), stream).newestOffset + 1
 
 
-def publish_lines(address, stream, *options):
+def publish_lines(address, stream, *options, count=COUNT):
     arguments = "publish", "--server", address, "--stream", stream, *options
-    return run_command(*arguments, stdin=(LINE + b"\n") * COUNT)
+    return run_command(*arguments, stdin=(LINE + b"\n") * count)
 
 
+@pytest.mark.soak
 @pytest.mark.parametrize("heading", [TCP, HAPROXY, NGINX])
 def test_documented_configuration(servers, proxy, backlog, heading):
     address = proxy(documented(heading)[0])
     stream = create(servers.any_api())
-    done = publish_lines(address, stream, "--ack", "none")
+    done = publish_lines(address, stream, "--ack", "none", count=FEW)
     assert (done.status, done.err) == (0, "")
-    until(lambda: stored(servers, stream) == COUNT)
+    until(lambda: stored(servers, stream) == FEW)
     with grpc.insecure_channel(address) as channel:
         api = Api(channel)
         assert {f"{each.host}:{each.port}" for each in metadata(api).brokers} == {address}
@@ -95,7 +99,7 @@ def test_documented_configuration(servers, proxy, backlog, heading):
         request = api_pb2.SubscribeRequest(stream=backlog, startPosition=api_pb2.EARLIEST)
         unread = api.Subscribe(request, timeout=TIMEOUT)
         next(unread)
-        for _ in range(100):
+        for _ in range(CALLS):
             publish(api, stream)
         assert [each.offset for each in itertools.islice(unread, BACKLOG)] == list(range(BACKLOG))
         unread.cancel()
@@ -139,11 +143,11 @@ def test_size_limit_of_nginx_is_overcome_or_named(servers, proxy, tmp_path):
     assert "client_max_body_size" in done.err
     assert stored(servers, acked) == COUNT
 
-    done = publish_lines(address, unacked, "--ack", "none")
+    done = publish_lines(address, unacked, "--ack", "none", count=FEW)
     assert done.status == 1
     assert "client_max_body_size" in done.err
-    lost = int(re.search(rf"up to (\d+) of {COUNT} messages are lost", done.err)[1])
-    until(lambda: stored(servers, unacked) >= COUNT - lost)
+    lost = int(re.search(rf"up to (\d+) of {FEW} messages are lost", done.err)[1])
+    until(lambda: stored(servers, unacked) >= FEW - lost)
 
     with connect(address) as client, pytest.raises(lc.MessageTooLargeError, match="client_max_body_size"):
         client.publish(acked, bytes(2 << 20))
@@ -175,11 +179,12 @@ def test_calls_continue_after_the_idle_timeout_of_nginx(servers, proxy, tmp_path
     assert "grpc_read_timeout" in warning
 
 
+@pytest.mark.soak
 def test_unread_subscription_blocks_nothing_behind_haproxy(servers, proxy, backlog):
     stream = create(servers.any_api())
     with connect(proxy(with_defaults(HAPROXY)), options=lc.Options(stream_window=1 << 16)) as client:
         with client.subscribe(backlog, start="earliest") as unread, client.subscribe(stream) as results:
-            for number in range(100):
+            for number in range(CALLS):
                 assert client.publish(stream, b"result").offset == next(results).offset == number
             assert next(unread).offset == 0
 

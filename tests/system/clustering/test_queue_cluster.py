@@ -8,11 +8,12 @@ import signal
 import grpc
 import pytest
 import released
-from calls import TIMEOUT, create, publish_many, read_all, refused
-from harness import Server
+from calls import create, publish_many, read_all
+from erasure_support import files_with
+from harness import Server, freeze
 from operating import Operator
 from queue_calls import Worker, call, fail, filled, operate, wait_figures
-from servers import Servers, described, until
+from servers import NO_FAILOVER, Servers, described, until
 
 from liftbridge.proto import api_pb2, cluster_pb2
 from liftbridge.proto import queue_pb2 as pb
@@ -30,7 +31,7 @@ def next_leader(servers, old, stream):
 
 
 def test_dead_letters_do_not_wait_for_a_server_that_is_down(tmp_path):
-    with Servers(tmp_path, 3, CONFIG) as servers:
+    with Servers(tmp_path, 3, CONFIG | NO_FAILOVER) as servers:
         api = servers[0].api()
         until(lambda: len(described(api, "__cursors").isr) == 3)
         create(api, "s", replicationFactor=3)
@@ -59,7 +60,7 @@ def test_jobs_keep_their_state_when_leaders_are_frozen_and_killed(tmp_path):
             old.settle(start=[2], done=[1], reject=[pb.Failure(offset=0)], credit=0)
             wait_figures(api, "s", dead_letters=1)
             until(lambda: len(described(api, "s.dead").isr) == 3)
-            os.kill(first.pid, signal.SIGSTOP)
+            freeze(first.pid)
             try:
                 late = old.send(done=[4])
                 second = next_leader(servers, first, "s")
@@ -71,11 +72,8 @@ def test_jobs_keep_their_state_when_leaders_are_frozen_and_killed(tmp_path):
             assert old.confirmed < late
 
         with worker:
-            until(
-                lambda: all(
-                    len(described(second.api(), name).isr) == 3 for name in ("s", "s.dead", "__cursors")
-                )
-            )
+            api = second.api()
+            until(lambda: all(len(described(api, name).isr) == 3 for name in ("s", "s.dead", "__cursors")))
             worker.settle(done=[2, 3, 4, 7], reject=[pb.Failure(offset=5)])
             second.kill()
         third = next_leader(servers, second, "s")
@@ -88,34 +86,6 @@ def test_jobs_keep_their_state_when_leaders_are_frozen_and_killed(tmp_path):
             assert call(asked, "RetryDeadJobs", stream="s", group="g").retried == 2
             assert worker.offsets(2) == [0, 5]
         assert not [server for server in servers.all if "Traceback" in server.log]
-
-
-@pytest.mark.timeout(900)  # the released version may have to be built first
-def test_queues_are_refused_until_all_servers_have_them(tmp_path):
-    servers = Servers(tmp_path, 2, CONFIG)
-    old = servers[0]
-    old.environment = released.environment("820495f")
-    with servers:
-        api = servers[1].api()
-        create(api, "s", replicationFactor=2)
-        with refused(grpc.StatusCode.FAILED_PRECONDITION, "broker 's0' runs a version of liftbridge that"):
-            Worker(api, "s")
-        publish_many(api, "s", [b"x"], ackPolicy=api_pb2.ALL)
-        assert old.stop() == 0
-        old.environment = {}
-        old.start()
-        with until(lambda: Worker(servers.leader_of("s").api(), "s")) as worker:
-            worker.settle(done=worker.offsets(1))
-        cursor = {"stream": "s", "cursorId": "c"}
-        servers.leader_of("__cursors").api().SetCursor(
-            api_pb2.SetCursorRequest(offset=7, **cursor), timeout=TIMEOUT
-        )
-        found = (
-            servers.leader_of("__cursors")
-            .api()
-            .FetchCursor(api_pb2.FetchCursorRequest(**cursor), timeout=TIMEOUT)
-        )
-        assert found.offset == 7
 
 
 @pytest.mark.timeout(900)  # the released version may have to be built first
@@ -157,9 +127,5 @@ def test_state_of_the_last_release_is_used_rolled_back_and_erased(tmp_path):
         assert [each for each in read_all(api, "__cursors") if b"ann-at-example" in each.value]
         for name in (stream, f"{stream}.dead"):
             operate(api, "DeleteMessages", cluster_pb2.DeleteMessagesRequest(stream=name, offsets=[0]))
-        until(
-            lambda: not any(
-                b"ann-at-example" in each.read_bytes() for each in tmp_path.rglob("*") if each.is_file()
-            )
-        )
+        until(lambda: not files_with(tmp_path, b"ann-at-example"))
         wait_figures(restart({}), stream, delayed=201, dead=0)

@@ -12,15 +12,15 @@ from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
 
-@pytest.fixture
-def three(tmp_path):
-    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
+@pytest.fixture(scope="module")
+def three(tmp_path_factory):
+    with Servers(tmp_path_factory.mktemp("three"), 3, NO_FAILOVER) as servers:
         yield servers
 
 
-def subscribe(server, **fields):
+def subscribe(server, name, **fields):
     """A subscription that is live."""
-    call = server.api().Subscribe(api_pb2.SubscribeRequest(stream="orders", **fields), timeout=TIMEOUT)
+    call = server.api().Subscribe(api_pb2.SubscribeRequest(stream=name, **fields), timeout=TIMEOUT)
     assert next(call) == api_pb2.Message()
     return call
 
@@ -37,33 +37,33 @@ def end_of(call) -> grpc.StatusCode:
 def test_running_subscription_ends_with_unavailable_when_another_server_leads(three):
     """Clients of the original server subscribe again then. FAILED_PRECONDITION means "paused" to them."""
     api = three.any_api()
-    create(api, "orders", replicationFactor=3)
-    leader = three.leader_of("orders")
+    name = create(api, replicationFactor=3)
+    leader = three.leader_of(name)
     follower = next(server for server in three.all if server is not leader)
-    waits, reads = subscribe(leader), subscribe(leader, startPosition=api_pb2.EARLIEST)
-    Operator(leader).ElectLeaders(stream="orders", leader=follower.server_id)
+    waits, reads = subscribe(leader, name), subscribe(leader, name, startPosition=api_pb2.EARLIEST)
+    Operator(leader).ElectLeaders(stream=name, leader=follower.server_id)
     assert end_of(waits) is end_of(reads) is grpc.StatusCode.UNAVAILABLE
 
 
 def test_running_subscription_ends_with_failed_precondition_when_the_partition_is_paused(three):
     api = three.any_api()
-    create(api, "orders", replicationFactor=3)
-    running = subscribe(three.leader_of("orders"))
-    api.PauseStream(api_pb2.PauseStreamRequest(name="orders"), timeout=TIMEOUT)
+    name = create(api, replicationFactor=3)
+    running = subscribe(three.leader_of(name), name)
+    api.PauseStream(api_pb2.PauseStreamRequest(name=name), timeout=TIMEOUT)
     assert end_of(running) is grpc.StatusCode.FAILED_PRECONDITION
 
 
 def test_client_reads_each_message_once_while_leadership_moves(three):
     api = three.any_api()
-    create(api, "orders", replicationFactor=3)
+    name = create(api, replicationFactor=3)
     addresses = [server.address for server in three.all]
-    with sync.connect(*addresses) as client, client.subscribe("orders", start="earliest") as messages:
+    with sync.connect(*addresses) as client, client.subscribe(name, start="earliest") as messages:
         read = []
         for number in range(6):
             leader = three[number % 3].server_id
-            until(lambda: len(described(api, "orders").isr) == 3)
-            Operator(three[0]).ElectLeaders(stream="orders", leader=leader)
-            until(lambda leader=leader: described(api, "orders").leader == leader)
-            api.Publish(api_pb2.PublishRequest(stream="orders", value=b"%d" % number), timeout=TIMEOUT)
+            until(lambda: len(described(api, name).isr) == 3)
+            Operator(three[0]).ElectLeaders(stream=name, leader=leader)
+            until(lambda leader=leader: described(api, name).leader == leader)
+            api.Publish(api_pb2.PublishRequest(stream=name, value=b"%d" % number), timeout=TIMEOUT)
             read.append(next(messages).value)
     assert read == [b"%d" % number for number in range(6)]

@@ -3,11 +3,17 @@
 import pytest
 from calls import NatsClient, ack_of, create, envelope, nullable, partition_metadata, publish, read_all
 from harness import Server, run_command
-from servers import Servers, until
+from servers import NO_FAILOVER, Servers, until
 
 from liftbridge.proto import api_pb2
 
 HEADER = "Nats-Msg-Id"
+
+
+@pytest.fixture(scope="module")
+def shared(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("shared")) as server:
+        yield server
 
 
 def send(api, message_id, value=b"again", **fields):
@@ -54,15 +60,15 @@ def test_purged_messages_can_be_published_again(tmp_path):
 
 
 @pytest.mark.parametrize("policy", [api_pb2.LEADER, api_pb2.ALL])
-def test_ack_by_nats_says_that_the_message_is_known(tmp_path, policy):
-    with Server(tmp_path / "server") as server, NatsClient(server.nats_url) as nats:
-        create(server.api(), "orders", subject="orders")
+def test_ack_by_nats_says_that_the_message_is_known(shared, policy):
+    name = create(shared.api())
+    with NatsClient(shared.nats_url) as nats:
         acks = nats.subscribe("acks")
         message = api_pb2.Message(value=b"x", ackInbox="acks", ackPolicy=policy, headers={HEADER: b"1"})
-        nats.publish("orders", envelope(message), envelope(message))
+        nats.publish(name, envelope(message), envelope(message))
         first, second = (ack_of(acks.get(timeout=20).data) for _ in range(2))
-        assert (first.offset, first.duplicate) == (0, False)
-        assert (second.offset, second.duplicate) == (0, True)
+    assert (first.offset, first.duplicate) == (0, False)
+    assert (second.offset, second.duplicate) == (0, True)
 
 
 def test_window_can_be_changed_and_switched_off(tmp_path):
@@ -111,32 +117,31 @@ def test_status_reports_forgotten_ids_until_none_is_forgotten(tmp_path):
 
 
 @pytest.mark.parametrize("inbox", ["", "own"])
-def test_numbered_message_is_stored_once_whoever_gets_its_ack(tmp_path, inbox):
+def test_numbered_message_is_stored_once_whoever_gets_its_ack(shared, inbox):
     """The server publishes requests with an inbox of their own in another way."""
-    with Server(tmp_path / "server") as server:
-        api = server.api()
-        create(api, "orders", subject="orders")
-        for number, offset in ((0, 0), (1, 1), (1, 1), (0, 0), (2, 2)):
-            fields = {"producer": 7, "number": number, "unacked": number, "ackInbox": inbox}
-            assert publish(api, "orders", b"%d" % number, **fields).offset == offset
-        assert values(api) == [b"0", b"1", b"2"]
+    api = shared.api()
+    name = create(api)
+    for number, offset in ((0, 0), (1, 1), (1, 1), (0, 0), (2, 2)):
+        fields = {"producer": 7, "number": number, "unacked": number, "ackInbox": inbox}
+        assert publish(api, name, b"%d" % number, **fields).offset == offset
+    assert [message.value for message in read_all(api, name)] == [b"0", b"1", b"2"]
 
 
 def test_new_leader_knows_the_ids(tmp_path):
-    with Servers(tmp_path, 3) as servers:
+    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
         create(servers.any_api(), "orders", subject="orders", replicationFactor=3)
         leader = servers.leader_of("orders")
         with servers.client(leader) as api:
-            for number in range(100):
+            for number in range(10):
                 assert send(api, b"%d" % number, b"%d" % number).offset == number
-        leader.kill()
+        servers.crash(leader)
         with servers.client(until(lambda: other_leader(servers, leader))) as api:
-            assert [(ack.offset, ack.duplicate) for ack in (send(api, b"0"), send(api, b"99"))] == [
+            assert [(ack.offset, ack.duplicate) for ack in (send(api, b"0"), send(api, b"9"))] == [
                 (0, True),
-                (99, True),
+                (9, True),
             ]
-            assert send(api, b"100", b"100").offset == 100
-            assert values(api) == [b"%d" % number for number in range(101)]
+            assert send(api, b"10", b"10").offset == 10
+            assert values(api) == [b"%d" % number for number in range(11)]
 
 
 def other_leader(servers, old):

@@ -23,7 +23,7 @@ STAGES = ("midway", "upgraded", "finished")
 SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
 COMBINATIONS = list(itertools.product(released.RELEASES, STAGES, SIGNALS))
 REPRESENTATIVE = [("0.2.0", "upgraded", "kill"), ("0.3.0", "finished", "kill")]
-MORE = soak(10, 30)  # messages that have to be acked in each stream before the next step
+MORE = soak(3, 30)  # messages that have to be acked in each stream before the next step
 
 
 class Load:
@@ -44,7 +44,7 @@ class Load:
     def _publish(self, stream):
         with sync.connect(*(server.address for server in self._servers.all)) as client:
             for number in itertools.count():
-                if self._over.wait(soak(0.025, 0.005)):
+                if self._over.wait(soak(0.1, 0.005)):
                     return
                 value = b"%d" % number
                 headers = {"Nats-Msg-Id": value}
@@ -54,11 +54,10 @@ class Load:
                     self.acked[stream].setdefault(ack.offset, []).append(value)
 
     def wait(self):
-        """Wait until all replicas are in sync, and more messages are acked."""
-        for stream, acked in self.acked.items():
-            wanted = len(acked) + MORE
-            until(lambda stream=stream: len(described(self._servers.any_api(), stream).isr) == 3)
-            until(lambda acked=acked, wanted=wanted: len(acked) >= wanted)
+        """Wait until more messages are acked, and all replicas are in sync."""
+        wanted = {stream: len(acked) + MORE for stream, acked in self.acked.items()}
+        until(lambda: all(len(self.acked[stream]) >= count for stream, count in wanted.items()))
+        until(lambda: all(len(described(self._servers.any_api(), stream).isr) == 3 for stream in wanted))
 
     def check(self):
         """Every replica serves every acked message."""

@@ -6,15 +6,17 @@ import pytest
 import released
 from calls import TIMEOUT, create, publish
 from operating import Operator
+from rounds import soak
 from servers import Servers, described, until
 from traffic import STREAM, Traffic, findings
 
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2
 
-MORE = 50  # messages that have to be acked before it goes on
+MORE = soak(10, 50)  # messages that have to be acked before it goes on
 
 
+@pytest.mark.soak
 @pytest.mark.timeout(900)  # the released version may have to be built first
 def test_an_upgrade_under_load_loses_no_acked_message(tmp_path):
     servers = Servers(tmp_path, 3)

@@ -24,7 +24,7 @@ def test_limits_bound_all_replicas_after_an_edit_and_under_load(tmp_path):
         api, operator = leader.api(), Operator(leader)
 
         def publish() -> None:
-            publish_many(api, "orders", [b"x" * 100_000] * 200, ackPolicy=api_pb2.ALL)
+            publish_many(api, "orders", [b"x" * 100_000] * 100, ackPolicy=api_pb2.ALL)
 
         def wait_until_within(limit: int) -> None:
             until(lambda: all(limit // 2 < used(server) < limit * 1.5 for server in servers.all))

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
-from servers import Servers
-from table_support import orders, publish, read
+from servers import NO_FAILOVER, Servers
 
 from liftbridge.client import Outgoing, sync
 
 
 def test_table_has_what_was_acked_and_survives_the_death_of_a_leader(tmp_path):
-    with Servers(tmp_path, 3) as servers, sync.connect(*map(servers.address, servers.all)) as client:
+    from table_support import orders, publish, read  # slow to import
+
+    with (
+        Servers(tmp_path, 3, NO_FAILOVER) as servers,
+        sync.connect(*map(servers.address, servers.all)) as client,
+    ):
         client.create_stream("orders", partitions=3, replication_factor=3)
         publish(client, "orders", orders(30, 3))
         assert read(client.table("orders")).num_rows == 30
@@ -19,7 +23,7 @@ def test_table_has_what_was_acked_and_survives_the_death_of_a_leader(tmp_path):
 
         def kill(_):
             table.on_progress = None
-            leader.kill()
+            servers.crash(leader)
 
         table.on_progress = kill
         found = read(table).to_pydict()
