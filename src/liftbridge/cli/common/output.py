@@ -11,9 +11,11 @@ from __future__ import annotations
 
 import os
 import select
+import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import ExitStack, contextmanager, suppress
 
 from liftbridge.admin.deferred import anyio
 from liftbridge.admin.errors import CommandError
@@ -42,7 +44,7 @@ class CommandOutput:
         try:
             while view:
                 # The descriptor may have been inherited in non-blocking mode.
-                select.select([], [self._descriptor], [])
+                _wait_writable(self._descriptor)
                 with suppress(BlockingIOError):
                     view = view[os.write(self._descriptor, view) :]
         except BrokenPipeError:
@@ -72,6 +74,7 @@ class CommandOutput:
     def note(self, text: str) -> None:
         """Print a notice on standard error, as a JSON object with --json."""
         if self.as_json:
+            _wait_writable(2)
             sys.stderr.write(as_json({"note": text}).decode())
             sys.stderr.flush()
         else:
@@ -103,7 +106,24 @@ class CommandOutput:
 
 def note(text: str) -> None:
     """Print a notice on standard error."""
+    _wait_writable(2)
     print(f"liftbridge: {plain(text)}", file=sys.stderr, flush=True)
+
+
+def _wait_writable(descriptor: int) -> None:
+    """Block while a pipe is full. In the main thread, Ctrl-C raises KeyboardInterrupt at once.
+
+    The handler of an event loop may defer the interrupt to the next checkpoint, which a blocked loop never
+    reaches.
+    """
+    if select.select([], [descriptor], [], 0)[1]:
+        return
+    handler = signal.getsignal(signal.SIGINT)
+    with ExitStack() as stack:
+        if callable(handler) and threading.current_thread() is threading.main_thread():
+            stack.callback(signal.signal, signal.SIGINT, handler)
+            signal.signal(signal.SIGINT, signal.default_int_handler)
+        select.select([], [descriptor], [])
 
 
 def _are_numbers(cells: Sequence[object]) -> bool:

@@ -152,25 +152,27 @@ def run(
         retry_forever: subscriptions keep reconnecting however long the servers are unavailable.
         short: the action makes a few requests and uses neither Trio nor threads. It then runs on asyncio,
             because importing Trio would take longer than the rest of the command.
-        streaming: the action blocks only in worker threads, so Ctrl-C can wait for the next checkpoint.
-            Otherwise it is raised anywhere, and may skip the exit of an `async with` block.
+        streaming: the action blocks only in worker threads and in `CommandOutput`, so Ctrl-C can wait for the
+            next checkpoint. Otherwise it is raised anywhere, and may skip the exit of an `async with` block.
     """
 
     # Garbage collection during imports frees nothing and costs a tenth of a short command's run time.
     gc.disable()
 
-    async def connected() -> None:
-        async with connect(options, retry_forever=retry_forever) as client:
+    async def connected(connection: AbstractAsyncContextManager[lc.Client]) -> None:
+        async with connection as client:
             if not short:
                 gc.freeze()
                 gc.enable()
             await action(options, client, CommandOutput(as_json=options.json))
 
     def start() -> None:
+        # This may prompt for a pass phrase, which Ctrl-C could not interrupt inside the event loop.
+        connection = connect(options, retry_forever=retry_forever)
         if short:
-            anyio.run(connected)
+            anyio.run(connected, connection)
         else:
-            trio.run(connected, restrict_keyboard_interrupt_to_checkpoints=streaming)
+            trio.run(connected, connection, restrict_keyboard_interrupt_to_checkpoints=streaming)
 
     try:
         return run_local(options, start, endless=endless)

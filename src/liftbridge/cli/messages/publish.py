@@ -357,14 +357,14 @@ class PublishResultCounter:
 
     async def print_acks(self, acks: Sequence[Ack]) -> None:
         """Print acks if --json or --verbose was given, or if there is only a single message."""
-        if self.output.as_json and acks:
+        if self.single:  # on asyncio, a blocked worker thread would keep the process from exiting
+            for ack in acks:
+                _print_ack(self.output, ack, self.name, wanted=self.verbose)
+        elif self.output.as_json and acks:
             await self.output.stream(b"".join(as_json(_document(ack)) for ack in acks))
         elif self.verbose and acks:
             lines = "".join(f"{_ack_line(ack)}\n" for ack in acks)
             await self.output.stream(lines.encode(errors="backslashreplace"))
-        elif self.single:
-            for ack in acks:
-                _print_ack(self.output, ack, self.name, wanted=False)
         await anyio.lowlevel.checkpoint()
 
     @contextlib.contextmanager
