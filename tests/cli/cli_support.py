@@ -14,12 +14,24 @@ from pathlib import Path
 from typing import Any
 
 import harness
+import no_sync
 from calls import TIMEOUT
-from harness import Done, Server, run_command, start_command
+from command_runner import CommandRunner, start_prepared
+from harness import Done, Server, start_command
 
 COMMAND = list(harness.COMMAND)
 CONFIG = {"cursors.stream.partitions": 2, "activity.stream.enabled": True}
 NOBODY = "127.0.0.1:1"
+RUNNER = CommandRunner()  # conftest.py closes it after each file
+_POLL_OFTEN = "patch('liftbridge.cli.clusters.status.POLL_INTERVAL', 0.1)\n"
+
+
+def client_options(**changes: float) -> str:
+    """Return `prepare` code that changes options of a command's client for which there is no flag."""
+    return f"""
+from liftbridge.client import Options
+patch("liftbridge.admin.connection.lc.Options", lambda **given: Options(**given | {changes}))
+"""
 
 
 def environment(home: Path | None = None, **more: str) -> dict[str, str]:
@@ -29,7 +41,7 @@ def environment(home: Path | None = None, **more: str) -> dict[str, str]:
         for key, value in os.environ.items()
         if not key.startswith(("LIFTBRIDGE_", "XDG_", "NO_COLOR"))
     }
-    return {**kept, "XDG_CONFIG_HOME": str(home or "/nonexistent"), **more}
+    return {**kept, **no_sync.SWITCH, "XDG_CONFIG_HOME": str(home or "/nonexistent"), **more}
 
 
 def cli(
@@ -38,14 +50,15 @@ def cli(
     status: int = 0,
     stdin: bytes = b"",
     home: Path | None = None,
+    prepare: str = "",
     **variables: str,
 ) -> Done:
     """Run a command to its end; it must end with this status, and never with a traceback."""
     if server is not None:
         variables["LIFTBRIDGE_CLIENT_SERVER"] = server if isinstance(server, str) else server.address
-    done = run_command(
-        *arguments, stdin=stdin, environment=environment(home, **variables), seconds=TIMEOUT * 2
-    )
+    if "--wait" in arguments:
+        prepare = _POLL_OFTEN + prepare
+    done = RUNNER.run(arguments, environment(home, **variables), stdin=stdin, prepare=prepare)
     assert "Traceback" not in done.err, done.err
     assert done.status == status, done
     return done
@@ -59,9 +72,9 @@ def advised(text: str, words: str) -> list[str]:
 
 
 @contextlib.contextmanager
-def started(server: Server, *arguments: str) -> Iterator[Any]:
+def started(server: Server, *arguments: str, prepare: str = "") -> Iterator[Any]:
     """A command that runs for as long as the block, with pipes."""
-    process = start_command(arguments, environment(LIFTBRIDGE_CLIENT_SERVER=server.address))
+    process = start_prepared(arguments, environment(LIFTBRIDGE_CLIENT_SERVER=server.address), prepare)
     try:
         yield process
     finally:

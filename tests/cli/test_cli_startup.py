@@ -93,9 +93,9 @@ def test_closed_pipe_is_ignored_and_full_disk_is_reported(arguments):
 
 def test_full_disk_is_reported_when_printing_a_result(shared, stubs):
     create(stubs)
-    done = shell(">/dev/full", "stream", "list", server=shared)
-    assert done.returncode == 1
-    assert done.stderr == "liftbridge: standard output cannot be written: No space left on device\n"
+    full = "import os; os.dup2(os.open('/dev/full', os.O_WRONLY), 1)"
+    done = cli(shared, "stream", "list", prepare=full, status=1)
+    assert done.err == "liftbridge: standard output cannot be written: No space left on device\n"
 
 
 def test_short_commands_equal_the_long_ones(shared, stubs):

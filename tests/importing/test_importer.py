@@ -8,9 +8,11 @@ import json
 import os
 from pathlib import Path
 
+import no_sync
 import pytest
 from calls import TIMEOUT, publish, read, until
-from harness import Nats, Server, run_command
+from command_runner import CommandRunner
+from harness import Nats, Server
 from original_files import SECOND, Encryption, Message, creation, stream, write_directory, write_segment
 
 from liftbridge.broker.config import load
@@ -19,6 +21,13 @@ from liftbridge.proto import api_pb2, internal_pb2
 from liftbridge.proto import original_pb2 as original
 
 KEY = "0123456789abcdef"
+RUNNER = CommandRunner()
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _close_runner():
+    yield
+    RUNNER.close()
 
 
 def bring(*directories: Path, to: Path, status: int = 0, key: str = "", options: tuple[str, ...] = ()):
@@ -26,9 +35,8 @@ def bring(*directories: Path, to: Path, status: int = 0, key: str = "", options:
     environment = {name: value for name, value in os.environ.items() if not name.startswith("LIFTBRIDGE_")}
     if key:
         environment["LIFTBRIDGE_ENCRYPTION_KEY"] = key
-    done = run_command(
-        "import", *map(str, directories), "--data-dir", str(to), "--json", *options, environment=environment
-    )
+    arguments = "import", *map(str, directories), "--data-dir", str(to), "--json", *options
+    done = RUNNER.run(arguments, environment | no_sync.SWITCH)
     assert "Traceback" not in done.err, done.err
     assert done.status == status, done
     return done
@@ -329,16 +337,11 @@ def test_invalid_server_ids_are_replaced(tmp_path):
     bring(old, to=tmp_path / "server" / "data")
     with Server(tmp_path / "server") as server:
         request = api_pb2.FetchMetadataRequest()
-        (found,) = server.api().FetchMetadata(request, timeout=TIMEOUT).streamMetadata
+        api = server.api()
+        (found,) = api.FetchMetadata(request, timeout=TIMEOUT).streamMetadata
         assert list(found.partitions[0].replicas) == [server.server_id, "c"]
         # The controller waits for the other replica, which may have more, before this one leads.
-        until(
-            lambda: server.api()
-            .FetchMetadata(request, timeout=TIMEOUT)
-            .streamMetadata[0]
-            .partitions[0]
-            .leader
-        )
+        until(lambda: api.FetchMetadata(request, timeout=TIMEOUT).streamMetadata[0].partitions[0].leader)
         assert read(server.api(), "a", 1)[0].value == b"1"
 
 

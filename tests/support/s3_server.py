@@ -9,9 +9,6 @@ from __future__ import annotations
 import threading
 from datetime import timedelta
 
-from moto.core import DEFAULT_ACCOUNT_ID
-from moto.moto_server.werkzeug_app import create_backend_app
-from moto.s3.models import s3_backends
 from werkzeug.serving import WSGIRequestHandler, make_server
 from werkzeug.wrappers import Request, Response
 
@@ -33,6 +30,11 @@ class S3:
     """`gate(request, answer)` returns the response to each request; `answer()` gets that of moto."""
 
     def __init__(self, tls=None):
+        # moto takes a second to import, which every worker would pay during collection.
+        from moto.core import DEFAULT_ACCOUNT_ID
+        from moto.moto_server.werkzeug_app import create_backend_app
+        from moto.s3.models import s3_backends
+
         self.reset()
         self._app = create_backend_app("s3")
         self._turn = threading.Lock()  # moto checks a condition and writes in two steps

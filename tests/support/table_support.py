@@ -1,4 +1,4 @@
-"""What the tests of tables share."""
+"""What the tests of tables share. pyarrow and Polars are slow to import, so they load on first use."""
 
 from __future__ import annotations
 
@@ -7,17 +7,24 @@ import signal
 from collections.abc import Iterable
 from typing import Any
 
-import polars as polars
-import pyarrow as pa
-
 from liftbridge.client import Outgoing
 
-# Polars installs a handler for Ctrl-C when it is imported. Other tests in this process need that of Python.
-signal.signal(signal.SIGINT, signal.getsignal(signal.SIGINT))
+
+def __getattr__(name: str) -> Any:
+    """Provide the module `polars`."""
+    if name != "polars":
+        raise AttributeError(name)
+    import polars
+
+    # Polars installs a handler for Ctrl-C on import. Other tests in this process need that of Python.
+    signal.signal(signal.SIGINT, signal.getsignal(signal.SIGINT))
+    return polars
 
 
-def read(table: Any) -> pa.Table:
-    """All rows, checked by pyarrow."""
+def read(table: Any) -> Any:
+    """All rows as a pyarrow table, which pyarrow has checked."""
+    import pyarrow as pa
+
     found = pa.RecordBatchReader.from_stream(table).read_all()
     found.validate(full=True)
     return found
@@ -27,7 +34,7 @@ def rows(table: Any) -> list[dict[str, Any]]:
     """All rows in the order of partition and offset, with times in nanoseconds."""
     found = read(table).sort_by([("partition", "ascending"), ("offset", "ascending")])
     place = found.column_names.index("timestamp")
-    return found.set_column(place, "timestamp", found["timestamp"].cast(pa.int64())).to_pylist()
+    return found.set_column(place, "timestamp", found["timestamp"].cast("int64")).to_pylist()
 
 
 def offsets(table: Any) -> list[int]:

@@ -3,37 +3,43 @@
 from __future__ import annotations
 
 import os
-import signal
+import re
 import subprocess
 import sys
 import textwrap
-import time
 
 import pytest
-from calls import TIMEOUT
+from harness import run_python, start_python
+from waiting import until
 
-OPTIONS = ["-q", "-p", "pytest_liftbridge", "-p", "no:cacheprovider"]
-# Without what pytest tells the workers of this run.
-ENVIRONMENT = {name: text for name, text in os.environ.items() if not name.startswith("PYTEST_")}
+# Without the other plugins of this environment, and without what pytest tells the workers of this run.
+PYTEST = """
+import os, sys
+for name in [name for name in os.environ if name.startswith("PYTEST_")]:
+    del os.environ[name]
+os.environ["PYTEST_DISABLE_PLUGIN_AUTOLOAD"] = "1"
+import pytest
+sys.exit(pytest.main(["-q", "-p", "pytest_liftbridge", "-p", "no:cacheprovider", *sys.argv[1:]]))
+"""
+CONFTEST = """
+    import pytest
+
+    @pytest.fixture(scope="session")
+    def liftbridge_config():
+        return {}
+"""
 
 
-def run_pytest(folder, tests, *options, conftest=""):
-    """Run tests as a separate project, and return the output of pytest."""
+def write_project(folder, **modules):
+    """Write a separate project, and return the words of a Python command that runs its tests."""
     (folder / "pytest.ini").write_text("[pytest]\nfilterwarnings = error\n")
-    (folder / "conftest.py").write_text(textwrap.dedent(conftest))
-    (folder / "test_it.py").write_text(textwrap.dedent(tests))
-    done = subprocess.run(
-        [sys.executable, "-m", "pytest", *OPTIONS, *options],
-        cwd=folder,
-        capture_output=True,
-        text=True,
-        timeout=TIMEOUT * 2,
-        env=ENVIRONMENT,
-    )
-    return done.stdout + done.stderr
+    for name, text in modules.items():
+        (folder / f"{name}.py").write_text(textwrap.dedent(text))
+    return ["-c", PYTEST, str(folder), f"--basetemp={folder / 'tmp'}"]
 
 
 TESTS = """
+    from unittest import mock
     import anyio
     import pytest
     from liftbridge.client import Outgoing, connect
@@ -58,8 +64,15 @@ TESTS = """
         with pytest.raises(AssertionError, match="there is no stream 'orders'"):
             liftbridge.wait_for("orders", timeout=0.1)
         liftbridge.publish("orders", b"came")
-        with pytest.raises(AssertionError, match="(?s)has 1 of 2 messages.*came"):
-            liftbridge.wait_for("orders", 2, timeout=0.1)
+        timeouts = []  # this one expires when the first message has arrived, however long that takes
+
+        def move_on_after(seconds):
+            timeouts.append(anyio.CancelScope())
+            return timeouts[0]
+
+        with mock.patch("liftbridge.testing.fixture.anyio", wraps=anyio, move_on_after=move_on_after):
+            with pytest.raises(AssertionError, match="(?s)has 1 of 2 messages.*came"):
+                liftbridge.wait_for("orders", 2, where=lambda message: timeouts[0].cancel() or True)
 
     @pytest.mark.anyio
     async def test_async(liftbridge):
@@ -74,12 +87,6 @@ TESTS = """
             assert [each.value for each in await liftbridge.aio.wait_for("late", 2)] == [b"0", b"1"]
             assert (await liftbridge.aio.publish("late", b"2"))[0].offset == 1
 """
-
-
-def test_each_test_gets_an_empty_server(tmp_path):
-    """`anyio` runs an async test once on Trio and once on asyncio."""
-    said = run_pytest(tmp_path, TESTS)
-    assert "6 passed" in said, said
 
 
 WORKERS = """
@@ -147,41 +154,34 @@ WORKERS = """
 """
 
 
-def test_worker_on_three_replicas_is_stopped_cleanly(tmp_path):
-    said = run_pytest(tmp_path, WORKERS)
-    assert "7 passed" in said, said
+@pytest.fixture(scope="module")
+def report(tmp_path_factory):
+    """The output of a run in which two workers of xdist take one of those modules each."""
+    folder = tmp_path_factory.mktemp("project")
+    words = write_project(folder, test_helpers=TESTS, test_workers=WORKERS)
+    options = "-p", "anyio.pytest_plugin", "-p", "xdist.plugin", "-n2", "--dist=loadfile", "-vv"
+    done = run_python(*words, *options, folder=folder, seconds=110)
+    return done.out + done.err
 
 
-def test_fixture_works_with_xdist(tmp_path):
-    said = run_pytest(tmp_path, TESTS, "-n2", "-k", "plain")
-    assert "3 passed" in said, said
+def test_each_test_gets_an_empty_server(report):
+    """`anyio` runs an async test once on Trio and once on asyncio."""
+    assert report.count("PASSED test_helpers.py") == 6, report
 
 
-def test_fixture_liftbridge_config_sets_server_settings(tmp_path):
-    tests = """
-        def test_settings(liftbridge):
-            liftbridge.client.fetch_cursor("any", "any")
-    """
-    conftest = """
-        import pytest
+def test_worker_on_three_replicas_is_stopped_cleanly(report):
+    assert report.count("PASSED test_workers.py") == 7, report
 
-        @pytest.fixture(scope="session")
-        def liftbridge_config():
-            return {"cursors.stream.partitions": 0}
-    """
-    said = run_pytest(tmp_path, tests, conftest=conftest)
-    assert "CursorsDisabledError: this cluster stores no cursors" in said, said
+
+def test_fixture_works_with_xdist(report):
+    assert set(re.findall(r"\[(gw\d)\].* PASSED", report)) == {"gw0", "gw1"}, report
+    assert " 13 passed in " in report, report
 
 
 def test_failed_server_start_is_reported_with_its_reason(tmp_path):
-    conftest = """
-        import pytest
-
-        @pytest.fixture(scope="session")
-        def liftbridge_config():
-            return {"no.such.key": 1}
-    """
-    said = run_pytest(tmp_path, "def test_settings(liftbridge): pass", conftest=conftest)
+    conftest = CONFTEST.format({"no.such.key": 1})
+    words = write_project(tmp_path, conftest=conftest, test_it="def test_settings(liftbridge): pass")
+    said = run_python(*words, folder=tmp_path, seconds=110).out
     assert "does not start; its output:" in said and "no.such.key" in said, said
 
 
@@ -194,23 +194,38 @@ def test_plugin_imports_nothing_until_it_is_used():
     assert done.stdout.split() == ["pytest_liftbridge"]
 
 
-def test_server_ends_when_pytest_is_killed(tmp_path):
+def test_server_has_the_settings_of_liftbridge_config_and_ends_when_pytest_is_killed(tmp_path):
     tests = """
-        import os, time
+        import time
+        import pytest
+        from liftbridge.client import CursorsDisabledError
 
         def test_endless(liftbridge, liftbridge_server):
-            print(liftbridge_server.pid, flush=True)
+            with pytest.raises(CursorsDisabledError, match="this cluster stores no cursors"):
+                liftbridge.client.fetch_cursor("any", "any")
+            print(f"<{liftbridge_server.pid}>", flush=True)
             time.sleep(1000)
     """
-    (tmp_path / "test_it.py").write_text(textwrap.dedent(tests))
-    command = [sys.executable, "-m", "pytest", *OPTIONS, "-s", "test_it.py"]
-    with subprocess.Popen(
-        command, cwd=tmp_path, stdout=subprocess.PIPE, text=True, env=ENVIRONMENT
-    ) as process:
-        server = int(process.stdout.readline())
+    words = write_project(tmp_path, conftest=CONFTEST.format({"cursors.stream.partitions": 0}), test_it=tests)
+    output = tmp_path / "output"
+    with open(os.devnull) as nothing, output.open("w") as file:
+        process = start_python([*words, "-s"], {}, (nothing.fileno(), file.fileno(), file.fileno()))
+    try:
+        found = until(
+            lambda: re.search(r"<(\d+)>", output.read_text()),
+            90,
+            alive=lambda: process.poll() is None,
+            describe=output.read_text,
+        )
+    finally:
         process.kill()
-    deadline = time.monotonic() + TIMEOUT
-    with pytest.raises(ProcessLookupError):
-        while time.monotonic() < deadline:
-            os.kill(server, signal.SIG_DFL)
-            time.sleep(0.01)
+        process.wait()
+
+    def has_ended():
+        try:
+            os.kill(int(found[1]), 0)
+        except ProcessLookupError:
+            return True
+        return False
+
+    until(has_ended)

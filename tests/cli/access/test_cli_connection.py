@@ -4,7 +4,6 @@ import json
 import os
 import socket
 import stat
-import subprocess
 import threading
 from datetime import datetime, timezone
 from pathlib import Path
@@ -12,7 +11,7 @@ from unittest.mock import Mock
 
 import pytest
 from calls import create
-from cli_support import COMMAND, NOBODY, cli, environment, on_terminal
+from cli_support import NOBODY, cli, on_terminal
 from harness import Server, freeze
 from secured import Files
 
@@ -48,7 +47,7 @@ def test_unreachable_server_is_reported_with_status_5(command):
 def test_silent_server_is_reported_after_the_timeout(command):
     with socket.create_server(("127.0.0.1", 0)) as silent:
         address = f"127.0.0.1:{silent.getsockname()[1]}"
-        done = cli(address, *command, "--timeout", "0.2", status=5)
+        done = cli(address, *command, "--timeout", "0.05", status=5)
         assert address in done.err
 
 
@@ -164,13 +163,12 @@ def test_invalid_context_file_is_named(tmp_path, content, text):
     assert file.read_text() == content
 
 
-def test_invalid_context_is_rejected_and_paths_become_absolute(tmp_path):
+def test_invalid_context_is_rejected_and_paths_become_absolute(tmp_path, monkeypatch):
     assert "not a valid context name" in cli(None, "context", "save", "../x", home=tmp_path, status=2).err
     assert "--tls-cert" in cli(None, "context", "save", "x", "--tls-key", "k", home=tmp_path, status=2).err
-    ran = subprocess.run(
-        [*COMMAND, "context", "save", "x", "--tls-ca", "ca.pem"], cwd=tmp_path, env=environment(tmp_path)
-    )
-    assert ran.returncode == 0
+    with monkeypatch.context() as patch:
+        patch.chdir(tmp_path)
+        cli(None, "context", "save", "x", "--tls-ca", "ca.pem", home=tmp_path)
     (shown,) = cli(None, "context", "show", "x", "--json", home=tmp_path).documents
     assert shown["ca"] == str(tmp_path / "ca.pem")
 

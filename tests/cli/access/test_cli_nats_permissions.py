@@ -10,7 +10,7 @@ from calls import TIMEOUT, NatsClient, ack_of, create, envelope, publish
 from cli_support import cli
 from harness import Server
 from secured import Files
-from servers import Servers, until, values
+from servers import NO_FAILOVER, Servers, until, values
 
 from liftbridge.proto import api_pb2
 
@@ -71,7 +71,7 @@ def cluster(config, tmp_path_factory):
         "cursors.stream.partitions": 2,
         "activity.stream.enabled": True,
     }
-    servers = Servers(directory, 3, settings)
+    servers = Servers(directory, 3, settings | NO_FAILOVER)
     servers.nats.directory.mkdir()
     (servers.nats.directory / "liftbridge-nats.conf").write_text(config)
     servers.nats.config = "include ./liftbridge-nats.conf"

@@ -7,7 +7,7 @@ import json
 import pytest
 from calls import create, publish_many
 from cli_support import NOBODY, cli, on_terminal, started
-from servers import Servers, described, until, values
+from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge import __version__
 from liftbridge.admin.errors import CommandError, ExitStatus
@@ -18,7 +18,7 @@ from liftbridge.proto import api_pb2
 @pytest.fixture(scope="module")
 def three(tmp_path_factory):
     """Three servers; a test leaves them running, in sync, and neither drained nor on their way."""
-    with Servers(tmp_path_factory.mktemp("operated"), 3) as servers:
+    with Servers(tmp_path_factory.mktemp("operated"), 3, NO_FAILOVER) as servers:
         yield servers
 
 
@@ -74,6 +74,7 @@ def test_drained_server_leads_again_after_the_drain(three):
     assert lines[2:-1] == ["s1 is drained; `liftbridge cluster drain s1 --end` lets it lead again."]
 
     assert three[1].stop() == 0
+    until(lambda: not described(api, alone, kept).leader)
     found = status(three, exit_status=10)
     assert (found["well"], found["offline"], found["under_replicated"] >= 6) == (False, 1, True)
     (offline,) = (each for each in found["troubled"] if each["leader"] is None)
@@ -99,6 +100,7 @@ def test_drained_server_leads_again_after_the_drain(three):
 
 def test_elect_makes_the_given_server_leader(three):
     name = create(three.any_api(), partitions=2, replicationFactor=2)
+    three.leader_of(name)  # every server knows the stream
     replicas = {number: list(described(three.any_api(), name, number).replicas) for number in range(2)}
     leader, follower = replicas[0]
     done = cli(three[2], "cluster", "elect", name, "-p", "0", "--leader", follower)
@@ -117,12 +119,14 @@ def test_unclean_election_requires_a_flag_and_confirmation(three):
     others = [server for server in three.all if server is not leader]
     follower = next(each for each in others if each.server_id in described(leader.api(), name).replicas)
     publish_many(leader.api(), name, [b"both"], ackPolicy=api_pb2.ALL)
-    follower.kill()
-    until(lambda: list(described(leader.api(), name).isr) == [leader.server_id])
+    assert follower.stop() == 0
+    api = leader.api()
+    until(lambda: list(described(api, name).isr) == [leader.server_id])
     publish_many(leader.api(), name, [b"one"], ackPolicy=api_pb2.ALL)
-    leader.kill()
+    assert leader.stop() == 0
     follower.start()
-    until(lambda: not described(follower.api(), name).leader)
+    api = follower.api()
+    until(lambda: not described(api, name).leader)
 
     elect = ("cluster", "elect", name, "--unclean")
     assert cli(follower, *elect, status=2).err.endswith("add --yes to proceed\n")
@@ -142,6 +146,24 @@ def test_unclean_election_requires_a_flag_and_confirmation(three):
     assert described(follower.api(), name).newestOffset == 0, "also when who had it is back"
     asked, shown = on_terminal(follower, *elect)
     assert (asked, "has a leader; nothing was changed" in shown) == (0, True)
+
+
+def test_replicas_are_moved_by_flags_and_by_a_file(three, tmp_path):
+    api = three.any_api()
+    name = create(api, replicationFactor=1)
+    old = three.leader_of(name).server_id
+    new = min({"s0", "s1", "s2"} - {old})
+    assert cli(three[0], "cluster", "reassign", name, "--to", new).out == f"{name}\t0\t{old}\t{new}\n"
+    until(lambda: list(described(api, name).replicas) == [new])
+    shown = on_terminal(three[0], "cluster", "reassign", name, "--to", new)
+    assert shown == (0, "All replicas are there already.\n")
+    move = {"stream": name, "partition": 0, "replicas": [old]}
+    (tmp_path / "moves").write_text(json.dumps(move))
+    status, shown = on_terminal(three[0], "cluster", "reassign", "--file", str(tmp_path / "moves"))
+    assert (status, "1 partition began to move" in shown) == (0, True)
+    until(lambda: list(described(api, name).replicas) == [old])
+    assert cli(three[0], "cluster", "rebalance", "--end", "--json").documents == [{"rebalancing": False}]
+    cli(three[0], "cluster", "status", "--wait")
 
 
 def test_missing_names_are_reported(three):

@@ -3,10 +3,10 @@
 import re
 
 import grpc
-from calls import create, publish, publish_many, refused
-from cli_support import CONFIG, advised, cli
+from calls import TIMEOUT, create, publish, publish_many, refused
+from cli_support import CONFIG, advised, cli, client_options, started
 from operating import Operator
-from servers import Servers, described, until, values
+from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge.proto import api_pb2, cluster_pb2
 
@@ -36,15 +36,21 @@ def test_dead_server_is_replaced(tmp_path):
         servers[2].kill()
         until(lambda: operator.broker("s2").state == cluster_pb2.FENCED)
 
-        # Every command that meets the dead server names it.
-        with refused(grpc.StatusCode.UNKNOWN, "nobody leads partition 2 of stream 'notes'; start s2"):
-            publish(api, "notes", b"x", partition=2, ackPolicy=api_pb2.ALL)
-        assert "(s2)" in cli(first, "subscribe", "notes", "-p", "2", "--until-end", status=5).err
+        # Every command that meets the dead server names it. These three wait for a leader, so they overlap.
+        impatient = client_options(retry_timeout=0.2)
+        with (
+            started(first, "subscribe", "notes", "-p", "2", "--until-end", prepare=impatient) as reading,
+            started(first, "cluster", "elect", "notes", "--unclean", "--yes") as electing,
+        ):
+            with refused(grpc.StatusCode.UNKNOWN, "nobody leads partition 2 of stream 'notes'; start s2"):
+                publish(api, "notes", b"x", partition=2, ackPolicy=api_pb2.ALL)
+            assert b"(s2)" in reading.communicate(b"", timeout=TIMEOUT)[1]
+            election = electing.communicate(b"", timeout=TIMEOUT)[0].decode()
+            assert (reading.returncode, electing.returncode) == (5, 1)
         assert "s2 is down" in cli(first, "cluster", "replicas", "notes", "3", status=1).err
         assert "s2 is down" in cli(first, "cluster", "replicas", "orders", "3").err
         remove = advised(cli(first, "cluster", "rebalance", "--dry-run").err, "remove")
         assert advised(cli(first, "cluster", "status", status=10).out, "remove") == remove
-        election = cli(first, "cluster", "elect", "notes", "--unclean", "--yes", status=1).out
 
         refusal = cli(first, *remove, status=1).err
         assert "start another server" in refusal
@@ -82,7 +88,7 @@ def test_dead_server_is_replaced(tmp_path):
 
 
 def test_cluster_shrinks_from_three_servers_to_one(tmp_path):
-    with Servers(tmp_path, 3, CONFIG | {"clustering.min.insync.replicas": 2}) as servers:
+    with Servers(tmp_path, 3, CONFIG | NO_FAILOVER | {"clustering.min.insync.replicas": 2}) as servers:
         last = servers[1]
         api, operator = last.api(), Operator(last)
         create(api, "orders")

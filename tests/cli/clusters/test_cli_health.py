@@ -7,7 +7,7 @@ from calls import TIMEOUT, create, publish
 from cli_support import cli
 from operating import Operator
 from ports import free_port
-from servers import Servers, until
+from servers import NO_FAILOVER, Servers, until
 
 from liftbridge.proto import api_pb2
 
@@ -23,7 +23,7 @@ authorization { users = [ { user: lift, password: lift, permissions: {
 @pytest.fixture(scope="module")
 def two(tmp_path_factory):
     """Two servers that may not receive everything."""
-    servers = Servers(tmp_path_factory.mktemp("sick"), 2)
+    servers = Servers(tmp_path_factory.mktemp("sick"), 2, NO_FAILOVER)
     servers.nats.config = NATS
     with servers:
         yield servers
@@ -37,6 +37,8 @@ def table(server, *command: str, status: int = 0) -> dict[str, list[str]]:
 
 def test_any_server_reports_partitions_without_messages_from_nats(two):
     name = create(two[0].api(), "audit", subject="secret.audit", partitions=2)
+    for operator in map(Operator, two.all):
+        until(lambda operator=operator: len(operator.DescribeStreams(streams=[name]).problems) == 2)
     (status,) = cli(two[0], "cluster", "status", "--json", status=10).documents
     assert (status["well"], status["failing"], status["offline"]) == (False, 2, 0)
     assert [each["problems"][0]["cause"] for each in status["troubled"]] == ["nats_refused"] * 2
@@ -52,12 +54,13 @@ def test_any_server_reports_partitions_without_messages_from_nats(two):
     assert [each["state"] for each in info["partitions"]] == ["offline", "offline"]
     assert [each["problem"]["cause"] for each in info["partitions"]] == ["nats_refused"] * 2
     two[0].api().DeleteStream(api_pb2.DeleteStreamRequest(name=name), timeout=TIMEOUT)
-    assert cli(two[1], "cluster", "status").out.startswith("All is well: 2 servers")
+    assert cli(two[1], "cluster", "status", "--wait").out.startswith("All is well: 2 servers")
 
 
 def test_message_counts_include_partitions_of_all_leaders(two):
     names = [create(two[0].api()) for _ in range(4)]
     for name in names:
+        two.leader_of(name)  # both servers know the stream
         for _ in range(3):
             publish(two[0].api(), name, b"x")
     for server in two.all:
@@ -75,6 +78,7 @@ def test_message_counts_exclude_removed_messages(two):
         segmentMaxBytes=api_pb2.NullableInt64(value=1),
         cleanerInterval=api_pb2.NullableInt64(value=100),
     )
+    two.leader_of(name)
     for _ in range(20):
         publish(two[0].api(), name, b"x")
     until(lambda: int(table(two[1], "stream", "list")[name][3]) < 10)
@@ -97,7 +101,7 @@ def test_message_count_of_an_unreachable_leader_is_unknown(two):
 
 
 def test_unreachable_server_and_lost_nats_are_reported(tmp_path):
-    servers = Servers(tmp_path, 2)
+    servers = Servers(tmp_path, 2, NO_FAILOVER)
     servers[1].config |= {"host": "127.0.0.1", "port": free_port()}  # what it advertises; nobody is there
     with servers:
         operator = Operator(servers[1])

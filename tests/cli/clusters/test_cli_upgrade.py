@@ -14,6 +14,7 @@ from calls import TIMEOUT
 from cli_support import cli
 from harness import Server
 from queue_calls import Worker
+from rounds import soak
 from servers import Servers, until
 
 from liftbridge import __version__
@@ -56,7 +57,8 @@ def test_new_cluster_has_nothing_to_finish_and_keeps_old_releases_out(tmp_path):
             released.assert_refuses(server, version)
 
 
-@pytest.mark.parametrize("version", ["0.1.0", "0.2.0"])
+@pytest.mark.soak
+@pytest.mark.parametrize("version", soak(["0.1.0"], ["0.1.0", "0.2.0"]))
 def test_ordinary_traffic_leaves_the_way_back_open(tmp_path, version):
     with started_with(tmp_path, version) as (server, client):
         restart(server)

@@ -3,6 +3,7 @@
 import ast
 import re
 import subprocess
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -69,12 +70,21 @@ def test_advice_about_a_stream_works_in_the_failing_state(shared):
     follow(("stream", "edit", name, "--remove-subject", name), 1, "copy", name, copy, "--subject", copy)
 
 
+def nodes_on(lines: list[int], parent: ast.AST) -> Iterator[ast.AST]:
+    """Like `ast.walk`, but skip the statements that have none of these lines."""
+    for node in ast.iter_child_nodes(parent):
+        if not isinstance(node, ast.stmt) or any(node.lineno <= line <= node.end_lineno for line in lines):
+            yield node
+            yield from nodes_on(lines, node)
+
+
 def recommended_commands() -> set[str]:
     """The commands in all strings of the product, with X for each value that is filled in."""
     found = set()
     for path in Path(liftbridge.__file__).parent.rglob("*.py"):
         source = path.read_text()
-        for node in ast.walk(ast.parse(source)) if "`liftbridge " in source else ():
+        lines = [number for number, line in enumerate(source.split("\n"), 1) if "`liftbridge" in line]
+        for node in nodes_on(lines, ast.parse(source)) if lines else ():
             parts = node.values if isinstance(node, ast.JoinedStr) else [node]
             text = "".join(str(each.value) if isinstance(each, ast.Constant) else "X" for each in parts)
             found.update(re.findall(r"`liftbridge ([a-z][^`|]*)`", text))

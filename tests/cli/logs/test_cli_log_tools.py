@@ -4,19 +4,18 @@ import base64
 import json
 import os
 import pty
-import subprocess
-import sys
+import tempfile
 import uuid
 
 import pytest
-from harness import Server, run_command
+from cli_support import RUNNER
+from harness import Server, start_command
 from log_helpers import STREAM, Record, batch, indexes, segments
 
 from liftbridge._log import crc32c
 from liftbridge.log import Log, LogOptions
 from liftbridge.proto import api_pb2
 
-COMMAND = [sys.executable, "-m", "liftbridge.cli.main", "log"]
 OTHER = uuid.UUID("11111111-9d0e-4c8b-8f0c-1f2e3d4c5b6a")
 START = 1_714_557_600_000_000_000
 AT = "2024-05-01T10:00:0"
@@ -42,7 +41,7 @@ def build(data, stream=STREAM, partition=3, close=True):
 
 def run(*arguments, status=0):
     """Run the command and return its output. Only errors may go to standard error."""
-    done = run_command("log", *map(str, arguments))
+    done = RUNNER.run(["log", *map(str, arguments)], dict(os.environ))
     assert done.status == status, done.out + done.err
     assert (done.err == "") == (status != 2), done.err
     return done.err if status == 2 else done.out
@@ -155,13 +154,18 @@ def test_log_check_changes_no_file(tmp_path):
 def test_progress_bar_is_shown_only_on_a_terminal(tmp_path):
     build(tmp_path)
     ours, theirs = pty.openpty()
-    done = subprocess.run([*COMMAND, "verify", tmp_path], stdout=subprocess.PIPE, stderr=theirs, timeout=60)
+    with tempfile.TemporaryFile() as out:
+        status = start_command(["log", "verify", str(tmp_path)], files=(theirs, out.fileno(), theirs)).wait(
+            60
+        )
+        out.seek(0)
+        printed = out.read()
     os.close(theirs)
     shown = os.read(ours, 10000).decode()
     os.close(ours)
     assert "1 of 1  [#" in shown and "100%" in shown
     assert shown.endswith("\r\x1b[K"), "the bar is taken away"
-    assert b"#" not in done.stdout and done.returncode == 0
+    assert b"#" not in printed and status == 0
 
 
 # ---- dump ----
@@ -301,13 +305,11 @@ def test_closed_output_pipe_ends_the_dump_quietly(tmp_path):
     for n in range(0, 20000, 1000):
         log.writer.append(batch(Record(b"%d" % i, i) for i in range(n, n + 1000)))
     log.close()
-    process = subprocess.Popen(
-        [*COMMAND, "dump", tmp_path], stdout=subprocess.PIPE, stderr=subprocess.PIPE, text=True
-    )
-    assert process.stdout.readline() == f"{tmp_path}:\n"
-    process.stdout.close()
-    assert process.stderr.read() == ""
-    process.stderr.close()
+    process = start_command(["log", "dump", str(tmp_path)])
+    with process.stdin, process.stderr:
+        with process.stdout:
+            assert process.stdout.readline() == f"{tmp_path}:\n".encode()
+        assert process.stderr.read() == b""
     assert process.wait(60) == 0
 
 

@@ -9,6 +9,7 @@ import released
 from calls import until
 from cli_support import cli
 from harness import Server
+from rounds import soak
 from servers import Servers
 from table_support import offsets, orders, publish, rows, subscribed
 
@@ -19,7 +20,6 @@ KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef0123456789abcdef"}
 RARE = [3, 150, 299]
 pytestmark = [
     pytest.mark.timeout(900),  # a released version may have to be built first
-    pytest.mark.parametrize("commit", ["b2ea1f6", "820495f"]),
 ]
 
 
@@ -32,6 +32,8 @@ def check_searches(server, name):
         assert client.latest(name, key=b"none") is None
 
 
+@pytest.mark.soak
+@pytest.mark.parametrize("commit", soak(["b2ea1f6"], ["b2ea1f6", "820495f"]))
 def test_data_stays_searchable_after_an_upgrade_and_back(tmp_path, monkeypatch, commit):
     old, value = {**released.environment(commit), **KEY}, random.Random(1).randbytes
     keys = [b"rare" if number in RARE else b"%d" % number if number else b"first" for number in range(300)]
@@ -56,6 +58,7 @@ def test_data_stays_searchable_after_an_upgrade_and_back(tmp_path, monkeypatch, 
     assert "unknown" not in cli(None, "log", "verify", str(tmp_path / "data"), **KEY).out
 
 
+@pytest.mark.parametrize("commit", ["b2ea1f6", "820495f"])
 def test_old_and_new_leaders_give_the_same_answers(tmp_path, commit):
     servers = Servers(tmp_path, 2)
     old, new = servers.all

@@ -3,7 +3,7 @@
 import time
 
 import pytest
-from calls import create, publish, publish_many
+from calls import create, publish, publish_many, until
 from cli_support import cli
 
 DAY = 86_400
@@ -53,6 +53,7 @@ def test_last_flag_on_an_empty_stream_prints_nothing(shared, stubs):
 def test_last_flag_selects_the_newest_events(shared, stubs):
     name = create(stubs)
     cli(shared, "stream", "pause", name)
+    until(lambda: "pause-stream" in cli(shared, "events", "--stream", name, "--until-end").out)
     done = cli(shared, "events", "--last", "1", "--op", "create-stream", "--until-end", "--json")
     assert [event["stream"] for event in done.documents] == [name]
 

@@ -4,17 +4,19 @@ import base64
 import json
 import os
 import signal
-import threading
 import time
 
 import pytest
 from calls import NatsClient, create, fresh, partition_metadata, publish, read, read_all, until
-from cli_support import NOBODY, cli, line_of, on_terminal, started
+from cli_support import NOBODY, cli, client_options, line_of, on_terminal, started
 from harness import freeze
+from rounds import soak
 
 from liftbridge.admin.publishing.input_formats import MessageDefaults, separator_variants
 
-MANY = 100_000
+MANY = soak(4000, 100_000)
+# --timeout would also limit the connection and the other requests, which have to succeed.
+SHORT_ACK_TIMEOUT = client_options(ack_timeout=0.1)
 
 
 def test_message_is_published_to_a_subject(shared, stubs):
@@ -48,7 +50,7 @@ def test_messages_that_are_not_stored_again_are_reported(shared, stubs):
 
 
 def test_subject_without_stream_is_reported(shared):
-    done = cli(shared, "publish", "nobody.listens", "x", "--timeout", "0.3", status=7)
+    done = cli(shared, "publish", "nobody.listens", "x", prepare=SHORT_ACK_TIMEOUT, status=7)
     assert "no stream records the subject" in done.err
     assert cli(shared, "publish", "nobody.listens", "x", "--ack", "none").err == ""
 
@@ -85,9 +87,10 @@ def test_partition_is_chosen_by_number_or_partitioner(shared, stubs):
     assert cli(shared, "publish", "--stream", name, "x", "-p", "3", status=3).err
 
 
+@pytest.mark.soak
 def test_all_lines_of_a_large_file_are_published(shared, stubs, tmp_path):
     name = create(stubs)
-    lines = b"".join(b"message %d\n" % number for number in range(MANY))
+    lines = b"".join(b"message %090d\n" % number for number in range(MANY))
     file = tmp_path / "lines"
     file.write_bytes(lines)
     done = cli(shared, "publish", "--stream", name, "--file", str(file))
@@ -96,6 +99,7 @@ def test_all_lines_of_a_large_file_are_published(shared, stubs, tmp_path):
     assert cli(shared, "subscribe", name, "--until-end", "--raw").out.encode() == lines
 
 
+@pytest.mark.soak
 def test_large_piped_input_gets_an_ack_for_each_line(shared, stubs):
     name = create(stubs)
     lines = b"".join(b"%d\n" % number for number in range(MANY))
@@ -113,18 +117,17 @@ def test_piped_input_is_not_read_while_nats_stalls(shared, stubs):
         try:
             line = b"x" * 1023 + b"\n"
             stuck = 0
-            poll = threading.Event()
-            while stuck < 40:
+            while stuck < 10 or written <= 1 << 20:
                 try:
                     written += os.write(process.stdin.fileno(), line * 64)
                     stuck = 0
                 except BlockingIOError:
                     stuck += 1
-                    poll.wait(0.05)
+                    time.sleep(0.05)
+                    assert stuck < 600, "it reads too little ahead"
                 assert written < 256 << 20, "it reads on and on"
         finally:
             os.kill(shared.nats_pid, signal.SIGCONT)
-        assert written > 1 << 20
         os.set_blocking(process.stdin.fileno(), True)
         process.stdin.write(b"x" * (1023 - written % 1024) + b"\n" if written % 1024 else b"")
         process.stdin.close()
@@ -162,7 +165,8 @@ def test_message_without_ack_is_reported_as_unknown(shared, stubs):
     name = create(stubs)
     freeze(shared.nats_pid)
     try:
-        done = cli(shared, "publish", "--stream", name, "--timeout", "3", stdin=b"a\nb\n", status=8)
+        impatient = client_options(ack_timeout=1, retry_timeout=3)
+        done = cli(shared, "publish", "--stream", name, stdin=b"a\nb\n", prepare=impatient, status=8)
         assert "(0 stored, 2 perhaps stored)" in done.err
         assert "read the end of the stream before sending it again" in done.err
     finally:
@@ -264,7 +268,7 @@ def test_publishing_to_one_of_several_partitions_prints_a_note(shared, stubs):
 
 def test_stream_name_used_as_subject_is_reported(shared, stubs):
     name = create(stubs, subject=f"{fresh('subject')}.*")
-    done = cli(shared, "publish", name, "x", "--timeout", "0.3", status=7)
+    done = cli(shared, "publish", name, "x", prepare=SHORT_ACK_TIMEOUT, status=7)
     assert f"{name!r} is the name of a stream" in done.err
     assert "--stream" in done.err
 
@@ -311,13 +315,13 @@ def test_json_output_of_subscribe_can_be_published(shared, stubs):
         ("[" * 100_000, "docs/guides/command-line.md"),
     ],
 )
-def test_invalid_json_message_is_rejected(shared, stubs, line, text):
+def test_invalid_json_message_is_rejected(shared, stubs, tmp_path, line, text):
     name = create(stubs)
     encoded = base64.b64encode(b"fine").decode()
     good = json.dumps({"value_base64": encoded})
-    done = cli(
-        shared, "publish", "--stream", name, "--input", "json", stdin=f"{good}\n{line}\n".encode(), status=2
-    )
+    file = tmp_path / "input"
+    file.write_text(f"{good}\n{line}\n")
+    done = cli(shared, "publish", "--stream", name, "--input", "json", "--file", str(file), status=2)
     assert "line 2" in done.err
     assert text in done.err
     assert "(1 stored)" in done.err
@@ -368,10 +372,10 @@ def test_rate_limit_is_not_exceeded(shared, stubs):
     """Message n is sent at least n / rate seconds after the start."""
     name = create(stubs)
     began = time.time_ns()
-    cli(shared, "publish", "--stream", name, "--rate", "20", stdin=b"x\n" * 41)
+    cli(shared, "publish", "--stream", name, "--rate", "100", stdin=b"x\n" * 41)
     stored = read_all(stubs, name)
     assert len(stored) == 41
-    assert stored[-1].timestamp - began >= 2_000_000_000
+    assert stored[-1].timestamp - began >= 400_000_000
 
 
 def test_messages_are_stored_with_each_ack_policy(shared, stubs):
@@ -400,9 +404,9 @@ def test_nats_flag_publishes_plain_messages(shared, stubs):
 def test_progress_is_shown_on_a_terminal(shared, stubs, tmp_path):
     name = create(stubs)
     file = tmp_path / "lines"
-    file.write_bytes(b"x\n" * 5000)
+    file.write_bytes(b"x\n" * 500)
     status, shown = on_terminal(shared, "publish", "--stream", name, "--file", str(file))
     assert status == 0
     assert "] 100%" in shown
-    assert shown.endswith("5000 stored\n")
-    until(lambda: partition_metadata(stubs, name).newestOffset == 4999)
+    assert shown.endswith("500 stored\n")
+    until(lambda: partition_metadata(stubs, name).newestOffset == 499)

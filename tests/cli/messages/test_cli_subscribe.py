@@ -2,13 +2,11 @@
 
 import json
 import signal
-import subprocess
-import sys
 from datetime import datetime, timedelta, timezone
 
 import pytest
 from calls import create, fresh, publish, publish_many
-from cli_support import CONFIG, cli, environment, line_of, on_terminal, started
+from cli_support import CONFIG, cli, line_of, on_terminal, started
 from harness import Server
 
 
@@ -116,7 +114,8 @@ def test_messages_of_partitions_are_merged_by_time(shared, stubs):
 
 def test_added_partitions_are_printed_from_their_first_message(shared, stubs):
     name = create(stubs)
-    with started(shared, "subscribe", name, "--all-partitions") as process:
+    often = "patch('liftbridge.cli.common.session._METADATA_INTERVAL', 0.1)"
+    with started(shared, "subscribe", name, "--all-partitions", prepare=often) as process:
         publish(stubs, name, b"a")
         assert line_of(process.stdout) == f"0\t{name}\ta\n"
         cli(shared, "cluster", "partitions", name, "3")
@@ -235,22 +234,11 @@ def test_ctrl_c_before_the_requested_end_exits_with_130(shared, stubs):
 def test_closed_output_pipe_ends_subscribe_quietly(shared, stubs):
     name = create(stubs)
     publish(stubs, name, b"first")
-    script = f"{sys.executable} -m liftbridge.cli.main subscribe {name} | head -n 1; echo ${{PIPESTATUS[0]}}"
-    ran = subprocess.Popen(
-        ["bash", "-c", script],
-        stdout=subprocess.PIPE,
-        stderr=subprocess.PIPE,
-        env=environment(LIFTBRIDGE_CLIENT_SERVER=shared.address),
-    )
-    try:
-        assert ran.stdout.readline().endswith(b"\tfirst\n")
-        while ran.poll() is None:  # it notices when it has something to print
-            publish(stubs, name, b"more")
-        out, err = ran.communicate(timeout=30)
-        assert (out, err) == (b"0\n", b"")
-    finally:
-        ran.kill()
-        ran.communicate()
+    with started(shared, "subscribe", name) as process:
+        assert line_of(process.stdout).endswith("\tfirst\n")
+        process.stdout.close()
+        publish(stubs, name, b"more")  # it notices when it has something to print
+        assert (process.wait(30), process.stderr.read()) == (0, b"")
 
 
 def test_paused_partition_needs_resume_and_readonly_one_ends(shared, stubs):

@@ -4,11 +4,9 @@ import csv
 import io
 import json
 
-import pyarrow as pa
 import pytest
 from calls import fresh
 from cli_support import NOBODY, cli, on_terminal
-from pyarrow import feather, parquet
 from table_support import orders, publish, rows, subscribed
 
 from liftbridge.client import Outgoing, sync
@@ -31,10 +29,14 @@ def csv_rows(text):
     return list(csv.reader(io.StringIO(text)))
 
 
-@pytest.mark.parametrize(
-    ("name", "load"), [("a.parquet", parquet.read_table), ("a.arrow", feather.read_table)]
-)
-def test_file_has_all_messages(shared, client, shop, tmp_path, name, load):
+def load(path):
+    from pyarrow import feather, parquet
+
+    return feather.read_table(path) if path.suffix == ".arrow" else parquet.ParquetFile(path).read()
+
+
+@pytest.mark.parametrize("name", ["a.parquet", "a.arrow"])
+def test_file_has_all_messages(shared, client, shop, tmp_path, name):
     (result,) = cli(shared, "table", shop, "--to", str(tmp_path / name), "--json").documents
     assert (result["rows"], result["misfits"], result["missing"]) == (60, {}, 0)
     assert rows(load(tmp_path / name)) == subscribed(client, shop)
@@ -82,11 +84,8 @@ def changing(shared, client, tmp_path_factory):
     return name, backup
 
 
-@pytest.mark.parametrize(
-    ("file", "load", "from_backup"),
-    [("a.parquet", parquet.read_table, False), ("a.arrow", feather.read_table, True)],
-)
-def test_later_rows_widen_the_types(shared, changing, tmp_path, file, load, from_backup):
+@pytest.mark.parametrize(("file", "from_backup"), [("a.parquet", False), ("a.arrow", True)])
+def test_later_rows_widen_the_types(shared, changing, tmp_path, file, from_backup):
     (name, backup), path = changing, tmp_path / file
     source = ["--source", backup] * from_backup
     (result,) = cli(shared, "table", name, "--value-as=json", f"--to={path}", "--json", *source).documents
@@ -129,7 +128,7 @@ def test_backup_needs_no_server(shared, shop, tmp_path):
         NOBODY, "table", shop, "--source", backup, "--to", str(path), "--schema", '{"amount": "float"}'
     )
     assert done.out == f"60 rows of stream {shop} written to {path}\n"
-    assert sorted(parquet.read_table(path)["amount"].to_pylist()) == [number / 4 for number in range(60)]
+    assert sorted(load(path)["amount"].to_pylist()) == [number / 4 for number in range(60)]
     assert (
         "no stream 'other'"
         in cli(NOBODY, "table", "other", "--source", backup, "--to", str(path), status=3).err
@@ -147,8 +146,8 @@ def test_failure_leaves_no_file_that_looks_complete(shared, shop, tmp_path):
     assert (path.read_bytes(), sorted(tmp_path.iterdir())) == (b"older", [path, backup])
     with path.open("wb") as piped:
         assert on_terminal(shared, *command, "-", output=piped.fileno())[0] == 1
-    with pytest.raises(pa.ArrowInvalid):
-        parquet.read_table(path)
+    with pytest.raises(ValueError, match="Parquet"):
+        load(path)
 
 
 def test_terminal_shows_progress(shared, shop, tmp_path):

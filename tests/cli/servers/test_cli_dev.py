@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from calls import TIMEOUT
 from cli_support import cli, environment
-from harness import start_command
+from command_runner import start_prepared
 from servers import until
 
 SERVED = re.compile(r"^ +(server\d) +(127\.0\.0\.1:\d+) +process (\d+)$", re.MULTILINE)
@@ -22,14 +22,14 @@ SERVED = re.compile(r"^ +(server\d) +(127\.0\.0\.1:\d+) +process (\d+)$", re.MUL
 class Dev:
     """A running `liftbridge dev` with its output."""
 
-    def __init__(self, directory: Path, nodes: int, nats_port: int = 0) -> None:
+    def __init__(self, directory: Path, nodes: int, nats_port: int = 0, prepare: str = "") -> None:
         ports = ("--port", "0", "--nats-port", str(nats_port))
         # The console has tests of its own, and needs an input that processes of tests cannot give it.
         command = ("dev", *ports, "-d", str(directory), "--nodes", str(nodes), "--without-console")
         read, write = os.pipe()
         with open(os.devnull) as nothing, os.fdopen(write) as output:
             files = (nothing.fileno(), output.fileno(), output.fileno())
-            self.process = start_command(command, environment(), files)
+            self.process = start_prepared(command, environment(), prepare, files)
         self._output = os.fdopen(read)
         self.printed = ""
         self._reader = threading.Thread(target=self._read, daemon=True)
@@ -54,8 +54,8 @@ class Dev:
 
 
 @contextlib.contextmanager
-def dev(directory: Path, nodes: int) -> Iterator[Dev]:
-    running = Dev(directory, nodes)
+def dev(directory: Path, nodes: int, prepare: str = "") -> Iterator[Dev]:
+    running = Dev(directory, nodes, prepare=prepare)
     try:
         running.wait("Ctrl-C stops")
         yield running
@@ -95,7 +95,7 @@ def test_single_server_grows_to_three_and_restarts(tmp_path):
 
 @pytest.mark.timeout(600)
 def test_removed_server_is_not_restarted(tmp_path):
-    with dev(tmp_path, 3) as running:
+    with dev(tmp_path, 3, "patch('liftbridge.admin.dev.supervisor.RESTART_DELAY', 0.1)") as running:
         cli(SERVED.search(running.printed)[2], "cluster", "remove", "server3", "--wait")
         running.wait("server3 is no longer a member of the cluster and is not restarted")
         assert running.stop() == 0

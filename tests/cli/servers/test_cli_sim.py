@@ -5,11 +5,14 @@ from __future__ import annotations
 import json
 import re
 
+import pytest
+from cli_support import RUNNER, environment
 from harness import run_command
+from rounds import soak
 
 
 def sim(*arguments):
-    return run_command("sim", *arguments)
+    return RUNNER.run(["sim", *arguments], environment())
 
 
 def test_seeds_without_findings_exit_with_0():
@@ -27,7 +30,7 @@ def test_trace_of_a_seed_is_reproducible():
     assert done.status == 0
     assert len(done.out.splitlines()) > 100
     assert "heal" in done.out
-    assert sim(*arguments).out == done.out
+    assert run_command("sim", *arguments).out == done.out
 
 
 def test_json_output_has_one_line_per_seed():
@@ -37,13 +40,15 @@ def test_json_output_has_one_line_per_seed():
     assert all(document["profile"] == "members" and document["problem"] is None for document in documents)
 
 
+@pytest.mark.soak
 def test_cluster_simulation_reports_every_seed_and_profile():
-    done = sim("cluster", "--seed", "12", "--seeds", "12", "--json")
+    seeds = soak(3, 12)
+    done = sim("cluster", "--seed", "12", "--seeds", str(seeds), "--json")
     documents = [json.loads(line) for line in done.out.splitlines()]
     assert done.status == 0
     assert {document["kind"] for document in documents} == {"cluster"}
-    assert len({document["profile"] for document in documents}) == 9
-    assert sum(document["leaders"] for document in documents) > 12
+    assert len({document["profile"] for document in documents}) == min(seeds, 9)
+    assert sum(document["leaders"] for document in documents) > seeds
     assert all(document["operations"] > 0 for document in documents)
 
 

@@ -2,8 +2,10 @@
 
 import os
 import pty
+import shlex
 import shutil
 import subprocess
+import sys
 import threading
 
 import pytest
@@ -13,6 +15,15 @@ from cli_support import NOBODY, cli, environment
 HAS = {shell: shutil.which(shell) for shell in ("bash", "zsh", "fish")}
 needs_zsh = pytest.mark.skipif(not HAS["zsh"], reason="there is no zsh")
 needs_fish = pytest.mark.skipif(not HAS["fish"], reason="there is no fish")
+# The shells ask for the same names many times, and each command is a new interpreter. Run each one once.
+PROGRAM = """#!/bin/sh
+kept="$0.$(echo "$XDG_CONFIG_HOME $*" | cksum | cut -d ' ' -f 1)"
+if [ ! -f "$kept" ]; then
+    {python} -m liftbridge.cli.main "$@" > "$kept.new" || exit
+    mv "$kept.new" "$kept"
+fi
+cat "$kept"
+"""
 
 
 @pytest.fixture(scope="module")
@@ -20,10 +31,8 @@ def folder(tmp_path_factory, shared, stubs):
     """The scripts, `liftbridge` on a path of its own, a context, and a stream."""
     path = tmp_path_factory.mktemp("completion")
     (path / "bin").mkdir()
-    import sys
-
     program = path / "bin" / "liftbridge"
-    program.write_text(f'#!/bin/sh\nexec {sys.executable} -m liftbridge.cli.main "$@"\n')
+    program.write_text(PROGRAM.format(python=shlex.quote(sys.executable)))
     program.chmod(0o755)
     for shell in HAS:
         (path / shell).write_text(cli(None, "completion", shell).out)

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import os
-import subprocess
 import sys
 import threading
 
 import pytest
 from calls import TIMEOUT, create, fresh, nullable, publish, publish_many, read, read_all, until
-from cli_support import cli, environment, started
+from cli_support import cli, started
 from harness import Server
-from servers import Servers, described, values
+from servers import NO_FAILOVER, Servers, described, values
 
 from liftbridge.proto import api_pb2
 from liftbridge.util.private_files import open_private
@@ -30,9 +29,14 @@ def told(message):
     )
 
 
-def noise(count):
+def noise(count, size=1000):
     """Messages that no compression makes smaller."""
-    return [os.urandom(1000) for _ in range(count)]
+    return [os.urandom(size) for _ in range(count)]
+
+
+def megabytes(count):
+    """Fifty such messages for each block of a backup."""
+    return noise(50 * count, 20_000)
 
 
 def delete(stubs, name):
@@ -48,51 +52,53 @@ def test_restored_stream_has_all_messages_cursors_and_settings(shared, stubs, tm
     name = create(stubs, partitions=3, compactEnabled=nullable(False), retentionMaxMessages=nullable(10**6))
     publish(stubs, name, b"first", key=b"k", headers={"a": b"\xff", "Nats-TTL": b"1h"})
     publish(stubs, name, b"", key=b"k")
-    publish_many(stubs, name, [b"%d" % number for number in range(3000)])
-    publish_many(stubs, name, [bytes(1000)] * 1500, partition=2)
+    publish_many(stubs, name, [b"%d" % number for number in range(300)])
+    publish_many(stubs, name, [bytes(100_000)] * 15, partition=2)
     stubs.SetStreamReadonly(
         api_pb2.SetStreamReadonlyRequest(name=name, partitions=[2], readonly=True), timeout=30
     )
-    cli(shared, "cursor", "set", "__group:g", name, "2000")
+    cli(shared, "cursor", "set", "__group:g", name, "200")
     cli(shared, "cursor", "set", "mine", name, "7", "-p", "2")
     before = [list(map(told, read_all(stubs, name, number))) for number in range(3)]
     file = tmp_path / "orders.backup"
     (done,) = cli(shared, "backup", name, "-o", str(file), "--json").documents
-    assert (done["messages"], done["streams"], done["bytes"]) == (4502, [name], file.stat().st_size)
+    assert (done["messages"], done["streams"], done["bytes"]) == (317, [name], file.stat().st_size)
     assert [path.name for path in tmp_path.iterdir()] == ["orders.backup"]
 
     assert f"there is a stream '{name}'" in cli(shared, "restore", str(file), status=4).err
     delete(stubs, name)
-    assert "4502 messages of 1 streams" in cli(shared, "restore", str(file)).out
+    assert "317 messages of 1 streams" in cli(shared, "restore", str(file)).out
     assert [list(map(told, read_all(stubs, name, number))) for number in range(3)] == before
-    assert [position(stubs, "__group:g", name), position(stubs, "mine", name, 2)] == [2000, 7]
+    assert [position(stubs, "__group:g", name), position(stubs, "mine", name, 2)] == [200, 7]
     # It goes on behind the old messages, and partition 2 is read-only again.
-    assert publish(stubs, name, b"new").offset == 3002
+    assert publish(stubs, name, b"new").offset == 302
     assert publish(stubs, name, b"new", partition=1).offset == 0
     (shown,) = cli(shared, "stream", "info", name, "--json").documents
     assert [each["readonly"] for each in shown["partitions"]] == [False, False, True]
     again = tmp_path / "again"
     cli(shared, "backup", name, "-o", str(again))
     shown = cli(shared, "restore", str(again), "--dry-run").out.splitlines()
-    assert shown == [f"{name}\t0\t3003\t3003", f"{name}\t1\t1\t1", f"{name}\t2\t1500\t1500"]
+    assert shown == [f"{name}\t0\t303\t303", f"{name}\t1\t1\t1", f"{name}\t2\t15\t15"]
 
 
 def test_restore_omits_messages_removed_by_retention(tmp_path):
     config = {
         "streams.segment.max.bytes": 10_000,
-        "streams.cleaner.interval": "1s",
         "cursors.stream.partitions": 1,
     }
     with Server(tmp_path / "server", config) as server:
         stubs = server.api()
-        create(stubs, "s", retentionMaxMessages=nullable(100))
-        publish_many(stubs, "s", [bytes(500)] * 1000)
+        create(stubs, "s")
+        publish_many(stubs, "s", [bytes(500)] * 150)
+        publish_many(stubs, "s", [bytes(500)] * 150)
+        cli(server, "stream", "edit", "s", "--retention-max-messages", "100")  # starts the cleaner
+        server.wait_log("retention removed")
         first = until(lambda: read(stubs, "s", 1)[0].offset)
         cli(server, "backup", "--all", "-o", str(tmp_path / "file"))
         cli(server, "restore", str(tmp_path / "file"), "--as", "copy")
         messages = read_all(stubs, "copy")
         assert messages[0].offset >= first > 0
-        assert [message.offset for message in messages] == list(range(messages[0].offset, 1000))
+        assert [message.offset for message in messages] == list(range(messages[0].offset, 300))
 
         def info_counts_what_is_read():  # retention may remove a segment between the two
             (shown,) = cli(server, "stream", "info", "copy", "--json").documents
@@ -102,7 +108,7 @@ def test_restore_omits_messages_removed_by_retention(tmp_path):
         # All of it is on the disk.
         server.kill()
         server.start()
-        assert read_all(server.api(), "copy")[-1].offset == 999
+        assert read_all(server.api(), "copy")[-1].offset == 299
 
 
 def test_nobody_else_can_read_a_backup(shared, stubs, tmp_path):
@@ -150,7 +156,7 @@ def publish_to(stubs, subject):
 @pytest.mark.parametrize("readonly", [False, True])
 def test_a_killed_restore_is_replaced_by_the_next_one(shared, stubs, tmp_path, readonly):
     name = create(stubs, partitions=2)
-    publish_many(stubs, name, noise(3000))
+    publish_many(stubs, name, megabytes(3))
     if readonly:
         stubs.SetStreamReadonly(api_pb2.SetStreamReadonlyRequest(name=name, readonly=True), timeout=30)
     file = tmp_path / "file"
@@ -163,7 +169,7 @@ def test_a_killed_restore_is_replaced_by_the_next_one(shared, stubs, tmp_path, r
         process.kill()
         process.wait()
     cli(shared, "restore", str(file))
-    assert len(read_all(stubs, name)) == 3000
+    assert len(read_all(stubs, name)) == 150
     # One that has ended is never replaced, though it may be as read-only as an unfinished one.
     assert "there is a stream" in cli(shared, "restore", str(file), status=4).err
     (shown,) = cli(shared, "stream", "info", name, "--json").documents
@@ -172,7 +178,7 @@ def test_a_killed_restore_is_replaced_by_the_next_one(shared, stubs, tmp_path, r
 
 def test_a_restore_that_was_replaced_leaves_its_successor_alone(shared, stubs, tmp_path):
     name = create(stubs)
-    publish_many(stubs, name, noise(3000))
+    publish_many(stubs, name, megabytes(3))
     file = tmp_path / "file"
     cli(shared, "backup", name, "-o", str(file))
     delete(stubs, name)
@@ -185,7 +191,7 @@ def test_a_restore_that_was_replaced_leaves_its_successor_alone(shared, stubs, t
         _, said = process.communicate(data[len(data) // 2 :], timeout=TIMEOUT)
     assert process.returncode == 1
     assert b"another restore" in said
-    assert len(read_all(stubs, name)) == 3000
+    assert len(read_all(stubs, name)) == 150
 
 
 def test_a_backup_of_all_streams_goes_on_without_deleted_ones(tmp_path):
@@ -193,7 +199,7 @@ def test_a_backup_of_all_streams_goes_on_without_deleted_ones(tmp_path):
         stubs = server.api()
         for name in ("a", "b", "c"):
             create(stubs, name)
-            publish_many(stubs, name, noise(2000))
+            publish_many(stubs, name, megabytes(2))
         create(stubs, "empty")
         # It waits for its reader after the first messages of `a`.
         with started(server, "backup", "--all", "-o", "-") as process:
@@ -208,10 +214,10 @@ def test_a_backup_of_all_streams_goes_on_without_deleted_ones(tmp_path):
             delete(stubs, name)
         done = cli(server, "restore", "-", stdin=data + rest)
         assert "lacks all or part of stream 'b': it was deleted" in done.err
-        assert "2000 messages of 2 streams" in done.out
+        assert "100 messages of 2 streams" in done.out
         listed = cli(server, "stream", "list").out.splitlines()
         assert {line.split("\t")[0] for line in listed} == {"a", "empty"}
-        assert len(read_all(stubs, "a")) == 2000
+        assert len(read_all(stubs, "a")) == 100
 
 
 def test_a_backup_of_all_streams_waits_for_the_leaders_of_new_ones(tmp_path):
@@ -245,6 +251,7 @@ def test_a_backup_names_what_a_dead_server_has(tmp_path):
         (lost,) = (number for number in range(3) if three.leader_of("s", number) is dead)
         dead.kill()
         until(lambda: not described(api, "s", lost).leader)
+        three.leader_of("__cursors")
         file = tmp_path / "nightly"
         file.write_bytes(b"the one of yesterday")
         done = cli(three[0], "backup", "--all", "-o", str(file), status=1)
@@ -261,15 +268,16 @@ def test_a_backup_names_what_a_dead_server_has(tmp_path):
 
 def test_a_backup_without_readable_positions_has_the_messages(tmp_path):
     config = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 1}
-    with Servers(tmp_path, 3, config) as three:
+    with Servers(tmp_path, 3, config | NO_FAILOVER) as three:
         api = three.any_api()
         create(api, "s", replicationFactor=3)
         publish_many(api, "s", [b"x"] * 10)
         cli(three[0], "cursor", "set", "c", "s", "5")
-        dead = three.leader_of("__cursors")
-        dead.kill()
+        assert three.leader_of("__cursors").stop() == 0
+        three.leader_of("s")
         file, alive = tmp_path / "nightly", next(three.running())
-        until(lambda: not described(alive.api(), "__cursors").leader)
+        api = alive.api()
+        until(lambda: not described(api, "__cursors").leader)
         lacking = "lacks positions of consumers and groups in stream 's': no server leads"
         assert lacking in cli(alive, "backup", "--all", "-o", str(file), status=1).err
         assert not file.exists()
@@ -318,7 +326,7 @@ def test_a_backup_to_a_pipe_or_a_link_keeps_it(shared, stubs, tmp_path):
 
 def test_a_backup_whose_reader_ends_has_failed(shared, stubs):
     name = create(stubs)
-    publish_many(stubs, name, noise(3000))
+    publish_many(stubs, name, megabytes(3))
     with started(shared, "backup", name, "-o", "-") as process:
         process.stdout.read(1000)
         process.stdout.close()
@@ -328,7 +336,7 @@ def test_a_backup_whose_reader_ends_has_failed(shared, stubs):
 
 def test_backup_is_consistent_during_publishes_and_cursor_updates(shared, stubs, tmp_path):
     name = create(stubs)
-    publish_many(stubs, name, [b"x"] * 1000)
+    publish_many(stubs, name, [b"x"] * 100)
     ends = threading.Event()
 
     def work():
@@ -340,6 +348,7 @@ def test_backup_is_consistent_during_publishes_and_cursor_updates(shared, stubs,
     worker = threading.Thread(target=work)
     worker.start()
     try:
+        until(lambda: position(stubs, "c", name) > 0)
         cli(shared, "backup", name, "-o", str(tmp_path / "file"))
     finally:
         ends.set()
@@ -353,7 +362,7 @@ def test_backup_is_consistent_during_publishes_and_cursor_updates(shared, stubs,
 
 def test_truncated_backup_is_refused_and_leaves_no_stream(shared, stubs, tmp_path):
     name, copy = create(stubs), fresh()
-    publish_many(stubs, name, noise(3000))
+    publish_many(stubs, name, megabytes(3))
     whole = cli_bytes(shared, "backup", name, "-o", "-")
     file = tmp_path / "file"
     file.write_bytes(whole[:-100])
@@ -365,7 +374,7 @@ def test_truncated_backup_is_refused_and_leaves_no_stream(shared, stubs, tmp_pat
     file.write_bytes(b"something else")
     assert "not a liftbridge backup" in cli(shared, "restore", str(file), status=1).err
     cli(shared, "restore", "-", "--as", copy, stdin=whole)
-    assert len(read_all(stubs, copy)) == 3000
+    assert len(read_all(stubs, copy)) == 150
 
 
 def cli_bytes(server, *arguments):
@@ -393,24 +402,21 @@ def test_unwritable_backup_file_is_reported(shared, stubs, tmp_path):
     assert said == f"liftbridge: {path} was not written: No such file or directory\n"
 
 
+PRINT_PEAK = r"""
+import atexit, re
+atexit.register(lambda: print(re.search(r"VmHWM:\s*(\d+) kB", open("/proc/self/status").read())[1]))
+"""
+
+
 @pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
 def test_memory_of_a_backup_does_not_grow_with_its_stream(shared, stubs, tmp_path):
-    code = "import re, sys; from liftbridge.cli.main import main; main(); "
-    code += "print(re.search(r'VmHWM:\\s*(\\d+) kB', open('/proc/self/status').read())[1])"
-
     def peak(name):
-        arguments = ["backup", name, "-o", str(tmp_path / name), "--server", shared.address]
-        done = subprocess.run(
-            [sys.executable, "-c", code, *arguments],
-            env=environment(),
-            capture_output=True,
-            text=True,
-            check=True,
-            timeout=TIMEOUT * 2,
-        )
-        return int(done.stdout.split()[-1])
+        with started(shared, "backup", name, "-o", str(tmp_path / name), prepare=PRINT_PEAK) as process:
+            printed, errors = process.communicate(b"", timeout=TIMEOUT)
+        assert process.returncode == 0, errors
+        return int(printed.split()[-1])
 
     small, large = create(stubs), create(stubs)
-    for name, count in ((small, 50), (large, 800)):
+    for name, count in ((small, 30), (large, 700)):
         publish_many(stubs, name, [bytes(100_000)] * count)
     assert peak(large) - peak(small) < 30_000

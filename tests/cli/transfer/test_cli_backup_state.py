@@ -16,7 +16,7 @@ from queue_calls import Worker
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 from secured import Files
 from servers import described
-from test_cli_backup import noise, position
+from test_cli_backup import megabytes, noise, position
 from test_object_backups import at, back_up, values
 
 from liftbridge.client import sync
@@ -138,7 +138,7 @@ def test_consumers_can_be_left_out(shared, client, file):
 
 def test_workers_wait_until_the_restore_has_ended(shared, stubs, client, tmp_path, file):
     name, copy = create(stubs), fresh()
-    publish_many(stubs, name, noise(2000))
+    publish_many(stubs, name, megabytes(2))
     assert len(take(client, name, 3)) == 3
     cli(shared, "backup", name, "-o", file)
     data = (tmp_path / "backup").read_bytes()
@@ -190,7 +190,7 @@ def test_encrypted_stream_is_not_stored_as_plain_text_unasked(shared, client, ot
 def test_dry_run_has_the_checks_of_a_restore(shared, stubs, other, server, file):
     name, second = create(stubs), create(stubs)
     publish(stubs, name, bytes(300_000))
-    publish_many(stubs, second, noise(500))
+    publish_many(stubs, second, noise(50, 10_000))
     cli(shared, "cursor", "set", "mine", name, "0")
     cli(shared, "backup", name, second, "-o", file)
     for target, arguments, status, text in (
@@ -207,7 +207,7 @@ def test_dry_run_has_the_checks_of_a_restore(shared, stubs, other, server, file)
     assert "would be refused now: there is a stream" in cli(shared, "restore", file, "--dry-run").err
     assert "only the backup is checked" in cli(NOBODY, "restore", file, "--dry-run").err
     # Blocks are larger than the requests that this cluster takes.
-    assert "500 messages" in cli(other, "restore", file, "--stream", second).out
+    assert "50 messages" in cli(other, "restore", file, "--stream", second).out
 
 
 def test_ids_are_known_after_a_restore_and_a_restart(tmp_path, file):
@@ -241,7 +241,7 @@ def test_expired_messages_leave_later_backups_and_restores(shared, stubs, s3, ur
     name = create(stubs)
     publish(stubs, name, b"first")
     back_up(shared, url, name)
-    publish(stubs, name, b"private", headers={"nats-ttl": b"4s"})
+    publish(stubs, name, b"private", headers={"nats-ttl": b"1s"})
     publish(stubs, name, b"last")
     back_up(shared, url, name)
     cli(shared, "backup", name, "-o", file)
@@ -255,7 +255,8 @@ def test_expired_messages_leave_later_backups_and_restores(shared, stubs, s3, ur
 def test_restore_to_a_later_time_lacks_erased_messages(shared, stubs, client, url, erased):
     """The source remembers only the last thousand erasures."""
     name, copy = create(stubs), fresh()
-    publish_many(stubs, name, [b"purged", *[b"private"] * erased, b"kept"])
+    with client.publisher(name) as publisher:
+        publisher.send_batch([b"purged", *[b"private"] * erased, b"kept"])
     back_up(shared, url, name)
     for first in range(1, erased + 1, 1000):
         client.cluster.delete_message(name, range(first, min(first + 1000, erased + 1)))

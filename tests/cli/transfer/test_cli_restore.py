@@ -11,7 +11,7 @@ from cli_support import cli, started
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
 def test_an_interrupted_restore_leaves_nothing_though_its_input_hangs(shared, stubs, tmp_path, number):
     name, copy = create(stubs), fresh()
-    publish_many(stubs, name, [os.urandom(1000) for _ in range(2000)])
+    publish_many(stubs, name, [os.urandom(20_000) for _ in range(100)])
     file = tmp_path / "file"
     cli(shared, "backup", name, "-o", str(file))
     with started(shared, "restore", "-", "--as", copy) as process:

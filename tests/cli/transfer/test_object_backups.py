@@ -9,13 +9,13 @@ import threading
 import time
 from contextlib import contextmanager
 
-import pyarrow
 import pytest
 from calls import TIMEOUT, create, fresh, nullable, publish, publish_many, read_all, until
 from cli_support import cli, started
 from harness import Server
 from s3_server import error
-from servers import Servers, described
+from servers import NO_FAILOVER, Servers, described
+from table_support import read
 from test_cli_backup import delete, noise, position, told
 
 from liftbridge.client import NotFoundError, Timestamp, sync
@@ -27,8 +27,8 @@ def url(s3):
     return f"s3://bucket/{fresh()}"
 
 
-def back_up(server, url, *arguments):
-    (done,) = cli(server, "backup", *arguments, "-o", url, "--json").documents
+def back_up(server, url, *arguments, prepare=""):
+    (done,) = cli(server, "backup", *arguments, "-o", url, "--json", prepare=prepare).documents
     return done
 
 
@@ -48,7 +48,7 @@ def listed(url):
 
 
 def values(name, url, **arguments):
-    return pyarrow.table(table(name, source=url, **arguments))["value"].to_pylist()
+    return read(table(name, source=url, **arguments))["value"].to_pylist()
 
 
 def at(nanoseconds):
@@ -56,7 +56,7 @@ def at(nanoseconds):
 
 
 @contextmanager
-def held(s3, server, method, part, *arguments):
+def held(s3, server, method, part, *arguments, prepare=""):
     """A command whose first such request waits until the block calls what it gets. That returns the status
     and the errors of the command."""
     arrived, free = threading.Event(), threading.Event()
@@ -77,8 +77,8 @@ def held(s3, server, method, part, *arguments):
 
     s3.gate = gate
     try:
-        with started(server, *arguments) as process:
-            assert arrived.wait(TIMEOUT)
+        with started(server, *arguments, prepare=prepare) as process:
+            until(arrived.is_set, alive=lambda: process.poll() is None)
             yield finish
     finally:
         free.set()
@@ -87,15 +87,15 @@ def held(s3, server, method, part, *arguments):
 def test_second_backup_sends_only_what_is_new(shared, stubs, s3, url):
     name = create(stubs, partitions=3)
     publish(stubs, name, b"first", key=b"k", headers={"a": b"\xff"})
-    publish_many(stubs, name, noise(500))
-    publish_many(stubs, name, noise(500), partition=2)
+    publish_many(stubs, name, noise(50))
+    publish_many(stubs, name, noise(50), partition=2)
     first, before = back_up(shared, url, name), contents(stubs, name, 3)
-    assert (first["backup"], first["sent_messages"]) == (1, 1001)
+    assert (first["backup"], first["sent_messages"]) == (1, 101)
     publish_many(stubs, name, noise(10))
-    cli(shared, "cursor", "set", "mine", name, "505")
+    cli(shared, "cursor", "set", "mine", name, "55")
     s3.reset()
     second = back_up(shared, url, name)
-    assert (second["messages"], second["sent_messages"]) == (1011, 10)
+    assert (second["messages"], second["sent_messages"]) == (111, 10)
     assert 10_000 < second["sent_bytes"] < 12_000
     assert second["requests"] == len(s3.requests)
     assert back_up(shared, url, name)["sent_messages"] == 0
@@ -103,22 +103,26 @@ def test_second_backup_sends_only_what_is_new(shared, stubs, s3, url):
 
     now = contents(stubs, name, 3)
     delete(stubs, name)
-    assert "1011 messages of 1 streams are restored" in cli(shared, "restore", url).out
-    assert (contents(stubs, name, 3), position(stubs, "mine", name)) == (now, 505)
+    assert "111 messages of 1 streams are restored" in cli(shared, "restore", url).out
+    assert (contents(stubs, name, 3), position(stubs, "mine", name)) == (now, 55)
     assert restored(shared, f"{url}#1", partitions=3) == before
-    assert cli(None, "restore", url, "--dry-run").out.splitlines()[0] == f"{name}\t0\t511\t511"
+    assert cli(None, "restore", url, "--dry-run").out.splitlines()[0] == f"{name}\t0\t61\t61"
     assert "has no backup 9" in cli(shared, "restore", f"{url}#9", status=3).err
     assert "has no complete backup" in cli(shared, "restore", f"{url}x", status=3).err
 
 
 def test_large_partitions_have_several_objects(shared, stubs, s3, url):
     name = create(stubs, compactEnabled=nullable(True))  # so the second backup compares them
-    publish_many(stubs, name, [bytes(100_000)] * 400)
-    back_up(shared, url, name)
+    publish_many(stubs, name, [bytes(10_000)] * 40)
+    small = """
+patch("liftbridge.backup.export.BLOCK_BYTES", 10_000)
+patch("liftbridge.backup.objects.incremental.OBJECT_BYTES", 160_000)
+"""
+    back_up(shared, url, name, prepare=small)
     assert len(s3.objects(url, "data/")) == 3
-    assert back_up(shared, url, name)["sent_messages"] == 0
+    assert back_up(shared, url, name, prepare=small)["sent_messages"] == 0
     s3.reset()
-    assert len(values(name, url, start=390)) == 10
+    assert len(values(name, url, start=35)) == 5
     assert len([path for _, path in s3.requests if "/data/" in path]) == 1
 
 
@@ -183,8 +187,12 @@ def test_next_backup_uses_or_deletes_what_an_interrupted_one_has_sent(shared, st
 def test_second_backup_at_a_time_is_refused(shared, stubs, s3, url):
     name = create(stubs)
     publish(stubs, name, b"x")
-    with held(s3, shared, "PUT", "/data/", "backup", name, "-o", url) as finish:
-        assert "is running; try again" in cli(shared, "backup", name, "-o", url, status=4).err
+    often = """
+patch("liftbridge.backup.objects.leases.RENEW_SECONDS", 0.25)
+patch("liftbridge.backup.objects.upload.LEASE_POLL_INTERVAL", 0.25)
+"""
+    with held(s3, shared, "PUT", "/data/", "backup", name, "-o", url, prepare=often) as finish:
+        assert "is running; try again" in cli(shared, "backup", name, "-o", url, prepare=often, status=4).err
         assert finish() == (0, "")
     assert listed(url) == [1]
 
@@ -319,7 +327,7 @@ def test_key_stays_deleted_whose_tombstone_no_backup_has_seen(tmp_path, url):
     config = {
         "streams.compact.tombstone.retention": "1ms",
         "streams.segment.max.bytes": 1000,
-        "streams.cleaner.interval": "1s",
+        "streams.cleaner.interval": "100ms",
     }
     with Server(tmp_path / "server", config) as server:
         stubs = server.api()
@@ -355,7 +363,7 @@ def test_expired_last_message_is_no_reason_to_send_the_others_again(shared, stub
     name = create(stubs)
     publish(stubs, name, b"stays")
     back_up(shared, url, name)
-    publish(stubs, name, b"goes", headers={"Nats-TTL": b"3s"})
+    publish(stubs, name, b"goes", headers={"Nats-TTL": b"1s"})
     back_up(shared, url, name)
     publish(stubs, name, b"new")
     until(lambda: len(read_all(stubs, name)) == 2)
@@ -386,15 +394,15 @@ def test_offsets_that_got_other_messages_are_sent_again(tmp_path, url, written):
 
 
 def test_incomplete_backups_replace_no_complete_one(tmp_path, url):
-    with Servers(tmp_path, 3) as three:
+    with Servers(tmp_path, 3, NO_FAILOVER) as three:
         api = three.any_api()
         create(api, "s", partitions=3, replicationFactor=1)
         for number in range(3):
             publish(api, "s", b"old", partition=number)
         back_up(three[0], url, "--all")
         (lost,) = (number for number in range(3) if three.leader_of("s", number) is three[2])
-        three[2].kill()
-        until(lambda: not described(three[0].api(), "s", lost).leader)
+        assert three[2].stop() == 0
+        until(lambda: not described(api, "s", lost).leader)
         publish(three[0].api(), "s", b"new", partition=(lost + 1) % 3)
         for number in (2, 3):
             said = cli(three[0], "backup", "--all", "-o", url, "--keep", "1", status=1).err
@@ -404,7 +412,7 @@ def test_incomplete_backups_replace_no_complete_one(tmp_path, url):
         said = cli(three[0], "restore", f"{url}#3", "--as", "copy")
         assert (f"lacks messages of partition {lost}" in said.err, said.out[:10]) == (True, "4 messages")
         three[2].start()
-        until(lambda: described(three[0].api(), "s", lost).leader)
+        until(lambda: described(api, "s", lost).leader)
         done = back_up(three[0], url, "s", "--keep", "1")
     assert (done["messages"], done["sent_messages"], done["deleted_backups"]) == (4, 0, [1, 3])
 
@@ -463,7 +471,7 @@ def test_restore_and_tables_end_at_a_time(shared, stubs, url, tmp_path):
     assert "choose a later time" in cli(shared, "restore", url, "--until", "1h ago", status=3).err
     with sync.connect(shared.address) as client:
         rows = client.table(name, source=url, stop=Timestamp(moment))
-    assert pyarrow.table(rows)["value"].to_pylist() == [b"0", b"1", b"2"]
+    assert read(rows)["value"].to_pylist() == [b"0", b"1", b"2"]
     assert values(name, url, start=Timestamp(moment)) == [b"3", b"late"]
     assert cli(None, "table", name, "--source", url, "--to", "-", "--format", "csv").out.count("\n") == 6
     with pytest.raises(NotFoundError, match=f"has no stream 'none'; it has {name}"):
