@@ -79,9 +79,6 @@ def pytest_collection_modifyitems(items):
 
     def rank(item):
         directory = item.path.parent.name
-        if item.path.name == "test_gufo_liftbridge.py":
-            # Its third-party helper gives a server ten seconds to start, so it runs last.
-            return len(LONGEST_FIRST) + 1, item.path
         return LONGEST_FIRST.index(directory) if directory in LONGEST_FIRST else len(LONGEST_FIRST), item.path
 
     items.sort(key=rank)

@@ -379,6 +379,7 @@ class Server:
         self._stopped = self.process
         status = self.process.wait(seconds)
         self.process = None
+        self._reader.join(seconds)  # so that `log` is complete
         return status
 
     def stop(self, number: int = signal.SIGTERM) -> int:

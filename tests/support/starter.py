@@ -47,6 +47,9 @@ _ONLY_SERVERS = "--only-servers"
 # Linux only: elsewhere nobody but the first process adopts.
 AVAILABLE = sys.platform == "linux"
 
+# One lock for all starters, because the whole process adopts orphans during a request.
+_asking = threading.Lock()
+
 
 class Process:
     """A command that was started by a fork, with the methods of `subprocess.Popen` that tests use."""
@@ -129,7 +132,6 @@ class Starter:
     ) -> None:
         self._variables = {"PYTHONPATH": sources} if sources else {}
         self._variables |= {"LD_PRELOAD": preload} if preload else {}
-        self._asking = threading.Lock()
         self._socket = connected
 
     def start(self, words: Sequence[str], environment: dict[str, str], prepare: str = "") -> Process:
@@ -172,7 +174,7 @@ class Starter:
     ) -> int:
         """Start `python WORDS` on these files; returns its process id."""
         request = json.dumps([list(words), environment, str(folder or Path.cwd()), prepare]).encode()
-        with self._asking:
+        with _asking:
             if self._socket is None:
                 self._socket = self._begin()
             # Only for this moment: other orphans are not ours.

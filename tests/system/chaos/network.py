@@ -11,8 +11,7 @@ import contextlib
 import json
 import shutil
 import signal
-import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -51,7 +50,6 @@ class Network(Servers):
         nats_port: where clients reach the first NATS server.
         directory: has the files of all of them.
         ca_file: the certificate that clients trust; empty without TLS.
-        starting: held while a process starts. Two threads must not fork from different starters at once.
         held: names of what a fault has in its hands; nothing else touches it meanwhile.
     """
 
@@ -84,15 +82,8 @@ class Network(Servers):
             machine = self.machines[server.server_id] = Machine(library, moods, server.data_dir)
             machine.host(server)
         self.all[0].prepare += ONLY_SEED
-        self.starting = threading.Lock()
-        for server in self.all:
-            server.spawn = partial(self._spawn, server.spawn)
         self.ca_file = ""
         self._credentials = self._use_tls() if tls else None
-
-    def _spawn(self, spawn: Callable[[], None]) -> None:
-        with self.starting:
-            spawn()
 
     def _use_tls(self) -> grpc.ChannelCredentials:
         """Configure TLS everywhere, and return the credentials for clients."""

@@ -111,7 +111,7 @@ class Workers:
         self._event_files.append(file)
         self.counts["workers: started"] += 1
         words = [queue_worker.__file__, style, stream, str(file), network.ca_file, *network.addresses]
-        with file.with_suffix(".log").open("wb") as log, network.starting:
+        with file.with_suffix(".log").open("wb") as log:
             return start_python(words, {}, (stdin, log.fileno(), log.fileno()))
 
 
