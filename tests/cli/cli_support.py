@@ -17,13 +17,15 @@ import harness
 import no_sync
 from calls import TIMEOUT
 from command_runner import CommandRunner, start_prepared
-from harness import Done, Server, start_command
+from harness import Done, Server
 
 COMMAND = list(harness.COMMAND)
 CONFIG = {"cursors.stream.partitions": 2, "activity.stream.enabled": True}
 NOBODY = "127.0.0.1:1"
 RUNNER = CommandRunner()  # conftest.py closes it after each file
 _POLL_OFTEN = "patch('liftbridge.cli.clusters.status.POLL_INTERVAL', 0.1)\n"
+# As with only the `tables` extra installed. pyarrow would import both, which takes longer than the command.
+_ONLY_PYARROW = "import sys; sys.modules.update(pandas=None, numpy=None)\n"
 
 
 def client_options(**changes: float) -> str:
@@ -56,6 +58,8 @@ def cli(
     """Run a command to its end; it must end with this status, and never with a traceback."""
     if server is not None:
         variables["LIFTBRIDGE_CLIENT_SERVER"] = server if isinstance(server, str) else server.address
+    if arguments[:1] == ("table",):
+        prepare = _ONLY_PYARROW + prepare
     if "--wait" in arguments:
         prepare = _POLL_OFTEN + prepare
     done = RUNNER.run(arguments, environment(home, **variables), stdin=stdin, prepare=prepare)
@@ -91,9 +95,10 @@ def on_terminal(
     """Run a command on a terminal of its own, but for its output if that is a file; returns its status and
     everything it showed on the terminal."""
     parent, child = pty.openpty()
-    process = start_command(
+    process = start_prepared(
         arguments,
         environment(LIFTBRIDGE_CLIENT_SERVER=server.address, **{"TERM": "xterm", **variables}),
+        _ONLY_PYARROW if arguments[0] == "table" else "",
         (child, child if output is None else output, child),
     )
     os.close(child)
