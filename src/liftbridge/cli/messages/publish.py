@@ -217,20 +217,21 @@ def _policy(options: argparse.Namespace) -> AckPolicy:
 async def _to_stream(options: argparse.Namespace, client: lc.Client, output: CommandOutput) -> None:
     partitioner: Partitioner | None = _PARTITIONERS[options.partitioner]() if options.partitioner else None
     if options.expected_offset is not None:
-        async for batch in _messages(options):
-            message = _with_default_partition(batch[0].message, partitioner)
-            ack = await client.publish(
-                options.name,
-                message.value,
-                key=message.key,
-                headers=message.headers,
-                partition=message.partition,
-                partitioner=partitioner,
-                ack_policy=_policy(options),
-                expected_offset=options.expected_offset,
-                at_least_once=options.at_least_once,
-            )
-            _print_ack(output, ack, options.name, wanted=options.verbose)
+        async with aclosing(_messages(options)) as batches:
+            async for batch in batches:
+                message = _with_default_partition(batch[0].message, partitioner)
+                ack = await client.publish(
+                    options.name,
+                    message.value,
+                    key=message.key,
+                    headers=message.headers,
+                    partition=message.partition,
+                    partitioner=partitioner,
+                    ack_policy=_policy(options),
+                    expected_offset=options.expected_offset,
+                    at_least_once=options.at_least_once,
+                )
+                _print_ack(output, ack, options.name, wanted=options.verbose)
         return
     await _publish_pipelined(options, client, output, partitioner)
 
@@ -448,18 +449,19 @@ async def _to_subject(options: argparse.Namespace, client: lc.Client, output: Co
     )
     try:
         with tally.interruptible():
-            async for batch in _messages(options):
-                for _, message in batch:
-                    acks: list[Ack] = []
-                    ack = await client.publish_to_subject(
-                        options.name,
-                        message.value,
-                        key=message.key,
-                        headers=message.headers,
-                        ack_policy=_policy(options),
-                    )
-                    tally.count(ack, acks)
-                    await tally.print_acks(acks)
+            async with aclosing(_messages(options)) as batches:
+                async for batch in batches:
+                    for _, message in batch:
+                        acks: list[Ack] = []
+                        ack = await client.publish_to_subject(
+                            options.name,
+                            message.value,
+                            key=message.key,
+                            headers=message.headers,
+                            ack_policy=_policy(options),
+                        )
+                        tally.count(ack, acks)
+                        await tally.print_acks(acks)
     except lc.LiftbridgeError as error:
         number = tally.stored + tally.unacked + 1
         if isinstance(error, lc.DeadlineExceededError):
@@ -494,8 +496,9 @@ async def _to_nats(options: argparse.Namespace) -> None:
     tally = PublishResultCounter(
         CommandOutput(as_json=options.json), options.name, single=options.value is not None
     )
-    values = ([entry.message.value for entry in batch] async for batch in _messages(options))
-    sent = await publish_nats.publish(options.nats, options.nats_creds, options.name, values)
+    async with aclosing(_messages(options)) as batches:
+        values = ([entry.message.value for entry in batch] async for batch in batches)
+        sent = await publish_nats.publish(options.nats, options.nats_creds, options.name, values)
     if not tally.single and tally.output.terminal:
         tally.output.line(f"{sent} sent")
     tally.output.document({"subject": options.name, "sent": sent})
