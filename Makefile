@@ -75,7 +75,7 @@ $(VENV)/.docs: $(VENV)/.built
 # The tests of a file stay together, because they share servers, and tests/conftest.py orders the files. Tests often
 # wait for their servers, so there are more workers than cores. With many more, tests that compute would time out.
 CORES := $(shell getconf _NPROCESSORS_ONLN)
-test: WORKERS ?= $(shell expr $(CORES) + 2)
+test: WORKERS ?= $(shell expr $(CORES) + 4)
 test: $(VENV)/.test
 	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 

@@ -68,10 +68,12 @@ def pytest_runtest_setup():
     """Give each test asyncio's own event loops, whichever tests ran before it in this process.
 
     The first NATS connection imports trio-asyncio. From then on, `asyncio.new_event_loop` returns loops that
-    run inside Trio, unless a policy is set. Playwright fails on such a loop and leaves Trio running.
+    run inside Trio, unless the calling thread has set a policy. Playwright fails on such a loop and leaves
+    Trio running.
     """
     if "trio_asyncio" in sys.modules:
         asyncio.set_event_loop_policy(asyncio.DefaultEventLoopPolicy())
+        asyncio.new_event_loop = asyncio.events.new_event_loop = asyncio.SelectorEventLoop  # in other threads
 
 
 def pytest_collection_modifyitems(items):
