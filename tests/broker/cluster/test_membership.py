@@ -97,6 +97,24 @@ def test_next_membership_change_depends_on_registered_brokers(who, registered, m
     assert changes(who, registered, most, own=1) == wanted
 
 
+@pytest.mark.parametrize(
+    "who, registered, most",
+    [
+        (members([1, 2, 3]), brokers(b=(2, FENCED), c=(3, FENCED)), 0),
+        (members([1, 2, 3], [4]), brokers(b=(2, FENCED), c=(3, FENCED), d=(4, ACTIVE)), 3),
+        (members([1, 2, 3], [4]), brokers(b=(2, BrokerState.DRAINING), c=(3, FENCED), d=(4, ACTIVE)), 3),
+        (
+            members([1, 2, 3, 4, 5]),
+            brokers(b=(2, ACTIVE), c=(3, FENCED), d=(4, FENCED), e=(5, FENCED)),
+            0,
+        ),
+    ],
+)
+def test_voters_keep_their_votes_while_a_majority_stops(who, registered, most):
+    """Whichever of them returns first must restore the majority."""
+    assert changes(who, brokers(a=(1, ACTIVE)) | registered, most, own=1) == []
+
+
 nodes = st.integers(1, 6)
 
 

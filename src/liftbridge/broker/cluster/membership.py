@@ -117,6 +117,11 @@ def _vote_changes(
         leaving = marked & members.voters
         if leaving and (fresh := [node for node in waiting if node not in marked]):
             return [PromoteLearnerAction(node) for node in fresh]
+        # A stopping broker still answers for a moment after it is fenced, so Raft would accept a demotion
+        # that depends on it. Only that broker could then restore the majority, and not the demoted one.
+        active = 1 + sum(present[node].state is BrokerState.ACTIVE for node in others)
+        if 2 * active <= count:
+            return []
         if (waiting and count == limit) or 2 * len(leaving.union(dead)) > count:
             return [DemoteVoterAction(node) for node in dead]
         return []
