@@ -69,6 +69,7 @@ def test_dead_server_is_replaced(tmp_path):
         ]
         assert cli(first, "cluster", "status", "--wait").out.startswith("All is well: 3 servers")
         until(lambda: voters(operator) == ["s0", "s1", "s3"])
+        servers.wait_in_sync("orders", 3)
         assert values(servers[3].api(), "orders", 1, readISRReplica=True) == [b"order"]
         for name in "notes", "paused":
             cli(first, "publish", "--stream", name, "--partition", "2", "new")

@@ -81,7 +81,8 @@ def test_message_counts_exclude_removed_messages(two):
     two.leader_of(name)
     for _ in range(20):
         publish(two[0].api(), name, b"x")
-    until(lambda: int(table(two[1], "stream", "list")[name][3]) < 10)
+    # The count is "unknown" if the leader answers late.
+    until(lambda: table(two[1], "stream", "list")[name][3] in map(str, range(10)))
     (info,) = cli(two[0], "stream", "info", name, "--json").documents
     assert info["partitions"][0]["newest_offset"] == 19
 
