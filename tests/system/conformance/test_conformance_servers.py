@@ -115,14 +115,13 @@ def test_two_seeds_detected(cluster):
 
 
 def test_limited_quorum(cluster):
-    five = cluster(5, {"clustering.raft.max.quorum.size": 3})
-    for server in five.all[3:]:
-        server.kill()
+    five = cluster(5, {**NO_FAILOVER, "clustering.raft.max.quorum.size": 3})
+    five.crash(*five.all[3:])
     create(Api(five[0]))
 
 
 def test_forwarding(cluster):
-    three = cluster(3)
+    three = cluster(3, NO_FAILOVER)
     for server in three.all:
         name = create(Api(server))
         for other in three.all:

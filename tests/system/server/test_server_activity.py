@@ -291,9 +291,11 @@ def test_events_are_published_although_the_position_file_cannot_be_written(serve
 
 def test_forged_events_do_not_change_the_position(server, api):
     assert events(api, 1) == [created(FIRST, ACTIVITY)]
+    wait_published(server, FIRST)
     forged = created(1 << 60, "forged")
     with NatsClient(server.nats_url) as nats:
         nats.publish("liftbridge-default.activity", forged.SerializeToString(), b"\xff", b"noise")
+    until(lambda: partition_metadata(api, ACTIVITY).newestOffset == 3)
     server.stop()
     server.start()
     api = server.api()

@@ -1,13 +1,12 @@
 """Consumer groups on a real server: membership, assignments, timeouts, fencing and restarts."""
 
 import itertools
-import signal
-import time
 
 import grpc
 import pytest
 from calls import TIMEOUT, create, drain, fresh, publish_many, refused, subscribe, take, until
-from harness import Server, freeze
+from harness import Server
+from manual_clock import ManualClock
 
 from liftbridge.proto import api_pb2
 
@@ -19,7 +18,8 @@ SECOND = 10**9
 
 @pytest.fixture(scope="module")
 def server(tmp_path_factory):
-    with Server(tmp_path_factory.mktemp("groups"), {"groups.coordinator.timeout": "20s"}) as running:
+    config = {"groups.consumer.timeout": "1h", "groups.coordinator.timeout": "20s"}
+    with Server(tmp_path_factory.mktemp("groups"), config) as running:
         yield running
         assert "Traceback" not in running.log
 
@@ -81,7 +81,7 @@ def test_first_member_creates_the_group(server, api):
     assert not exists(api, group)
     response = join(api, group, "c1", stream)
     assert (response.coordinator, response.epoch) == (server.server_id, 0)
-    assert (response.consumerTimeout, response.coordinatorTimeout) == (15 * SECOND, 20 * SECOND)
+    assert (response.consumerTimeout, response.coordinatorTimeout) == (3600 * SECOND, 20 * SECOND)
     known = described(api, group)
     assert (known.groupId, known.coordinator, known.epoch) == (group, server.server_id, 0)
     assert known.error == api_pb2.ConsumerGroupMetadata.OK
@@ -348,18 +348,28 @@ def test_recreated_group_replaces_old_subscriptions(api):
 
 
 @pytest.fixture
-def impatient(tmp_path):
-    """A server whose members expire after two seconds."""
-    with Server(tmp_path / "impatient", {"groups.consumer.timeout": "2s"}) as running:
+def clock(tmp_path):
+    return ManualClock(tmp_path / "clock")
+
+
+@pytest.fixture
+def impatient(tmp_path, clock):
+    """A server whose members expire after two seconds of `clock`."""
+    with Server(
+        tmp_path / "impatient", {"groups.consumer.timeout": "2s"}, prepare=clock.for_groups
+    ) as running:
         yield running
         assert "Traceback" not in running.log
 
 
-def test_silent_member_is_removed_and_others_get_its_partitions(impatient):
+def test_silent_member_is_removed_and_others_get_its_partitions(impatient, clock):
     api = impatient.api()
     stream = create(api, partitions=4)
     join(api, "g", "silent", stream)
     before = join(api, "g", "alive", stream).epoch
+    clock.advance(1000)
+    assert assigned(api, "g", "alive") == {stream: [2, 3]}
+    clock.advance(1000)
 
     def has_all():
         try:
@@ -376,11 +386,16 @@ def test_silent_member_is_removed_and_others_get_its_partitions(impatient):
     impatient.wait_log("consumer silent of group g was silent for 2.0 s")
     # Its id is free again, and so is the group's when the other one falls silent too.
     join(api, "g", "silent", stream)
-    until(lambda: not exists(api, "g"))
+
+    def gone_a_little_later():
+        clock.advance(100)  # a large step would look like a suspension
+        return not exists(api, "g")
+
+    until(gone_a_little_later)
     assert join(api, "g", "alive", stream).epoch == 0
 
 
-def test_refused_request_does_not_renew_the_membership(impatient):
+def test_refused_request_does_not_renew_the_membership(impatient, clock):
     api = impatient.api()
     stream = create(api)
     join(api, "g", "c1", stream)
@@ -391,18 +406,18 @@ def test_refused_request_does_not_renew_the_membership(impatient):
         assert error.value.code() in (REFUSED, NOT_FOUND)
         return error.value.code() == NOT_FOUND
 
+    clock.advance(1000)
+    assert not gone()
+    clock.advance(1000)
     until(gone)
 
 
-def test_members_get_a_full_timeout_after_a_suspension(impatient):
+def test_members_get_a_full_timeout_after_a_suspension(impatient, clock):
     api = impatient.api()
     stream = create(api, partitions=2)
     join(api, "g", "c1", stream)
     epoch = join(api, "g", "c2", stream).epoch
-    freeze(impatient.pid)
-    over = time.monotonic() + 3
-    until(lambda: time.monotonic() > over)
-    impatient.process.send_signal(signal.SIGCONT)
+    clock.advance(3000)  # in one step, as a suspended process sees it
     impatient.wait_log("this server was suspended")
     assert assigned(api, "g", "c1", epoch) == {stream: [0]}
     assert assigned(api, "g", "c2", epoch) == {stream: [1]}

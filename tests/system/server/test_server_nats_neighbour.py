@@ -42,6 +42,12 @@ def stored(servers, nats, stream, partition=0, subject=None):
     return [each for each in read_all(api, stream, partition) if each.value != b"end"]
 
 
+def wait_applied(servers, client):
+    """Wait until every server has applied all changes so far, which they do in order."""
+    client.create_stream(marker := fresh())
+    servers.leader_of(marker)
+
+
 def received(arrived, count):
     return [arrived.get(timeout=TIMEOUT) for _ in range(count)]
 
@@ -114,6 +120,7 @@ def test_setting_changes_without_losing_messages(servers, client, nats):
     for change in {}, {"nats_plain": True}, {"reset": ["nats_plain"]}:
         if change:
             client.cluster.edit_stream(s, **change)
+            wait_applied(servers, client)
         for server in servers.all:
             publish(server.api(), s, b"x")
     assert sorted(each.data == b"x" for each in received(arrived, 6)) == [False] * 4 + [True] * 2
@@ -133,6 +140,7 @@ def test_partition_zero_records_its_suffix(servers, client, nats):
     for name in new, f"{new}-b", old, single:
         nats.publish(f"{name}.0", b"before")
     client.cluster.edit_stream(old, nats_zero_suffix=True)
+    wait_applied(servers, client)
     nats.publish(f"{old}.0", b"after")
     assert [each.subject for each in stored(servers, nats, new)] == [f"{new}.0", f"{new}-b.0"]
     assert [each.value for each in stored(servers, nats, old)] == [b"after"]

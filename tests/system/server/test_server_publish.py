@@ -35,7 +35,7 @@ from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import Ack, Message, PublishAsyncError, PublishRequest, PublishToSubjectRequest
 
 LEADER, ALL, NONE = api_pb2.LEADER, api_pb2.ALL, api_pb2.NONE
-# Long enough for a server to answer, short enough to wait for when it must not.
+# How long to wait for an answer that must not come.
 SHORT = 0.4
 
 
@@ -139,8 +139,8 @@ async def _mentions_an_ack_of_another_stream(server, silent):
     async with lc.connect(server.address) as client:
         connection = await client._router.any_connection()
         with pytest.raises(lc.DeadlineExceededError, match=f"only stream '{other}' has"):
-            # The server gives up long before the client does.
-            await connection.unary("Publish", request, TIMEOUT, margin=TIMEOUT - SHORT)
+            # The server gives up long before the client does, but a busy one has the other ack by then.
+            await connection.unary("Publish", request, TIMEOUT, margin=TIMEOUT - 4)
         assert (await client.publish_to_subject(silent, b"")).stream in (silent, other)
 
 

@@ -21,6 +21,7 @@ from calls import (
     until,
 )
 from harness import Server
+from manual_clock import ManualClock
 from queue_calls import Worker, call, fail, figures, filled, operate, problems, purge_stream, wait_figures
 
 from liftbridge.proto import api_pb2, cluster_pb2
@@ -41,6 +42,19 @@ def server(tmp_path_factory):
 @pytest.fixture(scope="module")
 def api(server):
     return server.api()
+
+
+@pytest.fixture(scope="module")
+def clock(tmp_path_factory):
+    return ManualClock(tmp_path_factory.mktemp("clock") / "clock")
+
+
+@pytest.fixture(scope="module")
+def clocked(tmp_path_factory, clock):
+    """Stubs to a server whose leases follow `clock`. It takes a step above 1.5 s for a suspension."""
+    with Server(tmp_path_factory.mktemp("leases"), CONFIG, prepare=clock.for_queues) as running:
+        yield running.api()
+        assert "Traceback" not in running.log
 
 
 def test_each_job_goes_to_one_worker_of_each_group_in_order(api):
@@ -144,31 +158,37 @@ def test_dead_jobs_wait_for_their_stream(server, api):
 
 
 @pytest.mark.parametrize(("credit", "delivery"), [(1, 2), (4, 1)])
-def test_death_of_a_worker_counts_only_for_a_job_that_it_held_alone(api, credit, delivery):
+def test_death_of_a_worker_counts_only_for_a_job_that_it_held_alone(clocked, clock, credit, delivery):
+    api = clocked
     stream = filled(api, 4)
-    with Worker(api, stream, credit, lease_ms=1000, retry_delay_ms=1) as doomed:
+    with Worker(api, stream, credit, silent=True, lease_ms=1000, retry_delay_ms=1) as doomed:
         doomed.tell(start=doomed.offsets(credit)[:1])
     with Worker(api, stream) as worker:
-        worker.settle(done=worker.offsets(3))
+        free = worker.offsets(4 - credit)
+        clock.advance(1100)
+        worker.settle(done=free + worker.offsets(credit - 1))
         assert worker.offsets(1) == [0]
         assert worker.deliveries == {0: delivery, 1: 1, 2: 1, 3: 1}
         assert figures(api, stream).suspects == 1
 
 
-def test_extend_keeps_started_jobs_and_gives_up_the_reserve(api):
+def test_extend_keeps_started_jobs_and_gives_up_the_reserve(clocked, clock):
+    api = clocked
     stream = filled(api, 3)
-    with Worker(api, stream, lease_ms=1000) as blocked:
+    with Worker(api, stream, silent=True, lease_ms=1000) as blocked:
         blocked.jobs(3)
-        blocked.silent = True
         asked = {"stream": stream, "group": "g", "worker": blocked.open.worker, "lease_ms": 1000}
         working = [pb.Started(offset=0, delivery=1)]
-        until(lambda: call(api, "Extend", working=working, **asked).lost or blocked.lost)
-        assert blocked.lost == [1, 2]
+        for _ in range(2):
+            assert not call(api, "Extend", working=working, **asked).lost
+            clock.advance(600)
+        assert until(lambda: blocked.lost) == [1, 2]
         with Worker(api, stream) as other:
             assert other.offsets(2) == [1, 2]
             blocked.settle(done=[0, 1])
             assert blocked.lost == [1, 2, 1]
             assert figures(api, stream).done == 1
+            clock.advance(1100)
             code, text = blocked.status()
             assert (code, "was silent for its lease of 1 s" in text) == (Code.ABORTED, True)
 

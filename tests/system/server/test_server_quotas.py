@@ -30,6 +30,7 @@ from calls import (
 from harness import Server, run_command
 from queue_calls import Worker
 from secured import MODEL, Files
+from server_constants import constants
 
 from liftbridge.client import AckPolicy, sync
 from liftbridge.console.findings import _quotas
@@ -62,7 +63,9 @@ def server(files):
         "limits.inflight.connection.max.bytes": 1 << 20,
         "streams.sync.policy": "never",
     }
-    with Server(files.directory / "server", config) as running:
+    # Leaves a busy server several seconds to refuse a call before its deadline.
+    prepare = constants("quotas.publishing", MAX_WAIT_FRACTION=0.25)
+    with Server(files.directory / "server", config, prepare=prepare) as running:
         yield running
         assert "Traceback" not in running.log
 
@@ -153,7 +156,7 @@ def test_connections_of_a_login_share_its_quota_and_others_do_not_wait(files, se
     publish(api, stream, bytes(50_000))
     publish(api, create(api), bytes(1_000_000))  # the quota of 25 seconds
     with refused(EXHAUSTED, f"client {user!r} is above its quota of 40000 per second"):
-        files.api(server, user).Publish(PublishRequest(stream=stream, value=b"late"), timeout=3)
+        files.api(server, user).Publish(PublishRequest(stream=stream, value=b"late"), timeout=8)
     api.SetCursor(api_pb2.SetCursorRequest(stream=stream, cursorId="c", offset=0), timeout=TIMEOUT)
     assert publish(files.api(server, other), stream, b"other").offset == 1
     assert reached(files, server, user) == {"quotas.client.publish.bytes"}
@@ -277,13 +280,13 @@ def metrics(server):
 
 @pytest.mark.parametrize("policy", [AckPolicy.LEADER, AckPolicy.NONE])
 def test_python_client_waits_beyond_its_timeout_and_operators_see_why(open_server, policy, caplog):
-    stream, values = fresh(), [b"%d" % number for number in range(250)]
+    stream, values = fresh(), [b"%d" % number for number in range(300)]
     with sync.connect(open_server.address) as client:
         client.create_stream(stream)
-        with client.publisher(stream, ack_policy=policy, ack_timeout=2) as publisher:
+        with client.publisher(stream, ack_policy=policy, ack_timeout=4) as publisher:
             publisher.send_batch(values)  # at once, however slow this process is
     status = run_command("cluster", "status", "--server", open_server.address)
-    assert [each.value for each in read(open_server.api(), stream, 250)] == values
+    assert [each.value for each in read(open_server.api(), stream, 300)] == values
     assert caplog.text.count("client '127.0.0.1' is above its quota of 50 per second") == 1
     assert status.status == 0
     assert "client 127.0.0.1 is slowed down to 50 messages per second" in status.out
