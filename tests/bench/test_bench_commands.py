@@ -12,16 +12,20 @@ from pathlib import Path
 import no_sync
 import pytest
 from harness import Server, run_python, start_python
+from ports import free_port
 from servers import NO_FAILOVER
 
 from liftbridge.proto import api_pb2
 
 MESSAGES = 5000
 # The servers of a benchmark ignore the environment, so the setting has to be in their files.
-WITHOUT_FAILOVER = f"""
+# Another test could take a port that the system has chosen, so those of JetStream are reserved.
+REPLICATE = f"""
 import sys
-from liftbridge.bench import main, server
+from liftbridge.bench import jetstream_cluster, main, server
 
+ports = [int(port) for port in sys.argv.pop(1).split()]
+jetstream_cluster._free_ports = lambda count: ports[:count]
 command = server.command
 server.command = lambda directory, sync, joins, more: command(directory, sync, joins, {NO_FAILOVER})
 sys.exit(main.main())
@@ -50,7 +54,9 @@ sys.exit(main.main())
 
 def bench(*arguments: object, cwd: Path, status: int = 0) -> "tuple[str, str]":
     """Run the command, and return its standard output and standard error."""
-    program = ("-c", WITHOUT_FAILOVER) if arguments[0] == "replicate" else ("-m", "liftbridge.bench.main")
+    program = "-m", "liftbridge.bench.main"
+    if arguments[0] == "replicate":
+        program = "-c", REPLICATE, " ".join(str(free_port()) for _ in range(3))
     done = run_python(*program, *arguments, folder=cwd, seconds=100)
     assert done.status == status, done.err
     return done.out, done.err

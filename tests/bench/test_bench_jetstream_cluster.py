@@ -3,12 +3,21 @@
 import argparse
 import json
 
+from ports import free_port
 from test_bench_commands import bench
 
-from liftbridge.bench.jetstream_cluster import jetstream_cluster
+from liftbridge.bench.jetstream_cluster import _free_ports, jetstream_cluster
 
 
-async def test_stream_has_three_replicas_and_publishers_reach_its_leader(tmp_path):
+def test_each_server_gets_its_own_cluster_port():
+    ports = _free_ports(3)
+    assert len(set(ports)) == 3
+    assert 0 not in ports
+
+
+async def test_stream_has_three_replicas_and_publishers_reach_its_leader(tmp_path, monkeypatch):
+    ports = [free_port() for _ in range(3)]  # another test could take a port that the system has chosen
+    monkeypatch.setattr("liftbridge.bench.jetstream_cluster._free_ports", lambda count: ports)
     async with jetstream_cluster(argparse.Namespace(data_dir=tmp_path), "never", 3) as target:
         async with target.stream() as stream:
             info = await target._call(f"STREAM.INFO.{stream}", {})

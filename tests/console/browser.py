@@ -115,6 +115,20 @@ class Tab:
             faults, self._faults, self._tolerated = self._faults, [], []
         assert faults == []
 
+    @contextlib.contextmanager
+    def expect_notice(self, text: str) -> Iterator[None]:
+        """Wait after the block for a notice. The page records it, because it disappears after six seconds."""
+        self.page.evaluate(
+            """() => {
+                const notices = document.querySelector(".notices");
+                notices.dataset.shown = "";
+                const record = () => (notices.dataset.shown += notices.textContent);
+                new MutationObserver(record).observe(notices, { childList: true });
+            }"""
+        )
+        yield
+        self.page.locator(f'.notices[data-shown*="{text}"]').wait_for(state="attached")
+
     def resize(self, size: tuple[int, int]) -> None:
         if self.page.viewport_size != _viewport(size):
             self.page.set_viewport_size(_viewport(size))

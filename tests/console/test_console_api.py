@@ -1,7 +1,7 @@
 """The pages as JSON: overview, streams, one stream."""
 
 import pytest
-from calls import TIMEOUT, create
+from calls import TIMEOUT, create, until
 from console_support import nobody, opened
 
 from liftbridge.proto import api_pb2
@@ -14,8 +14,8 @@ def publish(stubs, stream, count, partition=0, **fields):
 
 
 def test_the_overview_says_that_all_is_well(console, shared):
-    found = console.get("overview")
-    assert found["level"] == "good"
+    # The first poll may have seen the internal streams before they had leaders.
+    found = until(lambda: (overview := console.get("overview"))["level"] == "good" and overview)
     assert [each for each in found["findings"] if not each["queues"]] == []  # other tests leave dead jobs
     assert [server["id"] for server in found["servers"]] == [shared.server_id]
     assert found["servers"][0]["controller"]

@@ -95,8 +95,8 @@ def test_dead_jobs_of_a_queue_are_retried(tab, shared):
         page.get_by_role("heading", name=HOSTILE).wait_for()
         page.get_by_role("button", name="Retry dead jobs").click()
         page.get_by_text(f"liftbridge queue retry {name} --group").wait_for()
-        page.get_by_role("button", name="Retry", exact=True).click()
-        page.get_by_text("1 dead job sent back").wait_for()
+        with tab.expect_notice("1 dead job sent back"):
+            page.get_by_role("button", name="Retry", exact=True).click()
         page.get_by_role("button", name="Retry dead jobs").wait_for(state="detached")
 
 

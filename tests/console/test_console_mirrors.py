@@ -24,4 +24,4 @@ def test_lag_and_problem_of_a_mirror(shared, stubs, tmp_path):
             ]
             stubs.DeleteStream(api_pb2.DeleteStreamRequest(name=name))
             until(lambda: "a source that was deleted" in str(console.get("overview")))
-            assert console.get("stream", name=name)["stream"]["mirror"]["lag"] is None
+            until(lambda: console.get("stream", name=name)["stream"]["mirror"]["lag"] is None)

@@ -2,6 +2,7 @@
 
 import gc
 import os
+import sys
 import tempfile
 import threading
 import time
@@ -10,6 +11,7 @@ from pathlib import Path
 
 import pytest
 from disk.torture import ROUNDS
+from harness import run_python
 from log_helpers import MEMORY, PREFIX, STREAM, messages, numbered, open_log, read_all, segments
 
 from liftbridge.log import Log, LogFailedError, LogOptions, MasterKeyring
@@ -32,7 +34,8 @@ def few(monkeypatch):
 
 
 def descriptors() -> int:
-    return len(os.listdir("/dev/fd"))
+    """Count open regular files. Threads that earlier tests have left may close sockets at any time."""
+    return sum(Path("/dev/fd", name).is_file() for name in os.listdir("/dev/fd"))
 
 
 def asleep(log: Log) -> bool:
@@ -273,9 +276,16 @@ def test_threads_use_more_logs_than_the_descriptor_limit(tmp_path, few):
 
 @pytest.mark.timeout(1800)
 @pytest.mark.slow
-def test_thousands_of_logs_work_with_few_descriptors(few, monkeypatch):
+def test_thousands_of_logs_work_with_few_descriptors(tmp_path):
+    """It runs in its own process, because threads that earlier tests have left use CPU time too."""
+    code = f"import sys; sys.path[:] = {sys.path!r}; import {__name__}; {__name__}.use_thousands_of_logs()"
+    done = run_python("-c", code, folder=tmp_path, seconds=1700)
+    assert done.status == 0, done.err
+
+
+def use_thousands_of_logs() -> None:
     """The numbers of descriptors and threads stay constant, and idle logs use no CPU time."""
-    monkeypatch.setattr(open_files, "capacity", 100)
+    open_files.capacity = 100
     with tempfile.TemporaryDirectory(dir=MEMORY) as name:
         files, threads = descriptors(), threading.active_count()
         logs = [open_log(Path(name) / str(number)) for number in range(MANY)]
@@ -283,7 +293,7 @@ def test_thousands_of_logs_work_with_few_descriptors(few, monkeypatch):
             log.writer.append(numbered(0, 1))
             log.writer.sync()
         assert descriptors() < files + 150, "the capacity, and half of it while logs were just used"
-        assert threading.active_count() <= threads  # those of earlier tests may end meanwhile
+        assert threading.active_count() == threads
         spent = time.process_time()
         threading.Event().wait(0.5)
         assert time.process_time() - spent < 0.05
@@ -292,4 +302,4 @@ def test_thousands_of_logs_work_with_few_descriptors(few, monkeypatch):
             assert len(values(log)) == 2
         for log in logs:
             log.close()
-    assert descriptors() <= files  # those of earlier tests may be closed meanwhile
+    assert descriptors() == files

@@ -84,7 +84,8 @@ TESTS = """
                 await client.publish("late", b"1", partition=1)
 
             tasks.start_soon(later)
-            assert [each.value for each in await liftbridge.aio.wait_for("late", 2)] == [b"0", b"1"]
+            late = await liftbridge.aio.wait_for("late", 2, timeout=30)
+            assert [each.value for each in late] == [b"0", b"1"]
             assert (await liftbridge.aio.publish("late", b"2"))[0].offset == 1
 """
 

@@ -70,6 +70,7 @@ def cluster(config, tmp_path_factory):
         "nats.password.file": str(directory / "password"),
         "cursors.stream.partitions": 2,
         "activity.stream.enabled": True,
+        "groups.consumer.timeout": "1h",  # an expiry would be an event in a later test
     }
     servers = Servers(directory, 3, settings | NO_FAILOVER)
     servers.nats.directory.mkdir()

@@ -7,11 +7,20 @@ import pytest
 from harness import Nats, Server
 from ports import free_port
 from test_cli_dev import Dev
+from waiting import TIMEOUT
 
 from liftbridge.admin.dev.nats_probe import running_nats
 from liftbridge.admin.errors import CommandError
 
 NAMESPACE = "liftbridge-default"
+PROBE_TIMEOUT = "liftbridge.admin.dev.nats_probe._PROBE_TIMEOUT"
+PATIENT_PROBE = f"patch({PROBE_TIMEOUT!r}, {TIMEOUT})"
+
+
+@pytest.fixture(autouse=True)
+def _patient_probe(monkeypatch):
+    """On a busy machine, a program may take more than two seconds to greet."""
+    monkeypatch.setattr(PROBE_TIMEOUT, TIMEOUT)
 
 
 @pytest.fixture
@@ -22,11 +31,11 @@ def nats(tmp_path):
 
 def test_running_nats_server_is_used_by_only_one_cluster(tmp_path, nats):
     assert running_nats(nats.port, NAMESPACE) == nats.url
-    running = Dev(tmp_path / "data", 1, nats_port=nats.port)
+    running = Dev(tmp_path / "data", 1, nats_port=nats.port, prepare=PATIENT_PROBE)
     try:
         running.wait("Ctrl-C stops")
         assert f"NATS   {nats.url}, which was running already\n" in running.printed
-        second = Dev(tmp_path / "second", 1, nats_port=nats.port)
+        second = Dev(tmp_path / "second", 1, nats_port=nats.port, prepare=PATIENT_PROBE)
         assert second.process.wait(60) == 1
         second.wait("another Liftbridge cluster uses the NATS server")
         assert "--nats-port" in second.printed

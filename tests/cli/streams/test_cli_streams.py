@@ -1,8 +1,10 @@
 """Each action of `liftbridge stream`: its output and its errors."""
 
+import json
+
 import pytest
 from calls import create, fresh, partition_metadata, publish, read_all, until
-from cli_support import cli, on_terminal
+from cli_support import cli, line_of, on_terminal, started
 
 from liftbridge.proto import api_pb2
 
@@ -231,17 +233,15 @@ def test_top_shows_rates(shared, stubs):
 
 
 def test_top_counts_messages_during_its_interval(shared, stubs):
-    from cli_support import line_of, started
-
     name = create(stubs)
     with started(shared, "top", "--interval", "0.05", "--json") as process:
 
         def rate():
-            import json
-
+            """Read a whole sample, so that the test catches up when `top` is far ahead."""
             publish(stubs, name)
-            document = json.loads(line_of(process.stdout))
-            return document["stream"] == name and document["rate"] > 0
+            while (document := json.loads(line_of(process.stdout)))["stream"] != name:
+                pass
+            return document["rate"] > 0
 
         until(rate)
         process.send_signal(2)

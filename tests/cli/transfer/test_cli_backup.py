@@ -240,7 +240,7 @@ def test_a_backup_of_all_streams_waits_for_the_leaders_of_new_ones(tmp_path):
 
 
 def test_a_backup_names_what_a_dead_server_has(tmp_path):
-    with Servers(tmp_path, 3, {"cursors.stream.partitions": 1}) as three:
+    with Servers(tmp_path, 3, {"cursors.stream.partitions": 1} | NO_FAILOVER) as three:
         api = three.any_api()
         wanted = api_pb2.CreateStreamRequest(name="s", subject="s", partitions=3, replicationFactor=1)
         api.CreateStream(wanted, timeout=TIMEOUT)
@@ -249,7 +249,7 @@ def test_a_backup_names_what_a_dead_server_has(tmp_path):
             cli(three[0], "cursor", "set", "c", "s", "41", "-p", str(number))
         dead = three[2]
         (lost,) = (number for number in range(3) if three.leader_of("s", number) is dead)
-        dead.kill()
+        three.crash(dead)
         until(lambda: not described(api, "s", lost).leader)
         three.leader_of("__cursors")
         file = tmp_path / "nightly"

@@ -137,6 +137,7 @@ def test_example_loses_nothing_when_a_leader_is_killed(command, cluster, tmp_pat
     for server in servers.all:
         if server.process is None:  # the example before has killed it
             server.start()
+    servers.wait_members(3)  # the example's stream needs them all
 
     with started([*command, address, stream], tmp_path / "first") as example:
         example.order(ORDERS[:20])

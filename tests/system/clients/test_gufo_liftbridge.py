@@ -232,7 +232,8 @@ def test_every_stream_option_is_accepted(gufo):
 
     async def publish_again(client):
         await client.publish(b"x", stream=name)
-        return await collect(client, name, 1, start_position=StartPosition.EARLIEST)
+        # A second after the publish, the partition is paused again.
+        return await collect(client, name, 1, start_position=StartPosition.EARLIEST, resume=True)
 
     assert [(message.offset, message.value) for message in gufo(publish_again)] == [(0, b"x")]
 
