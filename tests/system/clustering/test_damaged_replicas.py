@@ -9,6 +9,7 @@ import grpc
 import pytest
 from calls import TIMEOUT, create, publish_many
 from harness import Server, run_command
+from in_sync_reads import wait_readable
 from operating import Operator
 from reuse import reused
 from servers import NO_FAILOVER, Servers, until, values
@@ -61,6 +62,7 @@ def check_readers(servers: Servers) -> None:
     leader = servers.leader_of(STREAM)
     assert values(leader.api(), STREAM, COUNT) == VALUES
     for server in servers.all:
+        wait_readable(server, STREAM)
         assert values(server.api(), STREAM, COUNT, readISRReplica=True) == VALUES
 
 

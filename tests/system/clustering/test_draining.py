@@ -5,6 +5,7 @@ from __future__ import annotations
 import grpc
 import pytest
 from calls import create, publish, publish_many, refused
+from in_sync_reads import wait_readable
 from operating import Operator
 from publishers import Publishers, all_stored_once
 from reuse import reused
@@ -115,8 +116,10 @@ def test_incomplete_replica_leads_after_unclean_election(three):
     common, lost = [b"%d" % number for number in range(10)], [b"lost %d" % number for number in range(10)]
     publish_many(api, "orders", common, ackPolicy=api_pb2.ALL)
     three.crash(three[0])
-    until(lambda: list(described(api, "orders").isr) == ["s1"])
-    publish_many(api, "orders", lost, ackPolicy=api_pb2.ALL)
+    # Only the new leader knows when it receives messages. Others may publish before that.
+    successor = three[1].api()
+    until(lambda: list(described(successor, "orders").isr) == ["s1"])
+    publish_many(successor, "orders", lost, ackPolicy=api_pb2.ALL)
     three.crash(three[1])
     three[0].start()
     operator = Operator(three[2])
@@ -131,4 +134,5 @@ def test_incomplete_replica_leads_after_unclean_election(three):
     three[1].start()
     until(lambda: len(described(api, "orders").isr) == 2)
     for server in three.all[:2]:
+        wait_readable(server, "orders")
         assert values(server.api(), "orders", 11, readISRReplica=True) == [*common, b"after"]

@@ -10,6 +10,7 @@ import grpc
 import pytest
 from calls import create, publish, refused, subscribe
 from erasure_support import files_with, secret
+from in_sync_reads import wait_readable
 from operating import Operator
 from repair_helpers import spoil
 from servers import NO_FAILOVER, Servers, described, until
@@ -60,7 +61,7 @@ def read_from(three, server, name):
     """The offsets that a server delivers. It need not lead: the controller moves leaderships back."""
     in_sync(three, name, 3)
     api = server.api()
-    until(lambda: server.server_id in described(api, name).isr)
+    wait_readable(server, name)
     publish(api, name, b"last", ackPolicy=api_pb2.ALL)
     call = subscribe(api, name, startPosition=api_pb2.EARLIEST, readISRReplica=True)
     try:

@@ -79,6 +79,8 @@ def test_calls_continue_when_leaders_are_frozen_and_killed(tmp_path):
         freeze(first.pid)
         try:
             assert drain(reading)[1] is Code.UNAVAILABLE
+            # The link closes before the session expires, so the leader could otherwise change at any time.
+            until(lambda: described(api, name).leader not in ("", first.server_id))
         finally:
             os.kill(first.pid, signal.SIGCONT)
 

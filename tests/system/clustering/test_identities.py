@@ -167,9 +167,8 @@ def test_only_copy_of_a_replica_is_never_deleted(tmp_path):
         before = files(server)
         server.start()
         assert server.server_id == "two"
-        assert (
+        server.wait_log(
             "orders/0, which is complete on no other running server, maybe the only copy: it is kept"
-            in server.log
         )
         assert files(server) == before
         (directory,) = (server.data_dir / "streams").iterdir()

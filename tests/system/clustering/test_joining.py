@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+import os
+import signal
+
 import pytest
 from calls import create
-from harness import Nats, Server
+from harness import Nats, Server, freeze
 from operating import Operator
 from servers import NO_FAILOVER, Servers, constants, until
 
@@ -23,6 +26,11 @@ def server(tmp_path, nats, name: str, secret: str | None = None, **config) -> Se
     if secret is not None:
         config["clustering.secret"] = secret
     return Server(tmp_path / name, config, embedded=False)
+
+
+def waits_for_responses(seconds: float) -> str:
+    """Return code for `Server.prepare` that sets how long a restarted server waits for its own cluster."""
+    return constants("broker.cluster.cluster", OWN_CLUSTER_RESPONSE_TIMEOUT=seconds)
 
 
 def test_wrong_secret_does_not_create_a_second_cluster(tmp_path, nats):
@@ -50,6 +58,7 @@ def test_data_directory_of_another_cluster_is_refused(tmp_path, nats, secret):
         pass
     with server(tmp_path, nats, "one", secret and SECRET) as one:
         del wrong.config["clustering.namespace"]
+        wrong.prepare = waits_for_responses(3)  # it would start if the other server responded later
         wrong.spawn()
         assert wrong.wait_end(90) == 1
         wrong.wait_log(f"and server one at {one.address} belongs to cluster")
@@ -59,16 +68,23 @@ def test_data_directory_of_another_cluster_is_refused(tmp_path, nats, secret):
 
 
 def test_member_rejoins_beside_a_foreign_cluster(tmp_path, nats):
-    """Another cluster uses the same namespace."""
+    """Another cluster uses the same namespace, and responds before the server's own."""
     stray = server(tmp_path, nats, "stray", **{"clustering.namespace": "elsewhere"})
     with stray:
         pass
-    stray.config["clustering.namespace"] = "liftbridge-default"
+    del stray.config["clustering.namespace"]
     one, two = server(tmp_path, nats, "one"), server(tmp_path, nats, "two")
     with one, two:
         two.stop()
-        two.start()
-        assert len(Operator(two).Status().brokers) == 2
+        freeze(one.pid)  # the foreign server starts only if no other cluster responds
+        stray.prepare, two.prepare = waits_for_responses(0.1), waits_for_responses(30)
+        with stray:
+            two.spawn()
+            two.wait_log(f"server stray at {stray.address} belongs to cluster")
+            os.kill(one.pid, signal.SIGCONT)
+            two.wait_up()
+            assert [broker.id for broker in Operator(two).Status().brokers] == ["one", "two"]
+            assert [broker.id for broker in Operator(stray).Status().brokers] == ["stray"]
 
 
 def test_unknown_server_gets_no_vote_in_a_single_server_cluster(tmp_path, nats):

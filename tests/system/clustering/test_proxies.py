@@ -160,7 +160,7 @@ def test_size_limit_of_nginx_is_overcome_or_named(servers, proxy, tmp_path):
 
 
 def test_calls_continue_after_the_idle_timeout_of_nginx(servers, proxy, tmp_path, caplog):
-    address = proxy(with_defaults(NGINX, "grpc_read_timeout 1s;", "client_body_timeout 1s;"))
+    address = proxy(with_defaults(NGINX, "grpc_read_timeout 3s;", "client_body_timeout 3s;"))
     stream = create(servers.any_api())
     log = tmp_path / "proxy" / "proxy.log"
     with (

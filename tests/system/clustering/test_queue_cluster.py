@@ -44,6 +44,7 @@ def test_dead_letters_do_not_wait_for_a_server_that_is_down(tmp_path):
             wait_figures(api, "s", dead_letters=1)
         leader.wait_log("when all are up, run `liftbridge cluster replicas s.dead 3`")
         servers[2].start()
+        servers.wait_members(3)
         Operator(leader).ReassignPartitions(stream="s.dead", replication_factor=3)
         until(lambda: len(described(api, "s.dead").isr) == 3)
 
@@ -114,7 +115,7 @@ def test_state_of_the_last_release_is_used_rolled_back_and_erased(tmp_path):
             "ann-at-example"
         ]
         publish_many(api, stream, [b"late"] * 200, headers={"Liftbridge-Delay": b"1h"})
-        with Worker(api, stream, lease_ms=1000, retry_delay_ms=1) as doomed:
+        with Worker(api, stream, lease_ms=3000, retry_delay_ms=1) as doomed:
             doomed.tell(start=doomed.offsets(2))
         wait_figures(api, stream, delayed=201, suspects=2, waiting=2)
         api = restart(old)

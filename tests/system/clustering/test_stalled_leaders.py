@@ -26,8 +26,9 @@ def network(tmp_path):
 @pytest.fixture
 def with_disks(tmp_path):
     # A follower blames its leader for missing commits only after the maximum lag time.
-    config = LEADER_TIMEOUT | NO_FAILOVER | {"clustering.replica.max.lag.time": "4s"}
-    with Network(tmp_path, 3, config) as made:
+    # It reports often, so that it stays in sync when it is starved for most of that time.
+    lag = {"clustering.replica.max.lag.time": "4s", "clustering.replica.max.idle.wait": "500ms"}
+    with Network(tmp_path, 3, LEADER_TIMEOUT | NO_FAILOVER | lag) as made:
         yield made
 
 

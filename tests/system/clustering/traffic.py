@@ -11,6 +11,7 @@ from collections.abc import Iterator
 import grpc
 from calls import TIMEOUT
 from chaos.history import Held, History
+from in_sync_reads import wait_readable
 from rounds import soak
 from servers import Servers, described, messages, until
 
@@ -106,6 +107,8 @@ class Traffic:
 def findings(servers: Servers, traffic: Traffic) -> list[str]:
     """End the traffic, and compare what clients have seen with what every replica holds."""
     count = traffic.end()
+    for server in servers.all:
+        wait_readable(server, STREAM)
     held = {
         server.server_id: {
             message.offset: Held.of(message)
