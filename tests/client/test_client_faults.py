@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import os
 import signal
+from types import SimpleNamespace
 
 import anyio
 import grpc
@@ -17,7 +18,23 @@ from rounds import soak
 from servers import Servers
 
 import liftbridge.client as lc
+from liftbridge.client._connections.retries import RetryBudget
+from liftbridge.client._publish import single
 from liftbridge.proto import api_pb2
+
+
+@pytest.fixture
+def three_retries(monkeypatch):
+    """`publish` gives up after three retries. A short deadline could instead cut off a slow attempt."""
+
+    class CountedRetries(RetryBudget):
+        count = 0
+
+        async def wait(self):
+            self.count += 1
+            return self.count <= 3 and await super().wait()
+
+    monkeypatch.setattr(single, "RetryBudget", CountedRetries)
 
 
 async def _publish_until(client, name, stop, acked, refused):
@@ -128,7 +145,7 @@ def test_at_least_once_publisher_loses_nothing_when_the_server_is_killed(tmp_pat
 
 
 @on_trio
-def test_lost_ack_is_an_unknown_outcome_when_the_server_stays_away(tmp_path, backend):
+def test_lost_ack_is_an_unknown_outcome_when_the_server_stays_away(tmp_path, backend, three_retries):
     server = Server(tmp_path / "server")
 
     async def scenario():
@@ -140,7 +157,7 @@ def test_lost_ack_is_an_unknown_outcome_when_the_server_stays_away(tmp_path, bac
 
             async def publish():
                 try:
-                    await client.publish(name, b"one", timeout=2)
+                    await client.publish(name, b"one", timeout=TIMEOUT)
                 except lc.LiftbridgeError as error:
                     outcome.append(error)
 
@@ -161,7 +178,7 @@ def test_lost_ack_is_an_unknown_outcome_when_the_server_stays_away(tmp_path, bac
 
 
 @on_asyncio
-def test_starting_server_has_stored_nothing(tmp_path, backend):
+def test_starting_server_has_stored_nothing(tmp_path, backend, three_retries):
     """So its refusals are retried without at_least_once, too."""
 
     def wait_for_refusal(server):
@@ -181,7 +198,7 @@ def test_starting_server_has_stored_nothing(tmp_path, backend):
             async with client.publisher(name) as publisher:
                 futures = [await publisher.send(b"%d" % number) for number in range(3)]
                 with pytest.raises(lc.UnavailableError) as refused:
-                    await client.publish(name, b"alone", timeout=1.0)
+                    await client.publish(name, b"alone", timeout=TIMEOUT)
                 assert not refused.value.may_have_run
                 # Somewhere else: if it is up before the first one leads, nobody hears what it takes.
                 second.grpc_port = 0
@@ -327,7 +344,7 @@ def test_recreated_stream_does_not_continue_the_subscription(tmp_path, backend):
 @on_trio
 def test_unreachable_server_ends_all_calls_in_time(tmp_path, backend):
     server = Server(tmp_path / "server")
-    options = lc.Options(retry_timeout=0.5)
+    options = lc.Options()
 
     async def scenario():
         async with lc.connect(server.address, options=options) as client:
@@ -335,8 +352,8 @@ def test_unreachable_server_ends_all_calls_in_time(tmp_path, backend):
             async with client.subscribe(name) as messages, client.publisher(name) as publisher:
                 await (await publisher.send(b""))
                 await take(messages, 1)
+                set_options(options, timeout=1.0, ack_timeout=0.5, retry_timeout=0.5)
                 await in_thread(server.kill)
-                set_options(options, timeout=1.0, ack_timeout=0.5)
                 with pytest.raises(lc.UnavailableError):
                     await take(messages, 1)
                 with pytest.raises(lc.UnavailableError):
@@ -350,6 +367,29 @@ def test_unreachable_server_ends_all_calls_in_time(tmp_path, backend):
 
     with server:
         run(backend, scenario)
+
+
+@pytest.mark.parametrize(("refusals", "expected"), [(0, lc.DeadlineExceededError), (1, lc.UnavailableError)])
+def test_publish_that_times_out_while_connecting_raises_the_previous_error(refusals, expected):
+    errors = [lc.UnavailableError(lc.StatusCode.UNAVAILABLE, "cannot connect")] * refusals
+
+    async def connect():
+        if errors:
+            raise errors.pop()
+        await anyio.sleep_forever()
+
+    async def scenario():
+        router = SimpleNamespace(
+            tasks=SimpleNamespace(now=anyio.current_time),
+            connection_if_open=lambda: None,
+            any_connection=connect,
+            prefer_another=lambda: None,
+        )
+        limits = {"timeout": 0.1, "retry_timeout": 0.1, "pause": 0.001}
+        with pytest.raises(expected):
+            await single.publish_one(router, b"", lc.AckPolicy.ALL, 0, at_least_once=False, **limits)
+
+    run("trio", scenario)
 
 
 @on_asyncio

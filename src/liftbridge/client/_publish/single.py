@@ -96,6 +96,7 @@ async def publish_one(
     began, left = router.tasks.now(), retry_timeout
     retries = RetryBudget(retry_timeout, pause, began)
     leader = None
+    failure: RpcError | None = None
     if stream is not None and policy is AckPolicy.NONE:
         router.leaders.avoid(stream)
     elif stream is not None and fields is not None:
@@ -118,9 +119,11 @@ async def publish_one(
             sent = sent or (
                 connection is not None and error.may_have_run and error.reason != Reason.PUBLISH_AGAIN
             )
-            failure: RpcError = error
+            failure = error
         except TimeoutError:
-            failure = DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "no server answered in time")
+            # The last attempt may have almost no time, so the previous error is more informative.
+            if failure is None:
+                failure = DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "no server answered in time")
         retry = _may_resend(failure, sent=sent, at_least_once=at_least_once, numbered=fields is not None)
         silent = _retire_if_silent(connection, failure, began)
         if leader is not None and retry:
