@@ -211,10 +211,10 @@ def test_ctrl_c_interrupts_a_read_without_losing_messages(client):
 
 
 def test_garbage_collected_client_ends_its_thread(server):
-    before = threading.active_count()
+    before = set(threading.enumerate())  # idle threads of earlier tests may end meanwhile
     client = sync.connect(server.address)
     (thread,) = {client._loop._worker.thread}
-    assert threading.active_count() == before + 1
+    assert set(threading.enumerate()) - before == {thread}
     messages = client.subscribe("any")
     del client
     gc.collect()

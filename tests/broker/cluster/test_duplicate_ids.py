@@ -9,6 +9,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 from harness import Nats
+from waiting import TIMEOUT, until_async
 
 from liftbridge.broker.cluster import duplicate_ids as module
 from liftbridge.broker.cluster.duplicate_ids import DuplicateIdDetector, DuplicateIdError
@@ -66,6 +67,11 @@ async def runs(tmp_path, nats_config=""):
             nursery.cancel_scope.cancel()
 
 
+@pytest.fixture(autouse=True)
+def _slow_server_does_not_count_as_gone(monkeypatch):
+    monkeypatch.setattr(module, "PROBE_TIMEOUT", TIMEOUT)
+
+
 @pytest.mark.parametrize("secret", [b"", SECRET])
 async def test_second_server_stops_and_names_the_first(tmp_path, secret):
     async with runs(tmp_path) as found:
@@ -114,7 +120,7 @@ async def test_silent_server_counts_as_gone_until_it_returns(tmp_path, monkeypat
     async with runs(tmp_path) as found:
         first = await found.make(order[0])
         await first.claim()
-        await trio.sleep(0.01)  # so that it is the older one
+        first._began -= 3600  # older by more than any delay of a message, which counts as uptime
         answer, first._answer = first._answer, lambda other: None
         second = await found.make(order[1])
         await second.claim()
@@ -174,7 +180,8 @@ async def test_server_without_secret_does_not_prevent_a_start(tmp_path, monkeypa
     async with runs(tmp_path) as found:
         await (await found.make(LOW, b"guessed")).claim()
         await (await found.make(HIGH, SECRET)).claim()
-        assert "a process without the secret of this cluster claims to be server one" in caplog.text
+        warning = "a process without the secret of this cluster claims to be server one"
+        await until_async(lambda: warning in caplog.text)
 
 
 async def test_copy_without_secret_stops(tmp_path):

@@ -29,6 +29,9 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import RaftMembership, RaftStateSnapshot, SnapshotMeta
 from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
+# The tests expect leaders to stay, and a sync on a busy disk can outlast the election timeout.
+pytestmark = pytest.mark.usefixtures("unsynced")
+
 
 async def test_change_is_visible_on_the_asked_server_at_once(tmp_path):
     async with controllers_of(tmp_path) as controllers:

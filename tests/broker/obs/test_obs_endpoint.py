@@ -19,7 +19,7 @@ from harness import Nats, Server, freeze
 from operating import Operator
 from prometheus_client.parser import text_string_to_metric_families
 from secured import Files
-from servers import Servers, described
+from servers import Servers, constants, described, metadata
 
 from liftbridge.proto import api_pb2
 
@@ -121,12 +121,12 @@ def test_partitions_are_counted(server):
         publish(api, "orders", b"%d" % number)
     call = subscribe(api, "orders", startPosition=api_pb2.EARLIEST)
     take(call, 1)
-    found = metrics(server)
     labels = "{partition=0,stream=orders}"
+    until(lambda: metrics(server)[f"liftbridge_partition_synced_offset{labels}"] == 2)
+    found = metrics(server)
     assert found[f"liftbridge_partition_messages_received_total{labels}"] == 3
     assert found[f"liftbridge_partition_high_watermark{labels}"] == 2
     assert found[f"liftbridge_partition_written_offset{labels}"] == 2
-    assert found[f"liftbridge_partition_synced_offset{labels}"] == 2
     assert found[f"liftbridge_partition_subscribers{labels}"] == 1
     assert found["liftbridge_partition_high_watermark{partition=1,stream=orders}"] == -1
     assert found["liftbridge_messages_received_total{}"] == 3
@@ -179,7 +179,7 @@ def test_paused_partitions_count_as_in_the_status_during_an_upgrade(tmp_path):
         old.environment = {}
         old.start()
         until(lambda: Operator(new).Status().under_replicated == 1)
-        assert metrics(new)[missing] == 1
+        until(lambda: metrics(new)[missing] == 1)
 
 
 def test_counters_do_not_fall(server):
@@ -364,14 +364,15 @@ def test_used_port_stops_the_start(tmp_path):
 def test_stopping_server_is_not_ready(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {"http.listen": "127.0.0.1:0", "nats.servers": nats.url}
-        with Server(tmp_path / "server", config, embedded=False) as server:
+        patient = constants("broker.api.service", SHUTDOWN_GRACE_PERIOD=TIMEOUT)
+        with Server(tmp_path / "server", config, embedded=False, prepare=patient) as server:
             api = server.api()
             create(api, "orders")
             assert nats.process is not None
             freeze(nats.process.pid)
-            # It waits a second for this call, which gets no ack.
+            # It waits for this call, which gets no ack.
             waiting = api.Publish.future(api_pb2.PublishRequest(stream="orders"), timeout=TIMEOUT)
-            until(lambda: metrics(server)["liftbridge_grpc_connections{}"] == 1)
+            metadata(api)  # on the same connection, so the server has received the publish
             address = endpoint(server)
             assert server.process is not None
             server.process.send_signal(signal.SIGTERM)
@@ -383,5 +384,6 @@ def test_stopping_server_is_not_ready(tmp_path):
             assert "the server is stopping" in json.loads(response.read())["reasons"]
             connection.close()
             waiting.cancel()
+            api.channel.close()
             nats.process.send_signal(signal.SIGCONT)
             assert server.wait_end() == 0

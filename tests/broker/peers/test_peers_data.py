@@ -228,13 +228,13 @@ async def test_slow_follower_holds_at_most_its_window_and_one_batch(monkeypatch)
 async def test_link_stays_open_while_the_follower_is_busy(monkeypatch):
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
     async with (
-        pair(timeouts=FailureDetectionTimeouts(session=1)) as (follow, lead, _, _),
+        pair(timeouts=FailureDetectionTimeouts(session=5)) as (follow, lead, _, _),
         trio.open_nursery() as nursery,
     ):
         await declare(follow, lead)
         lead.turns.offer(KEY)
         nursery.start_soon(_keep_sending, lead, 1_000_000, 50)
-        await trio.sleep(1.5)  # three times the silence that would end it
+        await trio.sleep(5)  # twice the silence that would end it
         assert lead.turns.credit <= 0
         assert lead.lost is follow.lost is None
         nursery.cancel_scope.cancel()

@@ -8,6 +8,7 @@ import trio
 from log_helpers import open_log
 from repair_helpers import spoil
 from replicas_support import LIMITS, Cluster
+from waiting import until_async
 
 from liftbridge.broker.replication.range_transfer import RESPONSE_BYTES
 
@@ -40,8 +41,8 @@ async def test_out_of_sync_replicas_are_not_asked(cluster):
     cluster.lose("s1", 3)
     with trio.move_on_after(0.5):
         await cluster.repaired("s1", 3)
+    await until_async(lambda: cluster.asked and "damaged" in cluster.replicas["s1"].text)
     assert set(cluster.asked) == {"s0"}
-    assert "damaged" in cluster.replicas["s1"].text
     cluster.down = set()
     assert await cluster.repaired("s1", 3)
     cluster.check("s1")

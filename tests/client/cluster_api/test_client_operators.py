@@ -19,7 +19,8 @@ def three(tmp_path_factory):
 
 @on_asyncio
 def test_status_reports_brokers_and_partition_counts(three, backend):
-    create(three.any_api(), fresh("counted"), partitions=2, replicationFactor=2)
+    create(three.any_api(), name := fresh("counted"), partitions=2, replicationFactor=2)
+    three.wait_in_sync(name, 2)  # another server is asked, which learns of the stream later
 
     async def scenario():
         async with lc.connect(three[2].address) as client:

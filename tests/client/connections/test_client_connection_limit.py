@@ -54,6 +54,7 @@ def test_refused_connections_are_reported_to_grpcio_and_logged_once(crowded):
         errors = list(workers.map(refusal, range(BEYOND)))
     assert {error.code() for error in errors} == {grpc.StatusCode.RESOURCE_EXHAUSTED}
     assert all(REASON in error.details() for error in errors)
+    crowded.wait_log(LINE)
     assert crowded.log.count(LINE) == 1
     assert crowded.log.count(REASON) == 1
 

@@ -15,7 +15,7 @@ from rounds import soak
 import liftbridge.client as lc
 from liftbridge.proto import api_pb2
 
-GROUP_TIMEOUT = 1.5
+GROUP_TIMEOUT = 5  # the watchdog thread has less than half of it for its first heartbeat
 
 
 @pytest.fixture(scope="module")
@@ -41,7 +41,7 @@ def removals(server):
 @pytest.mark.soak
 @pytest.mark.parametrize(
     ("count", "seconds", "backend"),
-    [(100, 0.02, "trio"), (2, None, "asyncio"), *soak([], [(100, 0.02, "asyncio"), (2, None, "trio")])],
+    [(100, 0.06, "trio"), (2, None, "asyncio"), *soak([], [(100, 0.06, "asyncio"), (2, None, "trio")])],
 )
 def test_member_with_a_blocking_handler_keeps_its_membership(shared, backend, count, seconds, caplog):
     """The handler blocks briefly at each message, or until the client logs a warning."""

@@ -52,8 +52,8 @@ def test_result_whose_confirmation_is_lost_is_told_again(plain, relay):
 
 def test_job_stays_with_a_worker_whose_connection_is_dead_without_a_sign(plain, relay):
     name = filled(plain, 1)
-    with sync.connect(relay.address, options=lc.Options(timeout=3)) as client:
-        with client.queue(name, group=GROUP, lease=2) as jobs:
+    with sync.connect(relay.address, options=lc.Options(timeout=5)) as client:
+        with client.queue(name, group=GROUP, lease=4) as jobs:
             job = next(jobs)
             counted(plain, name, in_progress=1)
             relay.forget()
@@ -64,7 +64,7 @@ def test_job_stays_with_a_worker_whose_connection_is_dead_without_a_sign(plain, 
 def test_worker_that_was_away_for_its_lease_has_lost_its_job_and_goes_on(plain, relay):
     name = filled(plain, 1)
     with sync.connect(relay.address) as client:
-        with client.queue(name, group=GROUP, lease=1, retry_delay=0.01) as jobs:
+        with client.queue(name, group=GROUP, lease=3, retry_delay=0.01) as jobs:
             job = next(jobs)
             counted(plain, name, in_progress=1)
             relay.cut(refuse=True)

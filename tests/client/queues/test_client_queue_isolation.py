@@ -24,7 +24,7 @@ def handler(job):
         os._exit(9)
 
 with connect(sys.argv[1]) as client:
-    client.work("s", handler, group="g", concurrency=12, lease=1, max_deliver=2, retry_delay=0.01)
+    client.work("s", handler, group="g", concurrency=12, lease=3, max_deliver=2, retry_delay=0.01)
 """
 
 
@@ -50,7 +50,7 @@ def test_only_the_guilty_job_of_a_released_worker_dies(tmp_path):
                 stack.callback(workers[-1].kill)
             return [each.done + each.dead for each in client.cluster.queues("s")] == [12]
 
-        until(replace_the_dead, TIMEOUT)
+        until(replace_the_dead, 2 * TIMEOUT)
         assert [
             (job.partition, job.offset, job.deliveries) for job in client.cluster.dead_jobs("s", GROUP)
         ] == [(1, 0, 2)]

@@ -255,9 +255,9 @@ def test_job_that_blocks_the_event_loop_beyond_its_lease_runs_once(server, plain
     async def handler(job):
         seen.append(job.offset)
         if job.offset == 50:  # the server has not been told of its start
-            time.sleep(3)
+            time.sleep(5.5)
 
-    queue = working(backend, server, name, handler, lambda: counted(plain, name, done=100), lease=1)
+    queue = working(backend, server, name, handler, lambda: counted(plain, name, done=100), lease=4)
     assert (sorted(seen), queue.redeliveries) == (list(range(100)), 0)
 
 

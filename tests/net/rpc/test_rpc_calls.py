@@ -221,7 +221,7 @@ async def test_compressed_request_is_refused(client):
 async def test_expired_deadline_cancels_the_handler(client, api):
     await client.publish()  # connects, which may take longer than the deadline
     api.state.ended.clear()
-    error = await client.publish("sleep", timeout=0.05)
+    error = await client.publish("sleep", timeout=3)  # the handler has to start before the deadline
     assert error.code() is grpc.StatusCode.DEADLINE_EXCEEDED
     await api.state.until(lambda state: state.ended)
     assert api.state.ended == ["Publish cancelled"]
