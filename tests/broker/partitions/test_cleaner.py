@@ -161,10 +161,10 @@ async def test_follower_removes_up_to_the_leaders_log_start(clock, cleaner, open
     partition = Cleaned(open_log())
     partition.state = ReplicaState.FOLLOWING
     cleaner.add(partition)
-    for read_cycle, leader_start in enumerate([0, 1, 1, 3], start=1):
+    for turn, leader_start in enumerate([0, 1, 1, 3], start=1):
         partition.leader_start = leader_start
         clock.jump(INTERVAL)
-        await spin_until(lambda read_cycle=read_cycle: partition.turns == read_cycle)
+        await spin_until(lambda turn=turn: partition.turns == turn)
         assert (partition.log.start_offset, partition.log.next_offset) == (leader_start, 3)
     fill(partition.log, 1)
     assert offsets(partition.log) == [3]
@@ -184,9 +184,9 @@ async def test_partition_has_one_job_at_a_time(clock, cleaner, open_log):
     cleaner.add(busy)
     cleaner.add(other)
     with busy.log.writer.sync_lock:  # its disk is slow: the job has begun and waits
-        for read_cycle in range(1, 4):
+        for turn in range(1, 4):
             clock.jump(INTERVAL)
-            await spin_until(lambda read_cycle=read_cycle: other.turns == read_cycle)
+            await spin_until(lambda turn=turn: other.turns == turn)
         assert busy.turns == 0
     await spin_until(lambda: busy.turns)
     assert busy.turns == 1, "what it missed is not made up for"
@@ -353,9 +353,9 @@ async def test_run_without_removals_notifies_nobody(clock, cleaner, open_log):
     cleaner.add(partition)
     clock.jump(INTERVAL)
     await spin_until(lambda: partition.changes)
-    for read_cycle in (2, 3):
+    for turn in (2, 3):
         clock.jump(INTERVAL)
-        await spin_until(lambda read_cycle=read_cycle: partition.turns == read_cycle and cleaner._heap)
+        await spin_until(lambda turn=turn: partition.turns == turn and cleaner._heap)
     assert partition.changes == 1
 
 

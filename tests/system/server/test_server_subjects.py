@@ -135,9 +135,9 @@ def test_edits_under_load_lose_and_repeat_nothing(server, client, nats):
     patterns = [f"{s}.a.b", f"{s}.*.b", f"{s}.>"]
     client.create_stream(s, [s, patterns[0]])
     with flood(nats, f"{s}.a.b") as sent:
-        for read_cycle in range(15):
-            until(lambda read_cycle=read_cycle: len(sent) > read_cycle * 100)
-            old, new = patterns[read_cycle % 3], patterns[(read_cycle + 1) % 3]
+        for turn in range(15):
+            until(lambda turn=turn: len(sent) > turn * 100)
+            old, new = patterns[turn % 3], patterns[(turn + 1) % 3]
             client.cluster.edit_stream(s, add_subjects=new, remove_subjects=old)
     assert [value for _, value in stored(server, s)] == sent
 

@@ -9,8 +9,8 @@ When one set of subscriptions replaces another, each message reaches at least on
 same queue group, each message reaches exactly one.
 
 Invariants:
-- A change of subjects subscribes before it unsubscribes, so a message that matches both the old and the new
-  subjects arrives exactly once.
+- A change of subjects subscribes `PROPAGATION_DELAY` before it unsubscribes, so a message that matches both
+  the old and the new subjects arrives exactly once, unless NATS stalls for longer while routing it.
 - Messages in flight for a removed subject still reach the sink.
 
 Tests: tests/system/server/test_server_subjects.py, tests/system/clustering/test_several_subjects.py.
@@ -24,7 +24,7 @@ from functools import partial
 import trio
 
 from liftbridge.native._wire import PartitionSink
-from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.connection import PROPAGATION_DELAY, NatsConnection
 
 OnChange = Callable[[Mapping[str, str]], None]
 
@@ -95,6 +95,11 @@ class NatsSubscriptions:
                 self._sids[subject] = self._connection.request(subject, self.sink, self.group, answered)
 
     async def _complete_change(self, removed: Sequence[int], changed: trio.Event) -> None:
+        if removed:
+            # NATS drops a message that it has matched to a subscription that ends before the delivery. It
+            # therefore needs time to finish the messages that it matched before the new subscriptions began.
+            await self._connection.wait_answers()
+            await trio.sleep(PROPAGATION_DELAY)
         await self._connection.finish(removed)
         self._leaving = tuple(set(self._leaving).difference(removed))
         await self._connection.wait_answers()

@@ -83,9 +83,9 @@ MIN_PAYLOAD_CHECK_INTERVAL = 1.0
 FIRST_RESUBSCRIBE_DELAY = 0.1
 MAX_RESUBSCRIBE_DELAY = 3.0
 RESUBSCRIBE_BATCH_SIZE = 256
-# During a migration: the timeout for a message from the old NATS server to reach the new one, and the
-# additional time for the other NATS servers to learn of the new subscriptions.
+# During a migration: the timeout for a message from the old NATS server to reach the new one.
 ROUTING_TIMEOUT = 2.0
+# The time for all NATS servers to begin using new subscriptions, before the ones that they replace end.
 PROPAGATION_DELAY = 0.1
 
 _NO_PUBLISH = re.compile(r"permissions violation for publish(?: to (?P<subject>\".*\"))?", re.IGNORECASE)
