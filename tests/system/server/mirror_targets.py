@@ -2,8 +2,7 @@
 
 from calls import TIMEOUT
 from harness import Server
-from server_constants import constants
-from servers import metadata
+from servers import constants, metadata
 
 from liftbridge.proto import api_pb2
 
@@ -14,14 +13,14 @@ def impatient(problem_delay: float = 0) -> str:
     """Return code for `Server(prepare=...)` with which mirrors poll and report problems sooner."""
     return (
         constants(
-            "mirrors.copier",
+            "broker.mirrors.copier",
             PROBLEM_DELAY=problem_delay,
             METADATA_POLL_INTERVAL=POLL_INTERVAL,
             IDLE_TIMEOUT=2 * POLL_INTERVAL,
             MAX_BACKOFF=POLL_INTERVAL,
         )
-        + constants("mirrors.sources", METADATA_POLL_INTERVAL=POLL_INTERVAL)
-        + constants("mirrors.state_copier", POLL_INTERVAL=POLL_INTERVAL)
+        + constants("broker.mirrors.sources", METADATA_POLL_INTERVAL=POLL_INTERVAL)
+        + constants("broker.mirrors.state_copier", POLL_INTERVAL=POLL_INTERVAL)
     )
 
 

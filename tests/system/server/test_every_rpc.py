@@ -18,7 +18,7 @@ from calls import TIMEOUT, RequestQueue, create, partition_metadata, publish, un
 from google.protobuf.message import Message
 from harness import Server
 from secured import Files
-from server_constants import constants
+from servers import constants
 
 import liftbridge.proto
 from liftbridge.broker.peers.model import PeerLinkKind
@@ -353,7 +353,7 @@ def _server(files, token, tmp_path):
         "tls.client.authz.audit.max.rate": 10_000,
         "groups.consumer.timeout": "1h",
     }
-    every_denial = constants("authz.audit", PER_CLIENT=10_000)
+    every_denial = constants("broker.authz.audit", PER_CLIENT=10_000)
     with Server(tmp_path / "server", files.config() | config, prepare=every_denial) as running:
         yield running
 

@@ -17,7 +17,7 @@ from calls import (
 )
 from harness import Nats, Server
 from rounds import soak
-from server_constants import constants
+from servers import constants
 
 from liftbridge.proto import api_pb2
 
@@ -32,7 +32,7 @@ FIRST = 2 + START + 1
 # For outages of NATS: a short queue of operations, and quick retries.
 MAX_WAITING = 16
 IMPATIENT = constants(
-    "internal_streams.activity", MAX_WAITING=MAX_WAITING, FIRST_BACKOFF=0.1, MAX_BACKOFF=0.2
+    "broker.internal_streams.activity", MAX_WAITING=MAX_WAITING, FIRST_BACKOFF=0.1, MAX_BACKOFF=0.2
 )
 
 

@@ -8,7 +8,7 @@ import grpc
 import pytest
 from calls import TIMEOUT, create, publish, read_all, refused, subscribe, take
 from harness import Server
-from server_constants import constants
+from servers import constants
 from small_disk import DISK_BYTES, MIB, Disk
 
 from liftbridge.broker.datadir import reserve
@@ -33,7 +33,7 @@ def make(disk, tmp_path):
     servers = []
 
     def make(interval=0.1, **config):
-        prepare = constants("datadir.free_space", INTERVAL_SECONDS=interval) + disk.prepare
+        prepare = constants("broker.datadir.free_space", INTERVAL_SECONDS=interval) + disk.prepare
         server = Server(tmp_path / "server", config, prepare=prepare)
         server.data_dir = disk.mounted / "data"
         servers.append(server)

@@ -30,7 +30,7 @@ from calls import (
 from harness import Server, run_command
 from queue_calls import Worker
 from secured import MODEL, Files
-from server_constants import constants
+from servers import constants
 
 from liftbridge.client import AckPolicy, sync
 from liftbridge.console.findings import _quotas
@@ -64,7 +64,7 @@ def server(files):
         "streams.sync.policy": "never",
     }
     # Leaves a busy server several seconds to refuse a call before its deadline.
-    prepare = constants("quotas.publishing", MAX_WAIT_FRACTION=0.25)
+    prepare = constants("broker.quotas.publishing", MAX_WAIT_FRACTION=0.25)
     with Server(files.directory / "server", config, prepare=prepare) as running:
         yield running
         assert "Traceback" not in running.log
