@@ -93,7 +93,7 @@ class StreamAdmin:
     async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
         """Change the settings and subjects of a stream, and return those now in effect on this server.
 
-        Waits for the leaders to subscribe to any new subjects.
+        Waits for the leaders to subscribe to any new subjects, and warns about those that do not.
         """
         added, removed = tuple(request.add_subjects), tuple(request.remove_subjects)
         settings, reset = requested_settings(request.settings), requested_resets(request.reset)
@@ -117,14 +117,20 @@ class StreamAdmin:
         assert isinstance(stream, StreamRecord), stream
         if any(name.startswith("retention_") for name in (*settings.given(), *reset)):
             await extend_retention(self._config, self._controller, stream.name, edited=True)
-        if added or removed or settings.nats_zero_suffix is not None:
-            with trio.move_on_after(LEADER_TIMEOUT):
-                await self._readiness.wait(stream)
-        else:
-            await self._wait_applied(stream)
+        warnings = []
+        changes_subscriptions = added or removed or settings.nats_zero_suffix is not None
+        if changes_subscriptions and (leaders := await self._unconfirmed_leaders(stream)):
+            warnings.append(
+                f"stream {stream.name!r} was changed, but {', '.join(leaders)} did not confirm the new NATS "
+                f"subscriptions within {LEADER_TIMEOUT:g} seconds and may not store messages on the added "
+                "subjects yet; check with `liftbridge cluster status` that these servers are running and can "
+                "reach NATS"
+            )
+        await self._wait_applied(stream)
         in_effect = settings_in_effect(stream, partition_settings(self._config, stream))
         may_overlap = added or settings.nats_acks or settings.nats_zero_suffix or "nats_acks" in reset
-        warnings = warn_about_overlap(self._streams, stream) if may_overlap else []
+        if may_overlap:
+            warnings += warn_about_overlap(self._streams, stream)
         return cluster_pb2.EditStreamResponse(settings=in_effect, subjects=stream.subjects, warnings=warnings)
 
     async def _subscribe_privately(self, edit: Callable[[ClusterState], EditStreamOperation]) -> None:

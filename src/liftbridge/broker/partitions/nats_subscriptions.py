@@ -5,8 +5,8 @@ message that matches two subjects arrives once, and this server need not check s
 All subscriptions use one connection and one sink, so the messages of a publisher keep their order
 over all subjects.
 
-When one set of subscriptions replaces another, each message reaches at least one of them. If both are in the
-same queue group, each message reaches exactly one.
+When one set of subscriptions replaces another in the same queue group, no message reaches both. NATS drops a
+message that it is routing to a subscription when that ends, so the sets have to overlap in time.
 
 Invariants:
 - A change of subjects subscribes `PROPAGATION_DELAY` before it unsubscribes, so a message that matches both
