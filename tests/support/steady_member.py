@@ -13,10 +13,10 @@ import math
 import os
 from pathlib import Path
 
-from liftbridge.broker.cluster import cluster
 from liftbridge.broker.metadata import raft_node
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata import controller_decisions
-from liftbridge.core.raft import RaftNodeOptions, RaftStateMachine
+from liftbridge.core.raft import RaftStateMachine
 
 TICK_SECONDS = 0.2
 SPEEDUP = 5  # the session timeout of `NO_FAILOVER` divided by the default
@@ -32,9 +32,7 @@ def adapt(directory: str, server_id: str) -> None:
 
 
 def _tick_less_often() -> None:
-    cluster.TICK_SECONDS = TICK_SECONDS
-    cluster.RaftNodeOptions = functools.partial(RaftNodeOptions, heartbeat_ticks=1)
-    raft_node.RaftNode.run = functools.partialmethod(raft_node.RaftNode.run, tick_seconds=TICK_SECONDS)
+    FailureDetectionTimeouts.raft_tick = TICK_SECONDS
     raft_node.IDLE_TICK_FACTOR = 1
 
 

@@ -30,11 +30,15 @@ class FailureDetectionTimeouts:
         heartbeat_interval: the time between two heartbeats to the controller.
         lease: how long a leader may act after sending a heartbeat that the controller has confirmed. It is
             shorter than the minimum session timeout, to allow for clock drift.
+        raft_tick: the resolution of the Raft clock.
+        raft_heartbeat_interval: the time between two messages of the Raft leader to a follower.
     """
 
     session: float = MIN_SESSION_SECONDS
     heartbeat_interval: ClassVar[float] = 0.5
     lease: ClassVar[float] = 2.0
+    raft_tick: ClassVar[float] = 0.05
+    raft_heartbeat_interval: ClassVar[float] = 0.1
 
     @property
     def heartbeat_response(self) -> float:
@@ -55,6 +59,11 @@ class FailureDetectionTimeouts:
     def handover_expiry(self) -> float:
         """How long the old leader buffers messages for the new one, which can be slow to open its logs."""
         return self.session * 10 / 3
+
+    @property
+    def metadata_propagation(self) -> float:
+        """How long a change of a stream waits for the servers that lead none of its partitions."""
+        return min(self.session / 3, 3.0)  # well within the deadline of the client's call
 
     @property
     def link_silence(self) -> float:

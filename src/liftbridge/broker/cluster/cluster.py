@@ -11,6 +11,7 @@ Tests: tests/system/clustering/test_cluster.py.
 from __future__ import annotations
 
 import logging
+import math
 import time
 import uuid
 from collections.abc import Awaitable, Callable, Iterable, Sequence
@@ -66,7 +67,6 @@ from liftbridge.broker.metadata.initial_journal import (
     refill_known,
 )
 from liftbridge.broker.metadata.journal import JournalDamagedError, JournalIncompleteError, MetadataJournal
-from liftbridge.broker.metadata.raft_node import TICK_SECONDS
 from liftbridge.broker.peers import PeerLinkManager, RequestDeclinedError, ServerIdentity
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
@@ -300,7 +300,8 @@ class ClusterMembershipManager:
             clock=time.time_ns,
             snapshot_entries=clustering.raft_snapshot_threshold,
             options=RaftNodeOptions(
-                election_ticks=round(self.timeouts.election / TICK_SECONDS),
+                election_ticks=round(self.timeouts.election / self.timeouts.raft_tick),
+                heartbeat_ticks=math.ceil(self.timeouts.raft_heartbeat_interval / self.timeouts.raft_tick),
                 retained_entries=max(1, clustering.raft_cache_size),
             ),
             encryption_refusal=self._config.keyring_problem,
@@ -389,7 +390,7 @@ class ClusterMembershipManager:
         async with trio.open_nursery() as nursery:
             await nursery.start(self.peers.run)
             await nursery.start(self._discovery.run)
-            nursery.start_soon(controller.consensus.run)
+            nursery.start_soon(controller.consensus.run, self.timeouts.raft_tick)
             await self._discovery.ask()
             task_status.started()
             moving = ReplicaReassigner(controller, self.internal_factors)

@@ -52,8 +52,6 @@ from liftbridge.core.raft import (
 
 logger = logging.getLogger("liftbridge.metadata")
 
-# An election starts after 10 to 20 ticks without a message from the leader.
-TICK_SECONDS = 0.05
 # A node without other members ticks this many times slower, and notices a new member that much later.
 IDLE_TICK_FACTOR = 10
 # The event loop iterations needed to send a Raft message: one each for this task, the link and the
@@ -279,7 +277,7 @@ class RaftNode:
         self._pump()
         self._wakeup.set()
 
-    async def run(self, *, tick_seconds: float = TICK_SECONDS) -> None:
+    async def run(self, tick_seconds: float) -> None:
         """Advance the clock and process messages until cancelled.
 
         Returns after a fatal disk error, because the other nodes can continue without this one.

@@ -24,8 +24,6 @@ from liftbridge.core.metadata.operation_format import decode_message, decode_str
 from liftbridge.proto import internal_pb2
 
 READY = "partitions.settled"
-# How long to wait for a stream's metadata to reach the other servers.
-PROPAGATION_TIMEOUT = 1.0
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -44,6 +42,7 @@ class LeaderReadinessWaiter:
     Arguments:
         ask: sends a request to another broker.
         linked: whether another broker is connected.
+        propagation_timeout: how long to wait for a stream's metadata to reach the other servers.
     """
 
     def __init__(
@@ -52,11 +51,13 @@ class LeaderReadinessWaiter:
         streams: ReplicaManager,
         ask: AskBroker,
         linked: Callable[[str], bool],
+        propagation_timeout: float,
     ) -> None:
         self._controller = controller
         self._streams = streams
         self._ask = ask
         self._linked = linked
+        self._propagation_timeout = propagation_timeout
 
     async def wait_led(self, name: str, partition_id: int, until: float) -> bool:
         """Wait until a partition has a leader or the deadline `until` passes, and return whether it has one.
@@ -96,7 +97,7 @@ class LeaderReadinessWaiter:
         return [*warnings, *self._streams.zero_subject_warnings([stream])]
 
     async def _wait_known(self, stream: StreamRecord) -> None:
-        with trio.move_on_after(PROPAGATION_TIMEOUT):
+        with trio.move_on_after(self._propagation_timeout):
             async with trio.open_nursery() as nursery:
                 for broker in self._controller.state.brokers.values():
                     if broker.alive and self._linked(broker.id):

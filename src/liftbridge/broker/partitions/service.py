@@ -102,7 +102,11 @@ class PartitionService(BaseServerService):
             interval=config.streams.scrub_interval / 1e9,
         )
         self.readiness = LeaderReadinessWaiter(
-            controller, self.streams, cluster.ask_broker, cluster.is_linked
+            controller,
+            self.streams,
+            cluster.ask_broker,
+            cluster.is_linked,
+            cluster.timeouts.metadata_propagation,
         )
         self.pausing = PartitionPauseManager(controller, self.streams, self.readiness, time.time_ns)
         self.transfer = LeadershipTransfer(
