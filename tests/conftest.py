@@ -43,12 +43,20 @@ LONGEST_FIRST = (
 @pytest.hookimpl(wrapper=True)
 def pytest_collection():
     """Keep the garbage collector away from the collected tests and their modules, which all stay."""
+    gc.set_threshold(20_000)  # tests allocate much that dies young, and the default is 700
     gc.disable()
     try:
         return (yield)
     finally:
         gc.freeze()
         gc.enable()
+
+
+@pytest.hookimpl(trylast=True)
+def pytest_sessionfinish():
+    """Collect the garbage of the tests once, instead of several times while the interpreter exits."""
+    gc.collect()
+    gc.freeze()
 
 
 @pytest.hookimpl(wrapper=True)

@@ -16,8 +16,8 @@ from typing import Any
 import harness
 import no_sync
 from calls import TIMEOUT
-from command_runner import CommandRunner, start_prepared
-from harness import Done, Server
+from command_runner import CommandRunner
+from harness import Done, Server, start_command
 
 COMMAND = list(harness.COMMAND)
 CONFIG = {"cursors.stream.partitions": 2, "activity.stream.enabled": True}
@@ -78,7 +78,7 @@ def advised(text: str, words: str) -> list[str]:
 @contextlib.contextmanager
 def started(server: Server, *arguments: str, prepare: str = "") -> Iterator[Any]:
     """A command that runs for as long as the block, with pipes."""
-    process = start_prepared(arguments, environment(LIFTBRIDGE_CLIENT_SERVER=server.address), prepare)
+    process = start_command(arguments, environment(LIFTBRIDGE_CLIENT_SERVER=server.address), prepare=prepare)
     try:
         yield process
     finally:
@@ -95,11 +95,11 @@ def on_terminal(
     """Run a command on a terminal of its own, but for its output if that is a file; returns its status and
     everything it showed on the terminal."""
     parent, child = pty.openpty()
-    process = start_prepared(
+    process = start_command(
         arguments,
         environment(LIFTBRIDGE_CLIENT_SERVER=server.address, **{"TERM": "xterm", **variables}),
-        _ONLY_PYARROW if arguments[0] == "table" else "",
         (child, child if output is None else output, child),
+        prepare=_ONLY_PYARROW if arguments[0] == "table" else "",
     )
     os.close(child)
     shown = bytearray()

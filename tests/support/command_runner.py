@@ -24,34 +24,6 @@ from unittest import mock
 from starter import AVAILABLE, Process
 
 _MAX_REQUEST = 1 << 20  # bytes
-_PREPARED = """
-import pkgutil, sys
-from liftbridge.cli.main import main
-def patch(name, value):
-    owner, _, attribute = name.rpartition(".")
-    getattr(pkgutil.resolve_name(owner), attribute)
-    setattr(pkgutil.resolve_name(owner), attribute, value)
-{}
-sys.exit(main())
-"""
-
-
-def start_prepared(
-    arguments: Sequence[str],
-    environment: dict[str, str],
-    prepare: str = "",
-    files: tuple[int, int, int] | None = None,
-):
-    """Start a command in a process of its own, after the code `prepare` (see `CommandRunner.run`).
-
-    PYTHONPATH in `environment` may select a released version.
-    """
-    import harness  # not needed in the child, which runs this file
-
-    words = [sys.executable, "-c", _PREPARED.format(prepare)] if prepare else harness.COMMAND
-    sources = environment.get("PYTHONPATH", "")
-    released = sources if sources != os.environ.get("PYTHONPATH") else ""
-    return harness._start([*words, *arguments], environment, files, sources=released)
 
 
 class _RunningCommand(Process):
@@ -97,10 +69,12 @@ class CommandRunner:
         `prepare` is Python code that runs first. It may call `patch(name, value)` to replace a module
         attribute for this command only.
         """
-        import harness
+        import harness  # not needed in the child, which runs this file
 
         if not AVAILABLE or environment.get("PYTHONPATH") != os.environ.get("PYTHONPATH"):
-            return harness._end(start_prepared(arguments, environment, prepare), stdin, seconds)
+            return harness.finish(
+                harness.start_command(arguments, environment, prepare=prepare), stdin, seconds
+            )
         if self._process is None or self._process.poll() is not None:
             self.close()
             self._channel, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)

@@ -38,6 +38,13 @@ NATS_UP = re.compile(r"the embedded NATS server listens on (nats://\S+)")
 
 COMMAND = (sys.executable, "-m", "liftbridge.cli.main")
 _RUN_COMMAND = "import sys; from liftbridge.cli.main import main; sys.exit(main())"
+_DEFINE_PATCH = """
+import pkgutil, sys
+def patch(name, value):
+    owner, _, attribute = name.rpartition(".")
+    getattr(pkgutil.resolve_name(owner), attribute)
+    setattr(pkgutil.resolve_name(owner), attribute, value)
+"""
 
 # What `tests/conftest.py` changes in every server, unless the test sets the key itself. They are passed as
 # environment variables, because released servers refuse unknown keys in a file but ignore unknown variables.
@@ -117,9 +124,18 @@ def start_command(
     environment: dict[str, str] | None = None,
     files: tuple[int, int, int] | None = None,
     folder: Path | None = None,
+    *,
+    prepare: str = "",
 ) -> subprocess.Popen[bytes] | Process:
-    """Start `liftbridge ARGUMENTS` with these files as its input, output and errors, else a pipe for each."""
-    return _start([*COMMAND, *arguments], environment, files, folder)
+    """Start `liftbridge ARGUMENTS` with these files as its input, output and errors, else a pipe for each.
+
+    `prepare` is Python code that runs first, and may call `patch(name, value)` to replace a module attribute.
+    PYTHONPATH in `environment` may select a released version.
+    """
+    words = [sys.executable, "-c", f"{_DEFINE_PATCH}\n{prepare}\n{_RUN_COMMAND}"] if prepare else COMMAND
+    sources = (environment or {}).get("PYTHONPATH", "")
+    released = sources if sources != os.environ.get("PYTHONPATH") else ""
+    return _start([*words, *arguments], environment, files, folder, released)
 
 
 def start_python(
@@ -156,17 +172,18 @@ def run_command(
     seconds: float = START_SECONDS,
 ) -> Done:
     """Run `liftbridge ARGUMENTS` to its end."""
-    return _end(start_command(arguments, environment), stdin, seconds)
+    return finish(start_command(arguments, environment), stdin, seconds)
 
 
 def run_python(*words: object, folder: Path, seconds: float) -> Done:
     """Run a program of ours that starts servers, as `python WORDS` in this folder, to its end. Nothing waits
     for the disk."""
     environment = {**os.environ, **no_sync.SWITCH}
-    return _end(_start([sys.executable, *map(str, words)], environment, folder=folder), b"", seconds)
+    return finish(_start([sys.executable, *map(str, words)], environment, folder=folder), b"", seconds)
 
 
-def _end(process: subprocess.Popen[bytes] | Process, stdin: bytes, seconds: float) -> Done:
+def finish(process: subprocess.Popen[bytes] | Process, stdin: bytes, seconds: float) -> Done:
+    """Give a process its input and wait for its exit. It is killed after `seconds`."""
     try:
         out, err = process.communicate(stdin, timeout=seconds)
     finally:

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 from calls import TIMEOUT, create, publish, until
 from cli_support import COMMAND, environment, line_of, started
-from command_runner import start_prepared
+from harness import start_command
 from secured import locked_pair
 
 pytestmark = pytest.mark.skipif(sys.platform != "linux", reason="needs setsid and /proc")
@@ -67,7 +67,7 @@ def test_signal_ends_a_command_whose_pipe_is_full(
     with (tmp_path / "input").open() as source, (tmp_path / "other").open("w") as other:
         outputs = (full_pipe, other.fileno()) if full == "stdout" else (other.fileno(), full_pipe)
         arguments = command.format(name).split()
-        process = start_prepared(arguments, variables, MARK_BLOCKED_WRITE, (source.fileno(), *outputs))
+        process = start_command(arguments, variables, (source.fileno(), *outputs), prepare=MARK_BLOCKED_WRITE)
     try:
         until(mark.exists, alive=lambda: process.poll() is None, describe=(tmp_path / "other").read_text)
         process.send_signal(number)

@@ -13,7 +13,7 @@ from pathlib import Path
 import pytest
 from calls import TIMEOUT
 from cli_support import cli, environment
-from command_runner import start_prepared
+from harness import start_command
 from servers import until
 
 SERVED = re.compile(r"^ +(server\d) +(127\.0\.0\.1:\d+) +process (\d+)$", re.MULTILINE)
@@ -29,7 +29,7 @@ class Dev:
         read, write = os.pipe()
         with open(os.devnull) as nothing, os.fdopen(write) as output:
             files = (nothing.fileno(), output.fileno(), output.fileno())
-            self.process = start_prepared(command, environment(), prepare, files)
+            self.process = start_command(command, environment(), files, prepare=prepare)
         self._output = os.fdopen(read)
         self.printed = ""
         self._reader = threading.Thread(target=self._read, daemon=True)
