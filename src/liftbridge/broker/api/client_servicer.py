@@ -11,7 +11,7 @@ Tests: tests/system/server/test_server_streams.py, tests/system/conformance/test
 from __future__ import annotations
 
 import logging
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from functools import partial
 
 import trio
@@ -212,10 +212,9 @@ class ApiServicer(PublishServicer):
         await self._learn_partition(input_message.stream, input_message.partition)
         partition = self._find(input_message.stream, input_message.partition)
         keeps_paused = input_message.keepPaused and replicates_paused(self._controller.state.brokers.values())
-        async with AsyncExitStack() as stack:
-            if keeps_paused and partition.model.paused:
-                await stack.enter_async_context(self._streams.reading_paused(partition))
-            elif input_message.resume:
+        reads_paused = keeps_paused and partition.model.paused
+        async with self._streams.reading_paused(partition) if reads_paused else nullcontext():
+            if input_message.resume and not reads_paused:
                 await self._resume_to_read(input_message.stream, input_message.partition)
             partition = self._find(input_message.stream, input_message.partition)
             while partition.state is ReplicaState.OPENING:
@@ -250,13 +249,11 @@ class ApiServicer(PublishServicer):
                 batches = reader.paced(batches)
             if consumer.groupId:
                 batches = self._groups.fences.hold(partition, consumer, batches)
-            async with (
-                aclosing(batches),
-                self._subscriptions.listed(partition, wanted, consumer, request.context),
-            ):
+            async with aclosing(batches):
                 try:
-                    async for frames in batches:
-                        await request.send(frames)
+                    with self._subscriptions.listed(partition, wanted, consumer, request.context):
+                        async for frames in batches:
+                            await request.send(frames)
                 finally:
                     if not partition.leads:
                         where = input_message.stream, input_message.partition

@@ -12,8 +12,8 @@ from __future__ import annotations
 
 import heapq
 import time
-from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from collections.abc import Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 
 from liftbridge.broker.authz.authorizer import RpcAuthorizer, identity_of
@@ -64,14 +64,14 @@ class SubscriptionRegistry:
         self._client_of = identity_of if authorizer is None else authorizer.client_of
         self._by_stream: dict[str, set[_OpenSubscription]] = {}
 
-    @asynccontextmanager
-    async def listed(
+    @contextmanager
+    def listed(
         self,
         partition: PartitionReplica,
         wanted: SubscriptionRange,
         consumer: api_pb2.Consumer,
         context: CallContext,
-    ) -> AsyncIterator[None]:
+    ) -> Iterator[None]:
         """Register a subscription for the duration of the block."""
         name, entry = (
             partition.stream.name,

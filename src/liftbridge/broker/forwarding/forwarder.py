@@ -111,8 +111,12 @@ class RpcForwarder:
                 await call.send(message_frame(message.SerializeToString()), last=True)
                 await _relay_responses(request, call, await call.receive_bytes())
 
-        async with self.go_subscriptions.serving(request):
+        # A context manager would cost each open subscription nearly a kilobyte.
+        await self.go_subscriptions.admit(request)
+        try:
             await self._serve(request, local, relay, partition)
+        finally:
+            self.go_subscriptions.release(request)
 
     async def bidirectional(
         self,

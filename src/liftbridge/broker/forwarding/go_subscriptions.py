@@ -18,8 +18,8 @@ Tests: tests/system/clustering/test_forwarded_calls.py.
 from __future__ import annotations
 
 import math
-from collections.abc import AsyncIterator, Callable, Collection, Iterator
-from contextlib import asynccontextmanager, contextmanager, suppress
+from collections.abc import Callable, Collection, Iterator
+from contextlib import contextmanager, suppress
 
 import trio
 
@@ -57,17 +57,17 @@ class GoClientSubscriptionRegistry:
         self._stopping = False
         cluster.answers[INTERRUPT] = self._interrupt_shared
 
-    @asynccontextmanager
-    async def serving(self, request: RpcRequest) -> AsyncIterator[None]:
-        """Track a Go client's subscription if it came through an address that several servers share."""
+    async def admit(self, request: RpcRequest) -> None:
+        """Track a Go client's subscription until `release`, if it came through an address that several
+        servers share. This waits while such subscriptions are delayed."""
         if self._servers_dialled(request) > 1:
             while trio.current_time() < self._held_until:  # noqa: ASYNC110  # the deadline can move later
                 await trio.sleep_until(self._held_until)
             self._shared.add(request)
-        try:
-            yield
-        finally:
-            self._shared.discard(request)
+
+    def release(self, request: RpcRequest) -> None:
+        """Stop tracking a subscription that has ended."""
+        self._shared.discard(request)
 
     @contextmanager
     def forwarding(self, request: RpcRequest) -> Iterator[None]:

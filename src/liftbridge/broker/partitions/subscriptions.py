@@ -73,7 +73,7 @@ class DeliveryPosition:
         return noted if self.tail is None else max(noted, self.tail.offset)
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class SubscriptionRange:
     """The offsets that a subscription delivers.
 

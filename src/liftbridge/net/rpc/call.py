@@ -145,7 +145,7 @@ class RpcMethod:
         head = stream.head
         context = stream.connection.context_of(head, stream.deadline)
         request = RpcRequest(stream.id, head.scheme, head.service, head.method, context)
-        await stream.supervise(partial(self._invoke, stream, request))
+        await stream.supervise(self._invoke, stream, request)
 
     async def _invoke(self, stream: Http2ServerStream, request: RpcRequest) -> None:
         argument: Any
@@ -160,25 +160,21 @@ class RpcMethod:
         try:
             message = None if self._streamed_request else argument
             await self._wait_admitted(stream, request.context, message)
-            if self._streamed_response:
-                await self._send_all(stream, self._function(argument, request=request))
+            handler = self._function(argument, request=request)
+            if not self._streamed_response:
+                await stream.respond(bytes(_framed(await handler)), request.trailing)
+            elif hasattr(handler, "__aiter__"):
+                async with aclosing(handler):
+                    async for response in handler:
+                        await _send(stream, response)
             else:
-                response = await self._function(argument, request=request)
-                await stream.respond(bytes(_framed(response)), request.trailing)
+                await handler  # a coroutine, which responds through `request.send`
         finally:
             stream.rest_not_run = request.rest_not_run
             if stream.on_handler_end is not None:
                 stream.on_handler_end()
             if self._streamed_request:
                 await argument.aclose()
-
-    async def _send_all(self, stream: Http2ServerStream, responses: Any) -> None:
-        if not hasattr(responses, "__aiter__"):
-            await responses  # the handler is a coroutine, which responds through `request.send`
-            return
-        async with aclosing(responses):
-            async for response in responses:
-                await _send(stream, response)
 
     async def _only_message(self, stream: Http2ServerStream) -> Message:
         if stream.ended:

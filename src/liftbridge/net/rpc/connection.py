@@ -544,16 +544,20 @@ class GrpcServerConnection:
         self.shut_down(reason)
 
     def _start(self, method: RpcMethod, stream: Http2ServerStream) -> None:
-        self.start_task(stream, partial(method.run, stream))
+        self.start_task(stream, method.run, stream)
 
-    def start_task(self, stream: Http2ServerStream, work: Callable[[], Awaitable[None]]) -> None:
-        """Run the remaining work of a call in a task of its own."""
+    def start_task(
+        self, stream: Http2ServerStream, work: Callable[..., Awaitable[None]], argument: object
+    ) -> None:
+        """Run `work(argument)`, the rest of a call, in a task of its own."""
         assert self._calls is not None
-        self._calls.start_soon(self._run_call, stream, work)
+        self._calls.start_soon(self._run_call, stream, work, argument)
 
-    async def _run_call(self, stream: Http2ServerStream, work: Callable[[], Awaitable[None]]) -> None:
+    async def _run_call(
+        self, stream: Http2ServerStream, work: Callable[..., Awaitable[None]], argument: object
+    ) -> None:
         try:
-            await work()
+            await work(argument)
         finally:
             self.call_ended(stream)
 

@@ -14,7 +14,7 @@ from .errors import Status
 Metadata = tuple[tuple[str, "str | bytes"], ...]
 
 
-@dataclass(frozen=True)
+@dataclass(frozen=True, slots=True)
 class CallContext:
     """The caller, deadline and metadata of one gRPC call."""
 
@@ -75,6 +75,8 @@ class RpcRequest(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
     A handler sets `rest_not_run` if the requests that have no response yet had no effect. If the call fails,
     the trailers then report that the client can safely resend them.
     """
+
+    __slots__ = ("abort", "begin_response", "context", "inlet", "outlet", "send")
 
     send: Callable[[Any], Awaitable[None]]
     begin_response: Callable[[Metadata], None]

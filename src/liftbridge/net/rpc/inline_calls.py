@@ -86,7 +86,7 @@ class InlineUnaryCall:
         if sent:
             self.connection.call_ended(stream)
         else:  # only a task can wait for the client's flow control window
-            self.connection.start_task(stream, partial(stream.supervise, partial(stream.respond, frame)))
+            self.connection.start_task(stream, stream.supervise, partial(stream.respond, frame))
 
     def fail(self, error: Exception, *, not_run: bool = False) -> None:
         """End the call with the status for `error`, unless it has already ended.

@@ -50,7 +50,9 @@ class Http2ConnectionProtocol(Protocol):
     def header_prefix(self) -> bytes: ...
     def reset_by_server(self, stream_id: int) -> None: ...
     def uncount(self) -> None: ...
-    def start_task(self, stream: Http2ServerStream, work: Callable[[], Awaitable[None]]) -> None: ...
+    def start_task(
+        self, stream: Http2ServerStream, work: Callable[..., Awaitable[None]], argument: object
+    ) -> None: ...
     def call_ended(self, stream: Http2ServerStream) -> None: ...
     def context_of(self, head: headers.ParsedRequestHeaders, deadline: float) -> CallContext: ...
     def respond_without_stream(self, stream_id: int, data: bytes) -> bool: ...
@@ -312,14 +314,14 @@ class Http2ServerStream(GrpcCallStream):
 
     # Ending.
 
-    async def supervise(self, work: Callable[[], Awaitable[None]]) -> None:
-        """Run `work` until the caller's deadline, and end the call with the resulting status."""
+    async def supervise(self, work: Callable[..., Awaitable[None]], *arguments: object) -> None:
+        """Run `work(*arguments)` until the caller's deadline, and end the call with the resulting status."""
         scope = self.scope = trio.CancelScope(deadline=self.deadline)
         if self.final_status is not None:
             scope.cancel()  # aborted before the task started
         try:
             with scope:
-                await work()
+                await work(*arguments)
         except BaseException as error:
             if (failure := failure_in(error)) is None:
                 raise
