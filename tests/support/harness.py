@@ -1,6 +1,8 @@
 """A real liftbridge server as a child process, for tests of every kind.
 
 Ports come from `ports.py` at the first start. They are kept over restarts, as clients remember them.
+Readiness comes from the log, because released servers and those in other namespaces must start the same way,
+and cannot all send the notification that `liftbridge.util.launcher` waits for.
 """
 
 from __future__ import annotations
@@ -388,6 +390,18 @@ class Server:
             seconds,
             alive=self._reader.is_alive,
             describe=lambda: f"{text!r} is not in the log:\n{self.log}",
+        )
+
+    def wait_nats(self, times: int) -> None:
+        """Wait until each connection to NATS was made so many times since the first start of the server.
+
+        The connections are independent, and each reconnects after its own backoff.
+        """
+        lines = [f"liftbridge.nats.{each}: connected to NATS" for each in ("streams", "acks", "publishes")]
+        until(
+            lambda: min(map(self.log.count, lines)) >= times,
+            alive=self._reader.is_alive,
+            describe=lambda: self.log,
         )
 
     def wait_end(self, seconds: float = 30.0) -> int:

@@ -151,5 +151,6 @@ def test_delayed_data_keeps_its_order(proxies, echo):
 
 
 def test_connection_without_target_is_closed(proxies):
-    with connect(proxies.listen("it", lambda: None)) as connection, pytest.raises(ConnectionResetError):
+    port = proxies.listen("it", lambda: None)
+    with pytest.raises(ConnectionResetError), connect(port) as connection:  # the reset may come first
         connection.recv(1)

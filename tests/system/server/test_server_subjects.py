@@ -236,6 +236,7 @@ def test_subjects_survive_refusals_and_restarts(tmp_path):
             until(problem)
             nats.start()
             until(lambda: problem() is None)
+            server.wait_nats(times=2)
             client.publish("s", b"end")
         with NatsClient(nats.url) as publisher:
             send(publisher, ["b", "c.x"])
