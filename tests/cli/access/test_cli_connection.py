@@ -1,5 +1,6 @@
 """How commands find and reach a server: addresses, contexts, TLS and connection errors."""
 
+import contextlib
 import json
 import os
 import socket
@@ -265,9 +266,10 @@ def test_port_of_another_service_is_reported(shared):
 
         def answer():
             connection, _ = listener.accept()
-            with connection:
+            with connection, contextlib.suppress(ConnectionResetError):
                 connection.sendall(b"HTTP/1.1 400 Bad Request\r\n\r\n")
-                connection.recv(1000)
+                while connection.recv(1000):  # an earlier close could fail the client's next write
+                    pass
 
         thread = threading.Thread(target=answer)
         thread.start()

@@ -113,4 +113,6 @@ def test_unreachable_server_and_lost_nats_are_reported(tmp_path):
         assert "`host` and `port` of s1" in text
         servers.nats.stop()
         until(lambda: operator.broker("s1").problems)
+        # s0 cannot ask s1, so the command shows only what s0 has noticed itself.
+        until(lambda: "nats_down" in [each.cause for each in operator.broker("s0").problems])
         assert "connection to NATS is down" in cli(servers[0], "cluster", "status", status=10).out

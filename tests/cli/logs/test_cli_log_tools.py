@@ -1,6 +1,7 @@
 """`liftbridge log verify` and `liftbridge log dump` on real logs."""
 
 import base64
+import contextlib
 import json
 import os
 import pty
@@ -161,7 +162,10 @@ def test_progress_bar_is_shown_only_on_a_terminal(tmp_path):
         out.seek(0)
         printed = out.read()
     os.close(theirs)
-    shown = os.read(ours, 10000).decode()
+    shown = ""
+    with contextlib.suppress(OSError):  # EIO is the end; a terminal may deliver its output in pieces
+        while data := os.read(ours, 10000):
+            shown += data.decode()
     os.close(ours)
     assert "1 of 1  [#" in shown and "100%" in shown
     assert shown.endswith("\r\x1b[K"), "the bar is taken away"

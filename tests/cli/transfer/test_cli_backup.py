@@ -6,8 +6,21 @@ import os
 import sys
 import threading
 
+import grpc
 import pytest
-from calls import TIMEOUT, create, fresh, nullable, publish, publish_many, read, read_all, until
+import waiting
+from calls import (
+    TIMEOUT,
+    create,
+    fresh,
+    nullable,
+    partition_metadata,
+    publish,
+    publish_many,
+    read,
+    read_all,
+    until,
+)
 from cli_support import cli, started
 from harness import Server
 from servers import NO_FAILOVER, Servers, described, values
@@ -176,6 +189,11 @@ def test_a_killed_restore_is_replaced_by_the_next_one(shared, stubs, tmp_path, r
     assert [each["readonly"] for each in shown["partitions"]] == [readonly] * 2
 
 
+def wait_restoring(stubs, name):
+    """Wait until a restore has stored messages. Before that, it may not know the stream as its own."""
+    waiting.until(lambda: partition_metadata(stubs, name).newestOffset >= 0, retry_on=grpc.RpcError)
+
+
 def test_a_restore_that_was_replaced_leaves_its_successor_alone(shared, stubs, tmp_path):
     name = create(stubs)
     publish_many(stubs, name, megabytes(3))
@@ -186,7 +204,7 @@ def test_a_restore_that_was_replaced_leaves_its_successor_alone(shared, stubs, t
     with started(shared, "restore", "-") as process:
         process.stdin.write(data[: len(data) // 2])
         process.stdin.flush()
-        until(lambda: name in cli(shared, "stream", "list").out)
+        wait_restoring(stubs, name)
         cli(shared, "restore", str(file))
         _, said = process.communicate(data[len(data) // 2 :], timeout=TIMEOUT)
     assert process.returncode == 1

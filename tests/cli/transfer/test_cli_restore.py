@@ -4,8 +4,9 @@ import os
 import signal
 
 import pytest
-from calls import TIMEOUT, create, fresh, publish_many, until
+from calls import TIMEOUT, create, fresh, publish_many
 from cli_support import cli, started
+from test_cli_backup import wait_restoring
 
 
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGINT])
@@ -17,7 +18,7 @@ def test_an_interrupted_restore_leaves_nothing_though_its_input_hangs(shared, st
     with started(shared, "restore", "-", "--as", copy) as process:
         process.stdin.write(file.read_bytes()[:1_500_000])
         process.stdin.flush()
-        until(lambda: copy in cli(shared, "stream", "list").out)
+        wait_restoring(stubs, copy)
         process.send_signal(number)
         assert process.wait(TIMEOUT) == 128 + number
         assert f"stream {copy} has been deleted".encode() in process.stderr.read()
