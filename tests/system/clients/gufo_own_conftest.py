@@ -10,6 +10,7 @@ import socket
 import time
 
 import pytest
+from gufo.liftbridge.client import LiftbridgeClient
 from gufo.liftbridge.liftbridge import Liftbridge
 
 
@@ -42,6 +43,27 @@ def patience():
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(asyncio, "wait_for", lambda work, seconds: wait_for(work, max(seconds, least)))
         yield
+
+
+@pytest.fixture(autouse=True)
+def stored_before_reading(request, monkeypatch):
+    """Let publishes wait until they are stored, in the tests that then subscribe at an offset.
+
+    The client waits for no ack, and a subscription after the end of a log starts at the next message.
+    """
+    publish = LiftbridgeClient.publish
+
+    async def publish_and_wait(client, value, *, stream, partition=0, **options):
+        async def newest():
+            return (await client.get_partition_metadata(stream, partition)).newest_offset
+
+        before = await newest()
+        await publish(client, value, stream=stream, partition=partition, **options)
+        while await newest() == before:
+            await asyncio.sleep(0.005)
+
+    if request.node.name in ("test_pub_sub_offset", "test_pub_sub_resume"):
+        monkeypatch.setattr(LiftbridgeClient, "publish", publish_and_wait)
 
 
 @pytest.fixture(scope="session")

@@ -244,6 +244,8 @@ def test_subscription_resumes_after_a_cursor(tmp_path):
             await client.create_stream("orders", wait_for_stream=True)
             await client.publish(b"read before", stream="orders", ack_policy=AckPolicy.LEADER)
             await client.publish(b"not yet read", stream="orders", ack_policy=AckPolicy.LEADER)
+            # The client sets no deadline, so its publishes return before the messages are stored.
+            await collect(client, "orders", 2, start_position=StartPosition.EARLIEST)
             await client.wait_for_cursors()
             assert await client.get_cursor("orders", 0, "position") == -1
             await client.set_cursor("orders", 0, "position", 0)

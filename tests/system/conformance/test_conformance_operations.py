@@ -25,6 +25,7 @@ from conformance_calls import (
     offsets,
     publish,
     publish_async,
+    publish_to_subject,
     refused,
     streams,
     subscribe,
@@ -308,6 +309,9 @@ def test_acls(start, tmp_path):
                 assert answer(api, action) == expected, client
         if client == "CreateStream":
             publish(admin, "s1", b"admin's")
+        if client == "PublishToSubject":
+            # This ack follows the messages that have none, so they cannot reach the next stream named s1.
+            publish_to_subject(admin, "s1")
     assert answer(admin, "CreateStream")[0] is grpc.StatusCode.OK  # the last client was DeleteStream
     # Messages of one call are checked one by one, and what is denied is not stored.
     writer = Api(server, files.credentials("Publish"))

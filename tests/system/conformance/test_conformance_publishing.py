@@ -258,10 +258,23 @@ def test_batching(start):
     before = time.monotonic()
     assert publish(api, name).offset == 0
     assert time.monotonic() - before >= 0.9, "an ack comes when the batch is written"
-    # A full batch does not wait for more, one that is not full does.
-    responses = publish_async(api, *({"stream": name, **fields} for fields in numbered(7)))
-    assert [response.ack.offset for response in responses] == list(range(1, 8))
-    waited = [response.ack.commitTimestamp - response.ack.receptionTimestamp for response in responses]
-    assert waited[5] >= 900_000_000
-    assert waited[4] < waited[5]
-    assert len(history(api, name)) == 8
+    # A full batch does not wait for more, one that is not full does. No stall lets this timer expire.
+    _, api = start({"batch.max.time": "1h", "batch.max.messages": 5}, "patient")
+    name = create(api)
+    requests = queue.Queue()
+    call = api.PublishAsync(iter(requests.get, None), timeout=TIMEOUT)
+
+    def acks_after_sending(count):
+        for _ in range(count):
+            requests.put(api_pb2.PublishRequest(stream=name))
+        return [next(call).ack for _ in range(5)]
+
+    try:
+        first = acks_after_sending(7)
+        assert partition_metadata(api, name).newestOffset == 4
+        second = acks_after_sending(3)
+    finally:
+        requests.put(None)
+    assert list(call) == []
+    assert [ack.offset for ack in first + second] == list(range(10))
+    assert len(history(api, name)) == 10

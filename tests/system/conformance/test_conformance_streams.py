@@ -261,6 +261,7 @@ def test_auto_pause(api, start, of):
         _, api = start({"streams.auto.pause.time": "200ms"})
     fields = {} if of == "server" else {"autoPauseTime": integer(200)}
     name, awake = create(api, **fields), create(api, autoPauseTime=integer(0))
+    until(lambda: all(paused(api, name)))  # otherwise the publish could overtake a pause that has begun
     publish(api, name, b"x")
     until(lambda: all(paused(api, name)))
     (partition,) = partitions(api, name)
@@ -272,8 +273,11 @@ def test_auto_pause(api, start, of):
 
 def test_auto_pause_exemption(api):
     exempt = {"autoPauseTime": integer(200), "autoPauseDisableIfSubscribers": boolean(True)}
-    name, beside = create(api, **exempt), create(api, autoPauseTime=integer(200))
-    running, ended = subscribe(api, name, resume=True), subscribe(api, beside)
+    name = create(api, **exempt)
+    until(lambda: all(paused(api, name)))  # otherwise a pause that has begun could end the subscription
+    running = subscribe(api, name, resume=True)
+    beside = create(api, autoPauseTime=integer(200))
+    ended = subscribe(api, beside)
     assert drain(ended) == ([], REFUSED)
     assert paused(api, beside) == [True]
     assert paused(api, name) == [False]

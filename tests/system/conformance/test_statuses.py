@@ -48,6 +48,7 @@ from conformance_calls import (
     subscribe,
     until,
 )
+from harness import Server
 
 UNAVAILABLE = grpc.StatusCode.UNAVAILABLE
 UNIMPLEMENTED = grpc.StatusCode.UNIMPLEMENTED
@@ -74,7 +75,7 @@ class World:
         self.form_group()
 
     def form_group(self) -> None:
-        """Begin a group with the members c1 and c2, who leave it when they do nothing for long."""
+        """Begin a group with the members c1 and c2."""
         self.group = fresh("g")
         join(self.api, self.group, "c1", self.full)
         self.epoch = join(self.api, self.group, "c2", self.full).epoch
@@ -385,6 +386,16 @@ ENTRIES = [
         ),
     ),
 ]
+
+
+@pytest.fixture(name="server", scope="module")
+def _server(tmp_path_factory):
+    """The members of the group never poll, and must stay however long the entries take."""
+    config = {"cursors.stream.partitions": 1, "activity.stream.enabled": True}
+    config |= {"groups.consumer.timeout": "1h"}
+    with Server(tmp_path_factory.mktemp("statuses"), config) as running:
+        yield running
+        assert "Traceback" not in running.log
 
 
 @pytest.fixture(name="world", scope="module")

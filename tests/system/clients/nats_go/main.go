@@ -18,12 +18,12 @@ import (
 
 func main() {
 	name := os.Args[2]
-	connection, err := nats.Connect(os.Args[1])
+	connection, err := nats.Connect(os.Args[1], nats.Timeout(30*time.Second))
 	if err != nil {
 		log.Fatal(err)
 	}
 	defer connection.Close()
-	older, err := connection.JetStream()
+	older, err := connection.JetStream(nats.MaxWait(30 * time.Second))
 	if err != nil {
 		log.Fatal(err)
 	}
