@@ -18,6 +18,7 @@ import trio.testing
 import trustme
 from forked_programs import program
 from nats_connections import check_works, connected, running
+from ports import free_port
 from waiting import until_async
 
 from liftbridge.nats import embedded
@@ -117,7 +118,7 @@ def _quiet(caplog: pytest.LogCaptureFixture) -> Iterator[None]:
 async def test_embedded_server_passes_messages_and_stops_with_its_owner(
     nursery: trio.Nursery, tmp_path: Path
 ) -> None:
-    nats = make(tmp_path / "run")
+    nats = make(tmp_path / "run", port=free_port())  # no other test takes it when it is released
     url = await nursery.start(nats.run)
     assert url == nats.client_url
     async with open_client(url) as client:
@@ -195,7 +196,7 @@ trio.run(main)
 
 
 async def test_embedded_server_ends_with_a_killed_owner(tmp_path: Path) -> None:
-    port = 0
+    port = free_port()
     for _ in range(2):  # the second owner takes over the port of the first
         with program("-c", OWNER, tmp_path, port) as owner:
             url, pid = (await trio.to_thread.run_sync(owner.stdout.readline)).split()
@@ -346,11 +347,14 @@ async def test_subscriber_can_lag_by_a_burst(nursery: trio.Nursery, tmp_path: Pa
         wanted = 90 * (len(b"MSG burst 1 1000000\r\n") + 1_000_000 + 2) + len(b"PONG\r\n")
         with trio.fail_after(60):
             received = len(reader._buffer)
-            while received < wanted:
+            protocol = reader._buffer.translate(None, b"x")
+            while b"PONG\r\n" not in protocol:
                 chunk = await reader._stream.receive_some(1 << 20)
                 assert chunk, f"cut off after {received} bytes"
                 received += len(chunk)
-        assert received == wanted
+                protocol += chunk.translate(None, b"x")
+        # The server sends a PING of its own about two seconds after a client connects.
+        assert received - protocol.count(b"PING\r\n") * len(b"PING\r\n") == wanted
 
 
 async def test_log_lines_of_the_embedded_server_keep_their_levels(

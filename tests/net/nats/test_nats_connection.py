@@ -33,7 +33,7 @@ from rounds import soak
 
 from liftbridge.broker.config import NatsConfig
 from liftbridge.broker.config.tls import nats_ssl_context
-from liftbridge.net.nats import asyncio_bridge, link, outage
+from liftbridge.net.nats import asyncio_bridge, link, outage, transport
 from liftbridge.net.nats import connection as module
 from liftbridge.net.nats.connection import (
     MAX_PENDING,
@@ -399,7 +399,8 @@ async def test_outage_is_logged_once_for_all_connections(tmp_path, log, monkeypa
             assert len(await log.wait("^no NATS yet")) == 2
 
 
-async def test_next_server_is_used_after_a_failure(tmp_path, log):
+async def test_next_server_is_used_after_a_failure(tmp_path, log, monkeypatch):
+    monkeypatch.setattr(transport, "NEXT_SERVER_DELAY", SECONDS)  # a slow first server is still the first
     with start(tmp_path, name="a") as first, start(tmp_path, name="b") as second:
         async with connected(first.url, second.url) as connection:
             await log.wait(f"connected to NATS .* at {first.url}$")

@@ -3,6 +3,7 @@
 import json
 import os
 import signal
+import uuid
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -12,9 +13,15 @@ from nats_connections import SECONDS, Inbox, be_patient, connected, publish, sta
 from rounds import soak
 from waiting import until_async
 
-from liftbridge.net.nats import link
+from liftbridge.net.nats import link, transport
 
 MESSAGES = 3000
+
+
+@pytest.fixture(autouse=True)
+def _first_server_is_used(monkeypatch):
+    """The tests stop the first server of a connection, so the second must not win a slow handshake."""
+    monkeypatch.setattr(transport, "NEXT_SERVER_DELAY", SECONDS)
 
 
 @contextmanager
@@ -39,15 +46,22 @@ def cluster(tmp_path, count):
 async def wait_joined(servers):
     """Wait until messages pass between all servers."""
     for one in servers:
-        for other in servers:
-            async with connected(one.url) as sender, connected(other.url) as receiver:
-                inbox = Inbox()
-                await receiver.subscribe("joined", inbox.sink)
-                with trio.fail_after(SECONDS):
-                    while not inbox.values:
-                        await sender.send(publish("joined", b"x"))
-                        await sender.flush()
-                        await trio.sleep(0.01)
+        async with connected(one.url) as receiver:
+            await wait_routed(receiver, servers)
+
+
+async def wait_routed(receiver, servers):
+    """Wait until these servers know the subscriptions of a connection. They learn them in order."""
+    for server in servers:
+        subject, inbox = f"routed.{uuid.uuid4().hex}", Inbox()
+        sid = await receiver.subscribe(subject, inbox.sink)
+        async with connected(server.url) as sender:
+            with trio.fail_after(SECONDS):
+                while not inbox.values:
+                    await sender.send(publish(subject, b"x"))
+                    await sender.flush()
+                    await trio.sleep(0.01)
+        receiver.unsubscribe(sid)
 
 
 async def send_numbers(connection, name, moved):
@@ -73,6 +87,7 @@ async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, c
             connection.on_gap = gaps.append
             inbox = Inbox()
             await connection.subscribe("numbers", inbox.sink, "group")
+            await wait_routed(connection, servers[1:])
             moved = trio.Event()
             sent = {}
 
@@ -106,6 +121,7 @@ async def test_writes_keep_their_order_during_a_move(tmp_path, log):
         ):
             inbox = Inbox()
             await receiver.subscribe("ordered", inbox.sink)
+            await wait_routed(receiver, servers[:1])
             number = 0
             while not connection.moves:
                 await connection.send(publish("ordered", b"%d" % number))
@@ -191,6 +207,7 @@ async def test_silent_server_is_left_and_what_it_kept_arrives(tmp_path, log, mon
             connection.on_gap = gaps.append
             inbox = Inbox()
             await connection.subscribe("numbers", inbox.sink, "group")
+            await wait_routed(connection, servers[1:])
             freeze(servers[0].process.pid)
             monkeypatch.setattr(link, "SILENT_PINGS", 2)
             try:

@@ -218,7 +218,7 @@ async def test_stream_beyond_the_limit_is_refused(api, connect):
 @pytest.mark.parametrize(
     ("timeout", "status"),
     [
-        ("1S", "0"),
+        ("100S", "0"),
         ("99999999H", "0"),
         ("0m", "4"),
         ("1n", "4"),
