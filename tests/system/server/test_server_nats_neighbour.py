@@ -120,7 +120,7 @@ def test_setting_changes_without_losing_messages(servers, client, nats):
     for change in {}, {"nats_plain": True}, {"reset": ["nats_plain"]}:
         if change:
             client.cluster.edit_stream(s, **change)
-            wait_applied(servers, client)
+        wait_applied(servers, client)
         for server in servers.all:
             publish(server.api(), s, b"x")
     assert sorted(each.data == b"x" for each in received(arrived, 6)) == [False] * 4 + [True] * 2

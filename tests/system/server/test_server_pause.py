@@ -26,10 +26,11 @@ from calls import (
     until,
 )
 from harness import Server
+from operating import Operator
 from publish_load import Load
 from rounds import soak
 
-from liftbridge.proto import api_pb2
+from liftbridge.proto import api_pb2, cluster_pb2
 
 PAUSED = grpc.StatusCode.FAILED_PRECONDITION
 
@@ -490,7 +491,7 @@ def test_server_stops_cleanly_during_pauses_and_resumes(tmp_path):
 # -- auto-pause ------------------------------------------------------------------------------------------
 
 # On a busy machine, any call may take longer than the time after which an idle partition is paused. So these
-# tests compare times, and subscriptions resume what was paused before them.
+# tests compare times, and a subscription that must prevent a pause is opened before that time is set.
 
 
 def wait_paused(api, stream):
@@ -504,13 +505,18 @@ def test_idle_partition_is_paused_after_its_time(api):
     # A partition that never received anything counts as idle from its beginning.
     assert time.monotonic() - begun >= 0.4
     before = metadata(api, stream)[1].pauseTimestamps
+    begun = time.time_ns()
     publish(api, stream, b"x")
+    took = time.time_ns() - begun
     wait_paused(api, stream)
     partition, other = metadata(api, stream)
-    idle = partition.pauseTimestamps.latestTimestamp - partition.messagesReceivedTimestamps.latestTimestamp
-    assert idle >= 400_000_000
+    # During a slow publish, the resumed partition can become idle before the message reaches it.
+    active = partition.messagesReceivedTimestamps.latestTimestamp if took < 400_000_000 else begun
+    assert partition.pauseTimestamps.latestTimestamp - active >= 400_000_000
     assert other.pauseTimestamps == before  # the publish has resumed only one
-    assert values(drain(subscribe(api, stream, startPosition="EARLIEST", resume=True))[0]) == [b"x"]
+    # The next pause can end a subscription before its first message.
+    stored = until(lambda: drain(subscribe(api, stream, startPosition="EARLIEST", resume=True))[0])
+    assert values(stored) == [b"x"]
 
 
 def test_a_busy_partition_is_not_paused(api):
@@ -528,12 +534,11 @@ def test_a_busy_partition_is_not_paused(api):
     wait_paused(api, stream)
 
 
-def test_subscribers_prevent_auto_pause_if_configured(api):
-    stream = create(
-        api, autoPauseTime=nullable(300), autoPauseDisableIfSubscribers=api_pb2.NullableBool(value=True)
-    )
+def test_subscribers_prevent_auto_pause_if_configured(server, api):
+    stream = create(api, autoPauseDisableIfSubscribers=nullable(True))
+    running = subscribe(api, stream)
+    Operator(server).EditStream(stream=stream, settings=cluster_pb2.StreamSettings(auto_pause_time=300))
     without = create(api, autoPauseTime=nullable(300))
-    running = subscribe(api, stream, resume=True)
     ended = subscribe(api, without)
     assert drain(ended) == ([], PAUSED)
     wait_paused(api, without)
@@ -551,10 +556,10 @@ def test_auto_pause_of_the_server_applies_to_streams_without_override(tmp_path):
     }
     with Server(tmp_path / "server", config) as server:
         api = server.api()
+        never, watched = (create(api, autoPauseTime=nullable(0)) for _ in range(2))
+        running = subscribe(api, watched)
+        Operator(server).EditStream(stream=watched, reset=["auto_pause_time"])
         stream = create(api)
-        never = create(api, autoPauseTime=nullable(0))
-        watched = create(api)
-        running = subscribe(api, watched, resume=True)
         wait_paused(api, stream)
         assert paused(api, never) == paused(api, watched) == [False]
         running.cancel()

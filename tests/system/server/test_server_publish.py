@@ -124,6 +124,7 @@ def test_publish_is_acked_only_by_the_named_stream(api, policy):
     for number, stream in enumerate(streams):
         ack = publish(api, stream, partition=1, ackPolicy=policy)
         assert (ack.stream, ack.offset) == (stream, number)
+    read(api, wide, 3)  # the acks were those of other streams
     assert len(read_all(api, wide)) == 3
 
 

@@ -12,6 +12,7 @@ from calls import (
     refused,
     subscribe,
     take,
+    until,
 )
 from harness import Server
 from secured import MODEL, Files
@@ -110,8 +111,16 @@ def test_cursors_require_only_their_own_right(files, server, admin):
         files.api(server, "dev").SetCursor(request, timeout=TIMEOUT)
 
 
+def created(api):
+    """The stream that each event so far has created, or "" for other events."""
+    events = (api_pb2.ActivityStreamEvent.FromString(each.value) for each in read_all(api, "__activity"))
+    return [event.createStreamOp.stream for event in events]
+
+
 @pytest.mark.parametrize("name", ["__cursors", "__activity"])
 def test_clients_cannot_publish_to_internal_streams(server, admin, name):
+    marker = create(admin)
+    until(lambda: marker in created(admin))  # events are published in the background, in order
     before = partition_metadata(admin, name).newestOffset
     subject = f"{NAMESPACE}.{name.strip('_')}"
     stream = create(admin)
@@ -126,6 +135,7 @@ def test_clients_cannot_publish_to_internal_streams(server, admin, name):
             call(request, timeout=TIMEOUT)
     (answer,) = admin.PublishAsync(iter([PublishRequest(stream=name)]), timeout=TIMEOUT)
     assert answer.asyncError.code == api_pb2.PublishAsyncError.PERMISSION_DENIED
+    until(lambda: stream in created(admin))
     after = [message.value for message in read_all(admin, name)[before + 1 :]]
     # The creation of the stream is an event.
     assert [api_pb2.ActivityStreamEvent.FromString(value).createStreamOp.stream for value in after] == (
@@ -190,7 +200,7 @@ def test_acks_can_be_recorded_without_authorization(tmp_path):
         api = server.api()
         acks, stream = create(api), create(api)
         publish(api, stream, ackInbox=acks)
-        assert partition_metadata(api, acks).newestOffset == 0
+        until(lambda: partition_metadata(api, acks).newestOffset == 0)
         for request in (
             PublishRequest(stream="__cursors"),
             PublishRequest(stream=stream, ackInbox=f"{NAMESPACE}.cursors"),

@@ -549,6 +549,7 @@ def test_slow_reader_continues_at_the_log_start_after_retention(server, api):
     stream = create(api, **CUT)
     slow = subscribe(server.api(**SMALL_WINDOWS), stream)
     assert publish(api, stream, b"first").offset == next(slow).offset == 0
+    publish(api, stream, b"second")  # it goes out with its commit, before retention can remove it
     publish_many(api, stream, [b"x" * 20_000] * 200)
     newest = cut(api, stream)
     offsets = [message.offset for message in take_until(slow, newest)]

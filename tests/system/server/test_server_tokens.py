@@ -68,15 +68,20 @@ def _server(files):
         assert PASSWORD not in running.log and tokens.PREFIX not in running.log
 
 
-def reload(server):
+def reload(files, server, said=""):
+    """Send SIGHUP, and wait for the end of a reload that has read the current file of tokens.
+
+    The server also reloads changed files by itself, so the lines of an earlier reload may still be coming.
+    """
+    said = said or f"the new tokens are in force: {len(tokens.read(files.tokens))} entries"
     before = len(server.log)
     os.kill(server.pid, signal.SIGHUP)
-    until(lambda: "rules; " in server.log[before:])
+    until(lambda: "rules; " in server.log[before:].partition(said)[2])
 
 
 def new_token(files, server, name, expires=NEVER):
     token = files.add_token(name, expires)
-    reload(server)
+    reload(files, server)
     return token
 
 
@@ -87,7 +92,7 @@ def api_of(files, server, token):
 
 def revoke(files, server, name):
     tokens.change(files.tokens, lambda entries: tuple(each for each in entries if each.name != name))
-    reload(server)
+    reload(files, server)
 
 
 def test_policy_applies_to_the_client_name_of_the_token(files, server):
@@ -124,12 +129,12 @@ def test_publishes_on_one_connection_have_the_rights_of_their_own_token(files, s
 def test_password_identifies_a_client(files, server):
     entry, credentials = tokens.with_password("ann", NEVER, PASSWORD)
     tokens.change(files.tokens, lambda entries: (*entries, entry))
-    reload(server)
+    reload(files, server)
     ann = api_of(files, server, credentials)
     pending = [ann.Publish.future(api_pb2.PublishRequest(stream="s"), timeout=TIMEOUT) for _ in range(20)]
     assert all(call.result().ack.stream == "s" for call in pending)
     running = subscribe(ann, "s")
-    reload(server)
+    reload(files, server)
     publish(ann, "s", b"still")
     assert next(running).value == b"still"
     with refused(STRANGER):
@@ -173,13 +178,12 @@ def test_invalid_token_file_changes_nothing(files, server):
     good = files.tokens.read_text()
     files.put("tokens", "joe never secret-hash\n")
     try:
-        reload(server)
-        server.wait_log("the tokens stay as they were: ")
+        reload(files, server, "the tokens stay as they were: ")
         assert "secret-hash" not in server.log
         publish(joe, "s")
     finally:
         files.put("tokens", good)
-        reload(server)
+        reload(files, server)
 
 
 def test_python_client_and_commands_authenticate_with_tokens(files, server, tmp_path):
