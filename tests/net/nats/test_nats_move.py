@@ -1,10 +1,12 @@
 """A connection moves to another NATS server before its own one stops (lame duck mode)."""
 
 import json
+import math
 import os
 import signal
 import uuid
 from contextlib import ExitStack, contextmanager
+from itertools import chain, repeat
 
 import pytest
 import trio
@@ -13,6 +15,7 @@ from nats_connections import SECONDS, Inbox, be_patient, connected, publish, sta
 from rounds import soak
 from waiting import until_async
 
+from liftbridge.net.nats import connection as connection_module
 from liftbridge.net.nats import link, transport
 
 MESSAGES = 3000
@@ -112,7 +115,13 @@ async def test_no_message_is_lost_or_repeated_when_nats_is_restarted(tmp_path, c
             assert connection.messages >= len(expected)
 
 
-async def test_writes_keep_their_order_during_a_move(tmp_path, log):
+@pytest.mark.parametrize("first_probe_lost", [False, True])
+async def test_writes_keep_their_order_during_a_move(tmp_path, log, monkeypatch, first_probe_lost):
+    if first_probe_lost:  # as if it had overtaken the subscription
+        receiver_class = connection_module._RoutingProbeReceiver
+        handlers = chain([lambda self: self.sink.take()], repeat(receiver_class.on_messages))
+        monkeypatch.setattr(receiver_class, "on_messages", lambda self: next(handlers)(self))
+        monkeypatch.setattr(connection_module, "ROUTING_TIMEOUT", math.inf)
     with cluster(tmp_path, 2) as servers, trio.fail_after(SECONDS * 3):
         await wait_joined(servers)
         async with (

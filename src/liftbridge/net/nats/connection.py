@@ -85,6 +85,7 @@ MAX_RESUBSCRIBE_DELAY = 3.0
 RESUBSCRIBE_BATCH_SIZE = 256
 # During a migration: the timeout for a message from the old NATS server to reach the new one.
 ROUTING_TIMEOUT = 2.0
+PROBE_INTERVAL = 0.05
 # The time for all NATS servers to begin using new subscriptions, before the ones that they replace end.
 PROPAGATION_DELAY = 0.1
 
@@ -634,12 +635,16 @@ class NatsConnection:
         passage = self._subscriptions.add(subject, "", arrival.sink, lambda _: None)
 
         async def probe_arrives() -> bool:
-            """Publish a probe on the old link, and return whether it arrives on the new one."""
-            arrival.event = trio.Event()
-            if old.is_open and not old.silent:
-                old.writer.write(f"PUB {subject} 0\r\n\r\n".encode())
-                with trio.move_on_after(ROUTING_TIMEOUT):
-                    await arrival.event.wait()
+            """Publish probes on the old link, and return whether one arrives on the new link.
+
+            They are repeated, because the old server drops them until it knows the new subscription.
+            """
+            payload = arrival.expect()
+            with trio.move_on_after(ROUTING_TIMEOUT):
+                while old.is_open and not old.silent and not arrival.event.is_set():
+                    old.writer.write(f"PUB {subject} {len(payload)}\r\n{payload}\r\n".encode())
+                    with trio.move_on_after(PROBE_INTERVAL):
+                        await arrival.event.wait()
             return arrival.event.is_set()
 
         try:
@@ -731,9 +736,17 @@ class _RoutingProbeReceiver:
     def __init__(self) -> None:
         self.event = trio.Event()
         self.sink = MessageCollectingSink(self)
+        self._round = 0
+
+    def expect(self) -> str:
+        """Return the payload of a new probe. Late repetitions of earlier ones are ignored from now on."""
+        self.event = trio.Event()
+        self._round += 1
+        return str(self._round)
 
     def on_messages(self) -> None:
-        self.event.set()
+        if any(payload == b"%d" % self._round for _, _, payload in self.sink.take()):
+            self.event.set()
 
 
 def _migration_reason(link: NatsLink) -> str:
