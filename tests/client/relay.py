@@ -65,24 +65,27 @@ class Relay:
         with contextlib.suppress(OSError):
             while True:
                 client, _ = self._listener.accept()
-                if self._refusing:
-                    client.close()
-                    continue
-                if self._ignoring:
-                    self._sockets.append(client)
-                    continue
-                host, _, port = self.server.rpartition(":")
-                try:
-                    server = socket.create_connection((host, int(port)))
-                except ConnectionRefusedError:
-                    client.close()
-                    continue
-                pair = client, server, threading.Event()
-                with self._lock:
-                    self._sockets += [client, server]
-                    self._pairs.append(pair)
-                self._start(self._pass_on, client, server, threading.Event(), self.requests)
-                self._start(self._pass_on, server, client, pair[2], None)
+                with self._lock:  # otherwise `cut` and `forget` would miss a connection that is half set up
+                    self._relay(client)
+
+    def _relay(self, client: socket.socket) -> None:
+        if self._refusing:
+            client.close()
+            return
+        self._sockets.append(client)
+        if self._ignoring:
+            return
+        host, _, port = self.server.rpartition(":")
+        try:
+            server = socket.create_connection((host, int(port)))
+        except ConnectionError:  # a server that is being killed may reset the connection
+            client.close()
+            return
+        losing = threading.Event()
+        self._sockets.append(server)
+        self._pairs.append((client, server, losing))
+        self._start(self._pass_on, client, server, threading.Event(), self.requests)
+        self._start(self._pass_on, server, client, losing, None)
 
     def _pass_on(
         self, source: socket.socket, target: socket.socket, losing: threading.Event, seen: bytearray | None

@@ -190,7 +190,8 @@ def interrupt(client):
     """Press Ctrl-C as soon as the main thread waits for the client."""
 
     def press():
-        while not client._loop._worker.calls:
+        # A call is listed before the main thread has submitted it.
+        while not any(call._task for call in client._loop._worker.calls.copy()):
             time.sleep(0.001)
         signal.pthread_kill(threading.main_thread().ident, signal.SIGINT)
 

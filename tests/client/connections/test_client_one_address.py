@@ -106,7 +106,8 @@ def test_client_works_when_advertised_addresses_are_unreachable(cluster, backend
     assert cluster.subscribed_at() == {"s0"}
 
 
-def test_subscription_follows_the_leader_to_its_own_address(cluster):
+def test_subscription_follows_the_leader_to_its_own_address(cluster, monkeypatch):
+    monkeypatch.setattr(relays, "_DIRECT_CONNECT_TIMEOUT", TIMEOUT)  # a starved leader is still reachable
     name = cluster.stream("s1", replicas=3)
     cluster.ways["s1"].cut(refuse=True)
 

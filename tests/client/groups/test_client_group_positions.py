@@ -26,7 +26,7 @@ def test_group_continues_at_the_end_of_a_log_that_has_lost_messages(shared, back
             await client.create_stream(name)
             for _ in range(stored):
                 await client.publish(name, b"old")
-            await client.set_cursor(f"__group:{group}", name, 0, 100)
+            await client.set_cursor(f"__group:{group}", name, 0, 10**9)  # `publish` must not reach it
             options = {"streams": [name], "handover": 0.01}
             async with client.consumer(group, "c", **options) as messages:
                 async with anyio.create_task_group() as tasks:

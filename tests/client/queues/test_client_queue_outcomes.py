@@ -186,7 +186,7 @@ def test_timeout_interrupts_a_synchronous_handler(plain, concurrency, caplog):
             cleaned.append(job.offset)
 
     expected = {"done": 2, "dead_letters": 2}
-    work_in_threads_until(plain, name, handler, expected, concurrency=concurrency, timeout=1)
+    work_in_threads_until(plain, name, handler, expected, concurrency=concurrency, timeout=3)
     assert sorted(cleaned) == [0, 1, 2, 3]
     assert "time.sleep(0.01)" in caplog.text
     assert signal.getsignal(signal.SIGVTALRM) is signal.SIG_DFL

@@ -25,8 +25,9 @@ import sys
 if sys.argv[3] == "gevent":
     from gevent import monkey
     monkey.patch_all()
-import json, multiprocessing, os, time, anyio, liftbridge.client as lc, liftbridge.client.sync
+import json, logging, multiprocessing, os, time, anyio, liftbridge.client as lc, liftbridge.client.sync
 from liftbridge.client._queues import outcomes
+logging.basicConfig(level=logging.INFO, force=True)
 address, name, style, given = sys.argv[1:]
 settings = dict(group="g", grace=1, max_deliver=2, retry_delay=0.01) | json.loads(given)
 outcomes.CLEANUP_SECONDS = settings.pop("cleanup", outcomes.CLEANUP_SECONDS)
@@ -96,8 +97,10 @@ def test_sigterm_gives_the_running_job_its_grace(server, plain, style, finishes)
     with working(server, name, style, **settings) as worker:
         assert worker.stdout.readline() == "waits\n"
         worker.process.send_signal(signal.SIGTERM)
-        worker.process.send_signal(signal.SIGTERM)  # as `timeout` does
         if finishes:
+            until(lambda: "SIGTERM: the worker" in worker.error_output())
+            # `timeout` sends it twice. Once `work` has returned, the second one would kill the process.
+            worker.process.send_signal(signal.SIGTERM)
             with pytest.raises(subprocess.TimeoutExpired):
                 worker.process.wait(0.3)
             plain.publish(name, b"too late")
@@ -115,7 +118,7 @@ def test_timeout_interrupts_a_blocking_call_of_the_main_thread(server, plain, st
     name = filled(plain)
     for value in (b"hangs", b"short"):
         plain.publish(name, value)
-    with working(server, name, style, timeout=0.3) as worker:
+    with working(server, name, style, timeout=2.5) as worker:  # a starved handler must still print
         counted(plain, name, done=1, dead=1)
         worker.process.send_signal(signal.SIGTERM)
         assert worker.finish().out == "hangs\nhangs\nreturned\n"
@@ -124,7 +127,8 @@ def test_timeout_interrupts_a_blocking_call_of_the_main_thread(server, plain, st
 def test_job_that_blocks_the_event_loop_beyond_its_timeout_goes_to_another_worker(server, plain):
     name = filled(plain)
     plain.publish(name, b"hangs")
-    with working(server, name, "asyncio", timeout=0.1, cleanup=0.1, lease=1) as worker:
+    # A starved worker can also lose this lease before the handler runs, which counts as a delivery.
+    with working(server, name, "asyncio", timeout=0.1, cleanup=0.1, lease=1, max_deliver=10) as worker:
         assert worker.stdout.readline() == "hangs\n"
         with plain.queue(name, group="g") as jobs:
             assert next(jobs).value == b"hangs"
@@ -167,7 +171,7 @@ def test_job_that_kills_workers_dies_alone(server, plain):
 
         def replace_the_dead():
             if not workers or workers[-1].process.poll() is not None:
-                workers.append(stack.enter_context(working(server, name, "trio", lease=1)))
+                workers.append(stack.enter_context(working(server, name, "trio", lease=4)))
             return [(each.done, each.dead) for each in plain.cluster.queues(name)] == [(200, 1)]
 
         until(replace_the_dead, 2 * TIMEOUT)

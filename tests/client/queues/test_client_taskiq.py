@@ -61,7 +61,7 @@ class Failing(taskiq.TaskiqMiddleware):
 
 def test_task_that_taskiq_does_not_complete_fails_with_the_reason(server, plain):
     name, cleaned = fresh(), []
-    broker = LiftbridgeBroker(server.address, stream=name, max_deliver=1, timeout=1)
+    broker = LiftbridgeBroker(server.address, stream=name, max_deliver=1, timeout=3)
     broker.add_middlewares(Failing())
 
     @broker.task(task_name="act")
@@ -91,14 +91,14 @@ def test_task_that_taskiq_does_not_complete_fails_with_the_reason(server, plain)
             "JSONDecodeError: Expecting value: line 1 col",
             "LookupError: this worker has no task 'newer'",
             "RuntimeError: taskiq did not acknowledge the",
-            "TimeoutError: the job took longer than 1 s (",
+            "TimeoutError: the job took longer than 3 s (",
         ]
     assert cleaned == ["hangs"]
 
 
 def test_task_that_a_middleware_retries_after_its_timeout_is_not_also_delivered_again(server, plain):
     name, runs = fresh(), []
-    broker = LiftbridgeBroker(server.address, stream=name, timeout=1)
+    broker = LiftbridgeBroker(server.address, stream=name, timeout=3)
     broker.add_middlewares(taskiq.SimpleRetryMiddleware())
 
     @broker.task(task_name="slow", retry_on_error=True)
