@@ -1,6 +1,6 @@
 """Maps a port to another one: `port_mapping.py FROM-HOST FROM-PORT TO-HOST TO-PORT`.
 
-It prints a line for each connection.
+It prints a line when it listens, and one for each connection.
 """
 
 import asyncio
@@ -20,7 +20,9 @@ async def main(host, port, to_host, to_port):
         inner = await asyncio.open_connection(to_host, to_port)
         await asyncio.gather(pump(reader, inner[1]), pump(inner[0], writer), return_exceptions=True)
 
-    await (await asyncio.start_server(connected, host, port)).serve_forever()
+    server = await asyncio.start_server(connected, host, port)
+    print("listening", flush=True)
+    await server.serve_forever()
 
 
 asyncio.run(main(*sys.argv[1:]))

@@ -21,6 +21,7 @@ from calls import (
     refused,
 )
 from harness import freeze
+from in_sync_reads import wait_readable
 from operating import Operator
 from reuse import reused
 from rounds import soak
@@ -170,6 +171,7 @@ def test_replicas_receive_all_messages(three):
     for policy in policies:
         assert values(three.leader_of(policy).api(), policy, len(wanted)) == wanted
         for server in three.running():
+            wait_readable(server, policy)
             assert values(server.api(), policy, len(wanted), readISRReplica=True) == wanted
 
 

@@ -93,6 +93,13 @@ class Machines:
         """Start NATS on the first machine, and wait until it listens."""
         self._wait(self.start(0, find_nats_server(), "-a", "0.0.0.0", "-p", 4222), "Server is ready")
 
+    def start_mapping(self, number, host, port):
+        """Map a port to the server of a machine and wait until it listens; returns the file with its log."""
+        mapping = Path(__file__).with_name("port_mapping.py")
+        log = self.start(number, sys.executable, "-S", mapping, host, port, "127.0.0.1", 9292)
+        self._wait(log, "listening\n")
+        return log
+
     def start_server(self, number, *arguments):
         """Start a server, and wait until it serves clients."""
         path = self._log()
@@ -147,7 +154,6 @@ def test_servers_with_default_settings_form_a_cluster_over_nats_alone(network, t
 
 def test_servers_behind_port_mappings_reach_each_other(network, tmp_path):
     """Other machines reach no server at the port where it listens. One has a port for servers only."""
-    mapping = Path(__file__).with_name("port_mapping.py")
     with Machines(network, tmp_path) as machines:
         machines.start_nats()
         mapped = []
@@ -159,13 +165,12 @@ def test_servers_behind_port_mappings_reach_each_other(network, tmp_path):
             lines += ["clustering.raft.bootstrap.seed: true", "clustering.port: 29292"] if number == 0 else []
             file = tmp_path / f"server{number}.yaml"
             file.write_text("\n".join(lines))
-            for port in (19292, 29292) if number == 0 else (19292,):
-                command = [sys.executable, "-S", mapping, host, port, "127.0.0.1", 9292]
-                mapped.append(machines.start(number, *command))
+            ports = (19292, 29292) if number == 0 else (19292,)
+            mapped += [machines.start_mapping(number, host, port) for port in ports]
             machines.start_server(number, "--config", file)
         clients, servers, *_ = (log.read_text() for log in mapped)
         assert "connected" in servers
-        assert not clients
+        assert clients == "listening\n"
         machines.liftbridge(2, "stream", "create", "orders", "--partitions", "3", "--replication-factor", "3")
         for number in range(3):
             words = ["--stream", "orders", "--partition", str(number), f"value {number}"]

@@ -14,6 +14,7 @@ from pathlib import Path
 import trio
 from calls import TIMEOUT, NatsClient, ack_of, envelope
 from harness import Nats
+from servers import NO_FAILOVER
 from waiting import until_async
 
 from liftbridge.broker.app import LiftbridgeServer
@@ -39,6 +40,7 @@ async def two(directory: Path) -> AsyncIterator[tuple[Client, Nats, dict[str, Se
             addresses = []
             for name in ("a", "b"):
                 flags = {
+                    **NO_FAILOVER,
                     "data.dir": directory / name,
                     "listen": "127.0.0.1:0",
                     "nats.servers": [nats.url],

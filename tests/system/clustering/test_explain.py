@@ -5,7 +5,7 @@ from __future__ import annotations
 import grpc
 from calls import create, publish, refused
 from operating import Operator
-from servers import NO_FAILOVER, Servers, described, until
+from servers import NO_FAILOVER, Servers
 
 from liftbridge.proto import api_pb2
 
@@ -33,7 +33,7 @@ def test_history_follows_leaders_and_failures(tmp_path):
         assert explain(third, name, 0)[0].committed_time == before.committed_time
 
         three.crash(first)
-        until(lambda: len(described(three.any_api(), name).isr) == 2)
+        three.wait_in_sync(name, 2)
         after, copies = explain(third, name, 0)
         assert (after.committed, after.committed_time) == (True, 0), "only the dead leader knew the time"
         assert copies[first.server_id].state == "unknown" and copies[first.server_id].reason

@@ -146,6 +146,7 @@ def test_groups_continue_through_a_rolling_upgrade(tmp_path):
         old, new = work.start("old", before), work.start("new", {})
         work.feed(lambda: [old, new])
         work.settle()
+        servers.wait_in_sync("__cursors", 3)  # it gets replicas only after the servers have joined
         for server in servers.all:
             assert server.stop() == 0
             work.settle()

@@ -8,6 +8,7 @@ import shutil
 import pytest
 from calls import TIMEOUT, create, publish, publish_many
 from harness import Server
+from in_sync_reads import wait_readable
 from reuse import reused
 from servers import NO_FAILOVER, Servers, constants, values
 
@@ -50,6 +51,7 @@ def test_complete_replica_leads_after_a_common_start(servers, unnoticed):
     assert values(leader.api(), "orders", len(VALUES)) == VALUES
     servers.wait_in_sync("orders", 3)
     if unnoticed:
+        wait_readable(damaged, "orders")
         assert values(damaged.api(), "orders", len(VALUES), readISRReplica=True) == VALUES
 
 
@@ -87,6 +89,7 @@ def test_paused_partition_gets_a_complete_leader_after_a_resume(servers):
 def everything_is_back(servers: Servers, server: Server, count: int) -> None:
     """Wait until a server has all messages in sync, and votes."""
     servers.wait_in_sync("orders", 3)
+    wait_readable(server, "orders")
     assert values(server.api(), "orders", count, readISRReplica=True) == (VALUES * 2)[:count]
 
 

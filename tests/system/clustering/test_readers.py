@@ -6,14 +6,16 @@ import signal
 
 from calls import create, subscribe
 from harness import freeze
+from in_sync_reads import wait_readable
 from operating import Operator
-from servers import NO_FAILOVER, Servers, described, until
+from servers import NO_FAILOVER, Servers
 
 
 def test_subscriptions_on_all_servers_are_found(tmp_path):
     with Servers(tmp_path, 3, NO_FAILOVER | {"cursors.stream.partitions": 3}) as servers:
         name = create(servers.any_api(), replicationFactor=3)
-        until(lambda: len(described(servers.any_api(), name).isr) == 3)
+        for server in servers.all:
+            wait_readable(server, name)
         calls = [subscribe(server.api(), name, readISRReplica=True) for server in servers.all]
         for server in servers.all:
             found = Operator(server).DescribeReaders(stream=name)
