@@ -9,12 +9,12 @@ from liftbridge.proto import api_pb2
 POLL_INTERVAL = 0.25
 
 
-def impatient(problem_delay: float = 0) -> str:
+def impatient() -> str:
     """Return code for `Server(prepare=...)` with which mirrors poll and report problems sooner."""
     return (
         constants(
             "broker.mirrors.copier",
-            PROBLEM_DELAY=problem_delay,
+            PROBLEM_DELAY=0,
             METADATA_POLL_INTERVAL=POLL_INTERVAL,
             IDLE_TIMEOUT=2 * POLL_INTERVAL,
             MAX_BACKOFF=POLL_INTERVAL,

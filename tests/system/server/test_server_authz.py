@@ -10,6 +10,7 @@ from calls import TIMEOUT, RequestQueue, create, drain, publish, read_all, refus
 from harness import METHODS, Server
 from queue_calls import Worker
 from secured import Files
+from servers import constants
 
 from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.proto import api_pb2
@@ -75,7 +76,9 @@ def _files(tmp_path_factory):
 def _server(files):
     """One server for the module. It also checks groups and logs allowed calls."""
     more = {"tls.client.authz.groups.enabled": True, "tls.client.authz.audit.allowed": "info"}
-    with Server(files.directory / "server", files.config() | more) as running:
+    # `reload` could mistake the log line of an automatic reload for the result of its signal.
+    only_signals = constants("util.file_watch", POLL_INTERVAL=3600)
+    with Server(files.directory / "server", files.config() | more, prepare=only_signals) as running:
         yield running
 
 
@@ -85,6 +88,7 @@ def _admin(files, server):
     api = files.api(server, "admin")
     create(api, "s1")
     yield api
+    publish(api, "s1")  # unacked messages that are still in NATS must not reach the stream of the next test
     api.DeleteStream(api_pb2.DeleteStreamRequest(name="s1"), timeout=TIMEOUT)
 
 

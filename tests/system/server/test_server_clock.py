@@ -3,7 +3,7 @@
 import time
 
 import grpc
-from calls import create, drain, subscribe
+from calls import create, drain, subscribe, until
 from harness import Server
 from servers import constants
 
@@ -35,9 +35,12 @@ def test_messages_stored_under_a_slow_clock_are_retained(tmp_path):
         for value in (b"a", b"b"):
             request = PublishRequest(stream="orders", value=value, headers={"Nats-TTL": b"1h"})
             assert api.Publish(request, timeout=30).ack.receptionTimestamp < time.time_ns() - 2 * DAY
+        file = server.data_dir / "clock"
+        before = file.read_bytes()
         wrong.unlink()
         server.wait_log("the clock of this machine was set forward by 3 days")
         assert values(api) == [b"a", b"b"]
+        until(lambda: file.read_bytes() != before)  # the jump is logged before it is stored
         server.stop()
         server.start()
         assert server.log.count("was set forward") == 1

@@ -289,11 +289,12 @@ def test_without_nats_cursors_are_read_and_not_set(tmp_path):
             api = server.api()
             set_cursor(api, "c", 1)
             nats.stop()
-            server.wait_log("no NATS yet")
+            server.wait_log("liftbridge.nats.publishes: lost the connection to NATS")
             with refused(grpc.StatusCode.INTERNAL, "not connected to NATS"):
                 set_cursor(api, "c", 2)
             assert fetch_cursor(api, "c") == 1
             nats.start()
+            server.wait_nats(times=2)
             until(lambda: is_set(api, "c", 3))
             assert fetch_cursor(api, "c") == 3
 

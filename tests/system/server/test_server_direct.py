@@ -26,6 +26,7 @@ from harness import Nats, Server, freeze
 from nats_connections import reload
 from rounds import soak
 from secured import Files
+from servers import constants
 
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import Message, PublishRequest, PublishToSubjectRequest
@@ -115,19 +116,27 @@ def test_call_with_many_partitions_keeps_the_order_of_each(api, nats):
     arrived = nats.subscribe(f"{stream}.2")
     requests = RequestQueue()
     answers = api.PublishAsync(iter(requests), timeout=TIMEOUT)
-    count = soak(1800, 9000)
-    values = numbered(count)
-    for first in range(0, count, 900):
-        for number in range(first, first + 900):
-            requests.send(stream=stream, partition=number % 3, value=values[number] + bytes(1000))
-        assert not any(answer.HasField("asyncError") for answer in take(answers, 900))
+    values, messages = [], []
+
+    def send(count):
+        for number, value in enumerate(numbered(count, len(values))):
+            values.append(value)
+            requests.send(stream=stream, partition=number % 3, value=value + bytes(1000))
+        assert not any(answer.HasField("asyncError") for answer in take(answers, count))
+
+    def has_copy():
+        messages.extend(seen(arrived, len(values) // 3 - len(messages)))
+        return any(each.copyOf for each in messages)
+
+    for _ in range(soak(2, 10)):
+        send(900)
+    while not has_copy():  # the direct path closes if a second passes between two batches
+        send(30)
     requests.close()
     assert list(answers) == []
     for partition in range(3):
         assert [each.value[:5] for each in read_all(api, stream, partition)] == values[partition::3]
-    messages = seen(arrived, count // 3)
     assert [each.value[:5] for each in messages] == values[2::3]
-    assert any(each.copyOf for each in messages)
 
 
 def test_direct_message_does_not_overtake_one_that_goes_through_nats(api, nats):
@@ -199,8 +208,10 @@ def test_clients_with_tls_and_authorization_take_the_direct_path(tmp_path):
 
 
 def test_stopping_server_sends_all_copies(tmp_path):
+    patient = constants("broker.partitions.service", LAST_ACKS_TIMEOUT=20)
     with Nats(tmp_path / "nats") as shared, NatsClient(shared.url) as nats:
-        with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
+        config = {"nats.servers": [shared.url]}
+        with Server(tmp_path / "server", config, embedded=False, prepare=patient) as server:
             api, arrived = server.api(), nats.subscribe("s")
             publish_until_direct(api, arrived, create(api, "s"))
             publish_many(api, "s", numbered(500))
@@ -213,10 +224,22 @@ def test_stopping_server_says_how_many_copies_nats_has_not_confirmed(tmp_path):
     with Nats(tmp_path / "nats") as shared:
         with Server(tmp_path / "server", {"nats.servers": [shared.url]}, embedded=False) as server:
             api = server.api()
-            with NatsClient(shared.url) as nats:
-                publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
-            freeze(shared.process.pid)
-            publish(api, "s", b"00000")
+            create(api, "s")
+
+            def is_stored_while_nats_is_frozen():
+                with NatsClient(shared.url) as nats:
+                    publish_until_direct(api, nats.subscribe("s"), "s")
+                freeze(shared.process.pid)
+                call = api.Publish.future(PublishRequest(stream="s", value=b"00000"), timeout=TIMEOUT)
+                try:
+                    call.result(5)
+                except grpc.FutureTimeoutError:  # the direct path closes a second after the last delivery
+                    os.kill(shared.process.pid, signal.SIGCONT)
+                    call.result()
+                    return False
+                return True
+
+            until(is_stored_while_nats_is_frozen)
             assert server.stop() == 0
         server.wait_log("subscribers on NATS may miss the last")
 

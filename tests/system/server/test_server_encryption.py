@@ -1,5 +1,6 @@
 """Encryption and compression: clients see plain messages, the disk does not."""
 
+import contextlib
 import itertools
 import re
 from pathlib import Path
@@ -28,7 +29,12 @@ def files_with(marker: bytes, directory: Path) -> list[str]:
     """The files of a data directory that contain the marker."""
     files = [path for path in directory.rglob("*") if path.is_file()]
     assert files, f"{directory} is empty"
-    return sorted(path.name for path in files if marker in path.read_bytes())
+    found = []
+    for path in files:
+        with contextlib.suppress(FileNotFoundError):  # a running server renames its temporary files
+            if marker in path.read_bytes():
+                found.append(path.name)
+    return sorted(found)
 
 
 def publish_marked(api, stream: str, first: int = 0, count: int = 20) -> None:

@@ -4,7 +4,7 @@ import time
 
 import grpc
 import pytest
-from calls import NatsClient, create, drain, publish, subscribe
+from calls import NatsClient, create, drain, partition_metadata, publish, subscribe
 from harness import Server
 from waiting import until
 
@@ -33,6 +33,8 @@ def test_expired_messages_are_not_delivered(server):
     began = time.monotonic()
     client = NatsClient(server.nats_url)
     client.publish("orders", b"by NATS", headers={"Nats-TTL": "2s"})
+    # A message on the direct path could overtake it.
+    until(lambda: partition_metadata(api, "orders").newestOffset == 1)
     request = PublishRequest(stream="orders", value=b"by gRPC", headers={"Nats-TTL": b"2s"})
     assert api.Publish(request, timeout=TIMEOUT).ack.offset == 2
     # Another subscriber of the partition, so that reads are shared.

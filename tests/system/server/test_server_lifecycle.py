@@ -15,9 +15,10 @@ from concurrent.futures import ThreadPoolExecutor
 
 import grpc
 import pytest
-from calls import TIMEOUT, NatsClient, drain, subscribe
+from calls import TIMEOUT, NatsClient, drain, subscribe, until
 from harness import Api, Nats, Server, freeze, run_command, start_command
 from lonely_leader import create_uncommitted
+from ports import free_port
 
 from liftbridge.broker.connections.port import bind_advice
 from liftbridge.proto import api_pb2, health_pb2
@@ -200,7 +201,8 @@ def test_dead_embedded_nats_is_restarted(make):
     os.kill(first, signal.SIGKILL)
     server.wait_log("the embedded NATS server was killed by SIGKILL; starting it again")
     publish_again_and_again(api, b"after")
-    assert server.nats_pid != first
+    # NATS accepts clients before it has written the file that has its process id.
+    until(lambda: server.nats_pid != first, retry_on=ValueError)
     values = list(read(api).values())
     assert values[0] == b"before"
     assert set(values[1:]) == {b"after"}
@@ -367,7 +369,7 @@ def test_data_directory_is_locked_by_one_server(make):
 @pytest.mark.parametrize(("key", "advice"), [("listen", "--port"), ("http.listen", "http.listen")])
 def test_used_port_is_reported(make, key, advice):
     with socket.socket() as taken:
-        taken.bind(("127.0.0.1", 0))
+        taken.bind(("127.0.0.1", free_port()))
         taken.listen()
         address = f"127.0.0.1:{taken.getsockname()[1]}"
         server = make(config={key: address})

@@ -22,6 +22,19 @@ from liftbridge.client import sync
 CURSORS = {"cursors.stream.partitions": 2}
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef"}
 MINUTE = timedelta(minutes=1)
+# A poll that fails stores the time of the state. Nothing else shows when it has done so.
+LOG_FAILED_POLLS = """
+import logging
+from liftbridge.broker.mirrors.state_copier import MirrorStateCopier
+fail = MirrorStateCopier._fail
+
+async def fail_and_log(self, error):
+    await fail(self, error)
+    name = self._target.partition.stream.name
+    logging.getLogger("liftbridge.mirrors").info("a poll of %s has failed", name)
+
+MirrorStateCopier._fail = fail_and_log
+"""
 
 
 class Pair(NamedTuple):
@@ -46,14 +59,14 @@ class Pair(NamedTuple):
 
 
 @contextmanager
-def running(directory, source_config=CURSORS, source_environment=KEY, target_config=CURSORS, **delays):
+def running(directory, source_config=CURSORS, source_environment=KEY, target_config=CURSORS, prepare=""):
     with Server(directory / "source", source_config, environment=source_environment) as source:
         sources = write_sources(directory / "sources.yaml", eu={"servers": [source.address]})
         with (
             Server(
                 directory / "target",
                 {**target_config, **sources, "clustering.namespace": "us"},
-                prepare=impatient(**delays),
+                prepare=impatient() + prepare,
             ) as target,
             sync.connect(source.address) as there,
             sync.connect(target.address) as here,
@@ -82,8 +95,7 @@ def finish(client, name, count):
 
 
 def test_consumers_continue_after_the_loss_of_the_source(tmp_path):
-    # The first poll that fails stores the time of the state, long before the problem is reported.
-    with running(tmp_path, problem_delay=3) as pair:
+    with running(tmp_path, prepare=LOG_FAILED_POLLS) as pair:
         name = with_jobs_in_each_state(pair.there)
         pair.there.publish(name, b"5", headers={"Nats-Msg-Id": b"five"})
         pair.there.set_cursor("__group:readers", name, 0, 3)
@@ -92,7 +104,8 @@ def test_consumers_continue_after_the_loss_of_the_source(tmp_path):
         confirmed = time.time_ns()
         pair.wait_state(name)
         pair.source.kill()
-        lost = time.time_ns()
+        lost, logged = time.time_ns(), len(pair.target.log)
+        until(lambda: f"a poll of {name} has failed" in pair.target.log[logged:])
         problem(pair.target, name, "mirror_unreachable")
         pair.target.kill()
         pair.target.start()

@@ -126,7 +126,7 @@ def test_mirror_takes_no_other_messages_until_it_is_promoted(pair):
         operator.BeginRestore(definition=definition, restore_id=bytes(16))
     with NatsClient(pair.target.nats_url) as nats:
         with pytest.raises(Exception, match="no responders"):
-            nats.call(nats.connection.request(name, b"no"))
+            nats.call(nats.connection.request(name, b"no", timeout=TIMEOUT))
         assert pair.promote(name, catch_up_ms=30_000) == [1]
         publish(there, name, b"too late")
         nats.publish(name, b"c")
