@@ -54,6 +54,8 @@ USERS = (
 ALLOWED, DENIED = USERS.format('"elsewhere"'), USERS.format('"orders"')
 LARGE = b"x" * 300_000
 BLOCK = 4096  # of the file system
+# Under a higher limit of descriptors, any file that is closed meanwhile would make room for the log.
+STANDARD_STREAMS = 3
 
 
 @dataclass(frozen=True)
@@ -445,9 +447,7 @@ async def _(scene: Scene) -> AsyncIterator[None]:
 @brings("too many open files", "Too many open files")
 async def _(scene: Scene) -> AsyncIterator[None]:
     await scene.pause()
-    descriptor = os.open("/", os.O_RDONLY)
-    os.close(descriptor)
-    with _limited(resource.RLIMIT_NOFILE, descriptor):
+    with _limited(resource.RLIMIT_NOFILE, STANDARD_STREAMS):
         await scene.resume()
         yield
 
@@ -455,9 +455,7 @@ async def _(scene: Scene) -> AsyncIterator[None]:
 @brings("too many open files for an idle log", "Too many open files")
 async def _(scene: Scene) -> AsyncIterator[None]:
     await until_async(scene.partition.data.log.writer.release_descriptor)  # its descriptor is given back
-    descriptor = os.open("/", os.O_RDONLY)
-    os.close(descriptor)
-    with _limited(resource.RLIMIT_NOFILE, descriptor):
+    with _limited(resource.RLIMIT_NOFILE, STANDARD_STREAMS):
         await _publish_in_vain(scene)
         yield
 

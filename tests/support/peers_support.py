@@ -94,7 +94,7 @@ class Node:
             deliver=self._deliver,
             answer=self._answer,
             level=level,
-            timeouts=timeouts,
+            timeouts=timeouts or FailureDetectionTimeouts(session=60),  # links survive a stall
             read_cycle=read_cycle,
         )
         self.server = RpcServer(

@@ -44,6 +44,12 @@ class Around:
             await self._nursery.start(found.run)
         return found
 
+    async def announce(self, own: ServerAnnouncement, secret: bytes = b"") -> None:
+        """Announce another server, and wait until NATS has it. NATS does not order different connections."""
+        found = await self.discovery(own, secret)
+        await found.ask()
+        await found._connection.flush()
+
 
 @asynccontextmanager
 async def around(tmp_path):
@@ -92,9 +98,9 @@ async def test_lone_server_pauses_between_its_requests(tmp_path):
 async def test_last_announcement_replaces_earlier_ones(tmp_path):
     async with around(tmp_path) as servers:
         own = await servers.discovery(announcement("a"))
-        await (await servers.discovery(announcement("b"))).ask()
+        await servers.announce(announcement("b"))
         await wait_announced(own, "b")
-        await (await servers.discovery(announcement("b", CLUSTER, 9293))).ask()
+        await servers.announce(announcement("b", CLUSTER, 9293))
         while own.announced["b"].cluster_id is None:
             await own.wait_for_announcement()
         assert own.announced["b"] == announcement("b", CLUSTER, 9293)
@@ -105,11 +111,11 @@ async def test_older_server_with_same_id_is_detected(tmp_path, caplog):
     async with around(tmp_path) as servers:
         own = await servers.discovery(replace(announcement("a"), incarnation=b"1" * 16))
         await own.ask()
-        await (await servers.discovery(replace(announcement("a"), incarnation=b"2" * 16))).ask()
-        await (await servers.discovery(announcement("b"))).ask()
+        await servers.announce(replace(announcement("a"), incarnation=b"2" * 16))
+        await servers.announce(announcement("b"))
         await wait_announced(own, "b")
         assert own.duplicate is None, "later versions look for each other"
-        await (await servers.discovery(announcement("a", port=9293))).ask()
+        await servers.announce(announcement("a", port=9293))
         while own.duplicate is None:
             await own.wait_for_announcement()
         assert "another server runs under the id of this one, a, at 127.0.0.1:9293" in caplog.text
@@ -131,9 +137,9 @@ async def test_server_of_another_cluster_is_logged_once(tmp_path, caplog):
 async def test_announcement_without_the_secret_is_ignored(tmp_path, caplog):
     async with around(tmp_path) as servers:
         own = await servers.discovery(announcement("a"), SECRET)
-        await (await servers.discovery(announcement("stranger"))).ask()
-        await (await servers.discovery(announcement("guesser"), b"guessed")).ask()
-        await (await servers.discovery(announcement("friend"), SECRET)).ask()
+        await servers.announce(announcement("stranger"))
+        await servers.announce(announcement("guesser"), b"guessed")
+        await servers.announce(announcement("friend"), SECRET)
         await wait_announced(own, "friend")
         assert own.announced.keys() == {"friend"}
         assert own.ignored == 2
@@ -147,7 +153,7 @@ async def test_memory_for_unknown_servers_is_bounded(tmp_path, monkeypatch):
     async with around(tmp_path) as servers:
         own = await servers.discovery(announcement("a"))
         for number in range(5):
-            await (await servers.discovery(announcement(f"s{number}"))).ask()
+            await servers.announce(announcement(f"s{number}"))
         while own.ignored < 2:
             await trio.sleep(0.01)
         assert own.announced.keys() == {"s0", "s1", "s2"}

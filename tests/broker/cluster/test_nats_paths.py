@@ -5,8 +5,8 @@ from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from nats_connections import connected, start
-from waiting import until_async
+from nats_connections import Inbox, connected, publish, start
+from waiting import TIMEOUT, until_async
 
 from liftbridge.broker.cluster import nats_paths
 from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
@@ -91,6 +91,13 @@ async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, mon
         connected(first.url) as one,
         connected(second.url) as two,
     ):
+        # A route that is slow to open would count as a gap.
+        inbox = Inbox()
+        await two.subscribe("route", inbox.sink)
+        with trio.fail_after(TIMEOUT):
+            while not inbox.values:
+                await one.send(publish("route", b"open"))
+                await trio.sleep(0.01)
         gaps = DeliveryGapTracker()
         everybody = {"old": None}  # a server that does not know the request
         everybody["s1"] = paths("s1", one, everybody, DeliveryGapTracker())

@@ -29,8 +29,8 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import RaftMembership, RaftStateSnapshot, SnapshotMeta
 from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 
-# The tests expect leaders to stay, and a sync on a busy disk can outlast the election timeout.
-pytestmark = pytest.mark.usefixtures("unsynced")
+# The tests expect leaders to stay, and a write to a journal can outlast the election timeout.
+pytestmark = pytest.mark.usefixtures("unsynced", "instant_threads")
 
 
 async def test_change_is_visible_on_the_asked_server_at_once(tmp_path):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import random
+import time
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
@@ -35,6 +36,9 @@ from liftbridge.core.raft import (
 # Small, so that a node that was away for a little needs a snapshot, in pieces.
 OPTIONS = RaftNodeOptions(retained_entries=0, chunk_bytes=64, promotion_lag=4)
 TICK_SECONDS = 0.01
+
+# The tests expect leaders to stay, and a write to a journal can outlast the election timeout.
+pytestmark = pytest.mark.usefixtures("instant_threads")
 
 
 class Words:
@@ -200,7 +204,7 @@ async def test_followers_learn_commit_index_before_the_leader_applies(tmp_path, 
         assert heard == [True] * 20
 
 
-async def test_node_with_full_disk_loses_only_unstored_entries(tmp_path, monkeypatch):
+async def test_node_with_full_disk_loses_only_unstored_entries(tmp_path, monkeypatch, mock_clock):
     """Messages received while the node rereads its journal are ignored."""
     async with nodes_of(tmp_path) as nodes:
         leader = await nodes.leader()
@@ -215,7 +219,8 @@ async def test_node_with_full_disk_loses_only_unstored_entries(tmp_path, monkeyp
 
         def reopen_late(journal):
             while not follower._queue:
-                trio.from_thread.run(trio.sleep, TICK_SECONDS)
+                time.sleep(TICK_SECONDS)
+                trio.from_thread.run_sync(mock_clock.jump, TICK_SECONDS)
             trio.from_thread.run_sync(failed.set)
             return reopen(journal)
 

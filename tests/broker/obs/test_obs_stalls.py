@@ -5,21 +5,23 @@ from __future__ import annotations
 import time
 
 import trio
+import trio.testing
+from waiting import spin_until, until
 
 from liftbridge.broker.obs.stalls import BOUNDS, LoopStallMonitor
 
 
-def hold_the_loop(seconds: float) -> None:
+def hold_the_loop(seconds: float, caplog) -> None:
     time.sleep(seconds)
+    until(lambda: "has been blocked" in caplog.text)  # the thread that logs it may be late
 
 
 async def test_blocked_event_loop_is_detected(nursery, caplog):
     stalls = LoopStallMonitor()
     nursery.start_soon(stalls.run)
-    await trio.sleep(0.1)
-    hold_the_loop(1.0)
-    while sum(stalls.counts) < 4:
-        await trio.sleep(0.01)
+    await trio.testing.wait_all_tasks_blocked()
+    hold_the_loop(1.0, caplog)
+    await spin_until(lambda: stalls.longest >= 0.5)
     # The measurement may have slept for up to an interval before the loop was blocked.
     assert stalls.longest >= 0.7
     assert sum(stalls.counts[list(BOUNDS).index(0.5) + 1 :]) == 1

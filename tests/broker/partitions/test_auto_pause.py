@@ -37,8 +37,8 @@ class Fake:
 
 
 def test_partition_is_idle_without_messages_and_subscribers():
-    assert is_idle(Fake(idle_seconds=1.1))
-    assert not is_idle(Fake(idle_seconds=0.9))
+    assert is_idle(Fake(limit_ms=1_000_000, idle_seconds=1100))
+    assert not is_idle(Fake(limit_ms=1_000_000, idle_seconds=900))
     watched = Fake(idle_seconds=9, unless_subscribed=True)
     assert is_idle(watched)
     watched.subscribers = 1

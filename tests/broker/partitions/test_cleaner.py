@@ -336,7 +336,7 @@ async def test_compaction_with_too_many_keys_continues_until_complete(clock, cle
     append(large.log, b"", bytes(2000))
     cleaner.add(large)
     cleaner.add(other)
-    clock.jump(INTERVAL)
+    clock.jump(INTERVAL + 1)  # between two steps of the interval, so that each further run waits for a jump
     await spin_until(lambda: large.changes and other.changes)
     assert len(offsets(large.log)) > 202
     for _ in range(20):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 import trio
 from peers_support import Node, greet, linked, net, own, stranger
+from waiting import spin_until
 
 from liftbridge.broker.peers.call_pipe import SERVICE
 from liftbridge.broker.peers.model import PeerLinkKind
@@ -90,13 +91,17 @@ async def test_links_connect_at_the_client_connection_limit():
                 await fetch(node)
 
 
-async def test_reserved_connections_for_links_are_limited_in_number_and_time(monkeypatch):
+async def test_reserved_connections_for_links_are_limited_in_number_and_time(monkeypatch, mock_clock):
+    mock_clock.rate = 1
     monkeypatch.setattr(rpc_server, "_RESERVED", 2)
     monkeypatch.setattr(rpc_server, "_RESERVED_SECONDS", 0.2)
     async with net() as made:
         node = await made.add(Node(own(2), limits=RpcLimits(max_connections=1)), dials=False)
         async with stranger(node, PeerLinkKind.CONTROL):
+            mock_clock.rate = 0  # the first reservation must not expire before the third connection arrives
             streams = [await trio.open_tcp_stream(*node.address) for _ in range(3)]
+            await spin_until(lambda: node.server.refused)
+            mock_clock.rate = 1
             with trio.fail_after(5):
                 for stream in streams:
                     while await stream.receive_some(1000):

@@ -348,7 +348,8 @@ async def test_silent_server_loses_its_link(monkeypatch):
                     await messages.receive_one()
 
 
-async def test_idle_link_stays_open(monkeypatch):
+async def test_idle_link_stays_open(monkeypatch, mock_clock):
+    mock_clock.autojump_threshold = 0.02  # on the real clock, a stall would delay the heartbeats
     monkeypatch.setattr(link_limits, "HEARTBEAT_INTERVAL", 0.1)
     async with net() as made:
         one, other = await two(made, timeouts=FailureDetectionTimeouts(session=0.6))

@@ -118,8 +118,9 @@ class Scheduled(trio.abc.Instrument):
         self.names.add(task.name.rpartition(".")[2])
 
 
-async def test_message_is_replicated_without_waking_link_tasks(tmp_path, nursery):
+async def test_message_is_replicated_without_waking_link_tasks(tmp_path, nursery, mock_clock):
     """Waking them costs more than the rest of the work."""
+    mock_clock.rate = 1
     async with replicating() as (replicator, link):
         led = Led(tmp_path, 0, "s1")
         leading = replicator.lead(led)
@@ -136,6 +137,7 @@ async def test_message_is_replicated_without_waking_link_tasks(tmp_path, nursery
 
         link.on_received = on_received
         nursery.start_soon(link.receive)
+        mock_clock.rate = 0  # a heartbeat would wake them
         await wait_idle()
         scheduled = Scheduled()
         trio.lowlevel.add_instrument(scheduled)
