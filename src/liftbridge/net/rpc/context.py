@@ -76,17 +76,27 @@ class RpcRequest(RequestReceived):  # type: ignore[misc]  # purerpc is untyped
     the trailers then report that the client can safely resend them.
     """
 
-    __slots__ = ("abort", "begin_response", "context", "inlet", "outlet", "send")
+    __slots__ = (
+        "abort",
+        "begin_response",
+        "context",
+        "custom_metadata",
+        "inlet",
+        "outlet",
+        "rest_not_run",
+        "send",
+        "trailing",
+    )
 
     send: Callable[[Any], Awaitable[None]]
     begin_response: Callable[[Metadata], None]
     abort: Callable[[Status], None]
     outlet: GrpcCallStream
     inlet: GrpcCallStream
-    trailing: Metadata = ()
-    rest_not_run: bool = False
 
     def __init__(self, stream_id: int, scheme: str, service: str, method: str, context: CallContext) -> None:
         super().__init__(stream_id, scheme, service, method, "application/grpc")
         self.custom_metadata = context.metadata
         self.context = context
+        self.trailing: Metadata = ()
+        self.rest_not_run = False
