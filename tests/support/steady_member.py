@@ -6,6 +6,7 @@ notice real failures, so it gets what only a test can know: which processes have
 - The Raft clock runs faster while no controller has a live majority, so elections take as long as by default.
 - The session of a server that `Servers.crash` has killed expires at once. Its lease has died with it.
 - Raft ticks are less frequent, because they are much of what an idle cluster costs.
+- A leadership transfer waits longer for a starved server to block its publishers, which keeps their order.
 """
 
 import functools
@@ -14,6 +15,7 @@ import os
 from pathlib import Path
 
 from liftbridge.broker.metadata import raft_node
+from liftbridge.broker.partitions import leadership_transfer
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata import controller_decisions
 from liftbridge.core.raft import RaftStateMachine
@@ -29,6 +31,7 @@ def adapt(directory: str, server_id: str) -> None:
     _replace_dead_controllers(Path(directory))
     _expire_crashed_sessions(Path(directory))
     controller_decisions._RETRY_DELAY /= SPEEDUP
+    leadership_transfer.BLOCK_TIMEOUT *= SPEEDUP
 
 
 def _tick_less_often() -> None:
