@@ -42,6 +42,13 @@ def restart(server, version=None):
     server.start()
 
 
+def remove_hold(server):
+    """Restart without the file that records a hold. A running server may write it again."""
+    assert server.stop() == 0
+    (server.data_dir / "upgrade").unlink()
+    server.start()
+
+
 def values(client, stream):
     with client.subscribe(stream, start="earliest", stop="latest") as messages:
         return [message.value for message in messages]
@@ -100,8 +107,7 @@ def test_request_for_a_new_feature_finishes_the_upgrade_unless_it_is_held(tmp_pa
         restart(server, "0.2.0")
         restart(server)
         assert client.cluster.status().upgrade.held
-        (server.data_dir / "upgrade").unlink()
-        restart(server)
+        remove_hold(server)
         with Worker(server.api(), "s"):
             pass
         assert client.cluster.status().upgrade.finished
@@ -160,8 +166,7 @@ def test_restore_of_a_queue_finishes_the_upgrade_unless_it_is_held(tmp_path):
         client.cluster.hold_upgrade()
         assert "an operator has put it on hold" in cli(server, "restore", backup, "--as", "held").err
         assert not client.cluster.status().upgrade.finished
-        (server.data_dir / "upgrade").unlink()
-        restart(server)
+        remove_hold(server)
         assert "left out" not in cli(server, "restore", backup, "--as", "whole").err
         assert client.cluster.status().upgrade.finished
 
