@@ -7,13 +7,14 @@ from collections.abc import Iterator
 from calls import TIMEOUT
 from harness import SAID_LAST
 from operating import Operator
+from peer_links import wait_linked
 from servers import Servers, metadata, until
 
 from liftbridge.proto import api_pb2, cluster_pb2
 
 
 def reused(servers: Servers) -> Iterator[Servers]:
-    """The body of a fixture: yield the servers running, active, without streams and with empty logs.
+    """The body of a fixture: yield the servers running, active, linked, without streams and with empty logs.
 
     Any of them may be the controller. A test that removes a server deletes its data directory.
     """
@@ -26,6 +27,7 @@ def reused(servers: Servers) -> Iterator[Servers]:
         api.DeleteStream(api_pb2.DeleteStreamRequest(name=stream.name), timeout=TIMEOUT)
     servers.wait_members(len(servers.all))
     for server in servers.all:
+        wait_linked(server)
         # Until then, it could store and ack messages for a new stream on the same subject.
         until(lambda server=server: not any(server.data_dir.glob("streams/*")), retry_on=OSError)
         server.lines.clear()

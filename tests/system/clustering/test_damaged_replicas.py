@@ -37,9 +37,12 @@ def servers(cluster):
 
 
 def directory_of(server: Server) -> Path:
-    """The directory of the stream: the one with the most data."""
+    """The directory of the stream: the one with the most data.
+
+    Only segments count, because a running server renames the temporary files of their indexes.
+    """
     found = (server.data_dir / "streams").glob("*/0")
-    return max(found, key=lambda path: sum(file.stat().st_size for file in path.iterdir()))
+    return max(found, key=lambda path: sum(file.stat().st_size for file in path.glob("*.log")))
 
 
 def batches(server: Server) -> list[InspectedBatch]:

@@ -11,6 +11,7 @@ from calls import TIMEOUT, create, publish, publish_many, refused
 from harness import Server, run_command
 from mirroring import content, problem, stored_form, wait_copied, write_sources
 from operating import Operator
+from peer_links import wait_linked
 from queue_support import GROUP, counted, filled
 from servers import NO_FAILOVER, Servers, constants, described, messages, until
 
@@ -39,6 +40,7 @@ def test_server_that_is_down_costs_a_mirror_no_replica(tmp_path):
 
 
 def test_unclean_election_stops_only_the_mirrors_that_have_lost_messages(three, tmp_path):
+    wait_linked(three[2])
     api = three[2].api()
     create(api, "orders", replicationFactor=2)  # on the first two, as nobody has anything yet
     publish_many(api, "orders", [b"common"] * 3, ackPolicy=api_pb2.ALL)

@@ -5,6 +5,7 @@ What has moved is asked of the server that was asked whether it has: another may
 
 from __future__ import annotations
 
+import glob
 import shutil
 
 import grpc
@@ -33,7 +34,8 @@ def four(cluster):
 
 def files(server, partition: int = 0) -> list[str]:
     """The files of a partition on a server's disk, for any stream."""
-    return [str(path) for path in server.data_dir.glob(f"streams/*/{partition}/*.log")]
+    # `Path.glob` of Python 3.11 fails if the server deletes a directory meanwhile.
+    return glob.glob(f"streams/*/{partition}/*.log", root_dir=server.data_dir)
 
 
 def test_reassignment_causes_no_client_errors(four):
