@@ -1,5 +1,6 @@
 """Helpers for tests in which tokens change while a client runs."""
 
+import contextlib
 import os
 
 from calls import until
@@ -21,20 +22,29 @@ POLL_INTERVAL = 0.05
 QUICK_RELOAD = f"from liftbridge.util import file_watch; file_watch.POLL_INTERVAL = {POLL_INTERVAL}"
 
 
-def issue(files, server, name="joe"):
-    """A token that the server knows."""
-    before = server.log.count("tokens are in force")
-    token = files.add_token(name)
-    until(lambda: server.log.count("tokens are in force") > before)
-    return token
+@contextlib.contextmanager
+def _reloaded(servers, entries):
+    """Wait after the block until the servers have loaded a token file with so many entries.
+
+    The number identifies the reload, because servers also log one after each change of the policy.
+    """
+    line = f"tokens are in force: {entries} entries"
+    before = {server: server.log.count(line) for server in servers}
+    yield
+    until(lambda: all(server.log.count(line) > count for server, count in before.items()))
 
 
-def revoke(files, server, *, keep):
+def issue(files, *servers, name="joe"):
+    """A token that the servers know."""
+    with _reloaded(servers, len(tokens.read(files.tokens)) + 1):
+        return files.add_token(name)
+
+
+def revoke(files, *servers, keep):
     """Remove all tokens but one."""
-    before = server.log.count("tokens are in force")
     digest = tokens.digest_of(keep)
-    tokens.change(files.tokens, lambda entries: tuple(each for each in entries if each.digest == digest))
-    until(lambda: server.log.count("tokens are in force") > before)
+    with _reloaded(servers, 1):
+        tokens.change(files.tokens, lambda entries: tuple(each for each in entries if each.digest == digest))
 
 
 def write(path, text):

@@ -5,7 +5,7 @@ import ssl
 import anyio
 import pytest
 import trustme
-from calls import fresh, until
+from calls import fresh
 from client_support import in_thread, on_asyncio, run, take
 from harness import Server
 from renewed_tokens import POLL_INTERVAL, QUICK_RELOAD, RULES, issue, revoke, write
@@ -132,11 +132,9 @@ def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(fi
     path = tmp_path / "token"
     config = {**server.config, **NO_FAILOVER, "clustering.secret": "0123456789abcdef" * 2}
 
-    def at_both(change, **arguments):
-        before = second.log.count("tokens are in force")
-        result = change(files, first, **arguments)
-        until(lambda: second.log.count("tokens are in force") > before)
-        return result
+    def at_all(change, **arguments):
+        """The shared server watches the same file, and must not lag behind when the next test begins."""
+        return change(files, first, second, server, **arguments)
 
     async def publish(publisher, sent):
         values = [b"%d" % number for number in range(len(sent), len(sent) + 20)]
@@ -145,7 +143,7 @@ def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(fi
         sent += values
 
     async def scenario():
-        write(path, await in_thread(at_both, issue))
+        write(path, await in_thread(at_all, issue))
         tls, sent = lc.tls_context(ca=files.directory / "ca.pem"), []
         async with lc.connect(first.address, tls=tls, token=path) as client:
             while len((await client.metadata()).brokers) < 2:
@@ -155,8 +153,8 @@ def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(fi
                 while not sent or not all(queue.leader for queue in publisher._queues.values()):
                     await publish(publisher, sent)
                     await anyio.sleep(0.02)
-                write(path, renewed := await in_thread(at_both, issue))
-                await in_thread(at_both, revoke, keep=renewed)
+                write(path, renewed := await in_thread(at_all, issue))
+                await in_thread(at_all, revoke, keep=renewed)
                 await publish(publisher, sent)
             for partition in range(2):
                 async with client.subscribe(name, partition, start="earliest", stop="latest") as messages:
@@ -234,7 +232,10 @@ def identity(files, name):
 def test_next_connection_uses_renewed_files(tmp_path):
     files = Files(tmp_path / "files")
     files.write_policy("p, ann, *, FetchMetadata")
-    with Server(tmp_path / "server", files.config()) as server:
+    # The server reloads its files too, and must keep trusting the client when `ca.pem` is replaced.
+    files.put("clients.pem", files.ca.cert_pem.bytes())
+    config = files.config(tls_client_auth_ca=str(files.directory / "clients.pem"))
+    with Server(tmp_path / "server", config) as server:
         identity(files, "joe")
         tls = lc.tls_context(
             ca=files.directory / "ca.pem",

@@ -26,7 +26,7 @@ if sys.argv[3] == "gevent":
     from gevent import monkey
     monkey.patch_all()
 import json, logging, multiprocessing, os, time, anyio, liftbridge.client as lc, liftbridge.client.sync
-from liftbridge.client._queues import outcomes
+from liftbridge.client._queues import outcomes, sigterm
 logging.basicConfig(level=logging.INFO, force=True)
 address, name, style, given = sys.argv[1:]
 settings = dict(group="g", grace=1, max_deliver=2, retry_delay=0.01) | json.loads(given)
@@ -48,6 +48,9 @@ def handler(job):
         time.sleep(600)
     if job.value == b"waits":
         print("waits", flush=True)
+        # Python would not handle a signal that arrives just before the main thread enters an endless call.
+        while style == "1" and not sigterm.SIGTERM.received:
+            time.sleep(0.01)
         os.read(0, 1)
 
 async def in_thread(job):
