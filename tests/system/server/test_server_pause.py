@@ -528,8 +528,10 @@ def test_a_busy_partition_is_not_paused(api):
         begun.append(time.monotonic())
         offsets.append(publish(api, stream).offset)
         longest = max(longest, time.monotonic() - begun[-2])
-    # No message came for that time only if two publishes together took longer.
-    assert longest >= 0.5 or metadata(api, stream)[0].pauseTimestamps.latestTimestamp == 0
+    paused_at = metadata(api, stream)[0].pauseTimestamps.latestTimestamp
+    longest = max(longest, time.monotonic() - begun[-1])
+    # No message came for that time only if two consecutive calls together took longer.
+    assert longest >= 0.5 or paused_at == 0
     assert offsets == list(range(len(offsets)))
     wait_paused(api, stream)
 

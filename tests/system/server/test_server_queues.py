@@ -164,12 +164,14 @@ def test_death_of_a_worker_counts_only_for_a_job_that_it_held_alone(clocked, clo
     with Worker(api, stream, credit, silent=True, lease_ms=1000, retry_delay_ms=1) as doomed:
         doomed.tell(start=doomed.offsets(credit)[:1])
     with Worker(api, stream) as worker:
-        free = worker.offsets(4 - credit)
+        worker.tell(done=worker.offsets(4 - credit))
         clock.advance(1100)
-        worker.settle(done=free + worker.offsets(credit - 1))
-        assert worker.offsets(1) == [0]
+        for _ in range(credit):  # the suspect is due after 1 ms, so it may overtake the reserve
+            taken = worker.offsets(1)
+            if taken == [0]:
+                assert (figures(api, stream).suspects, worker.has_no_jobs()) == (1, True)
+            worker.settle(done=taken)
         assert worker.deliveries == {0: delivery, 1: 1, 2: 1, 3: 1}
-        assert figures(api, stream).suspects == 1
 
 
 def test_extend_keeps_started_jobs_and_gives_up_the_reserve(clocked, clock):

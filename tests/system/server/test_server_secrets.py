@@ -23,6 +23,7 @@ def test_directories_are_private_with_any_umask(tmp_path):
         api = server.api()
         create(api, "s")
         publish(api, "s", b"x")
+        server.kill()  # a running server may rename a temporary file between the listing and `stat`
         below = [path for path in server.data_dir.rglob("*") if path.is_dir()]
         assert {"streams", "metadata", "nats"} <= {path.name for path in below}
         assert [path for path in below if stat.S_IMODE(path.stat().st_mode) != 0o700] == []

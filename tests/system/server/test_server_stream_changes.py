@@ -87,9 +87,10 @@ def test_purge_of_everything_keeps_the_next_offset(server, api, operator):
     (purged,) = operator.PurgeStream(stream=name, everything=True).partitions
     assert (purged.first, purged.removed) == (10, 10)
     assert read_all(api, name) == []
+    # The cleaner removes the file in the background, and keeps it if it has got a new message by then.
+    until(lambda: not set(before) & set(segments(server, operator, name)))
     assert publish(api, name, b"next").offset == 10
     assert offsets(read(api, name, 1)) == [10]
-    until(lambda: not set(before) & set(segments(server, operator, name)))
     assert offsets(read_all(api, name)) == [10]
 
 
