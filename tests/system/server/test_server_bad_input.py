@@ -535,6 +535,15 @@ def descriptors(server):
     return len(list(Path(f"/proc/{server.pid}/fd").iterdir()))
 
 
+def sockets(server):
+    """The sockets that the process has open. Unlike files, background tasks do not open them briefly."""
+    targets = set()
+    for descriptor in Path(f"/proc/{server.pid}/fd").iterdir():
+        with contextlib.suppress(FileNotFoundError):  # closed since it was listed
+            targets.add(str(descriptor.readlink()))
+    return {target for target in targets if target.startswith("socket:")}
+
+
 def peak_memory(server):
     """The most resident memory that the process has ever had, in bytes."""
     status = Path(f"/proc/{server.pid}/status").read_text()
@@ -544,19 +553,19 @@ def peak_memory(server):
 @on_linux
 def test_vanished_client_is_harmless(server, api):
     stream = create(api)
-    before = descriptors(server)
+    before, known = descriptors(server), sockets(server)
     client = subprocess.Popen(
         [sys.executable, "-c", VANISHING, server.address, stream, str(Path(__file__).parents[2] / "support")],
         stdout=subprocess.PIPE,
     )
     try:
         assert client.stdout.readline() == b"flowing\n"
-        assert descriptors(server) > before
+        assert sockets(server) - known
     finally:
         client.kill()
         client.wait()
         client.stdout.close()
-    until(lambda: descriptors(server) <= before)
+    until(lambda: sockets(server) <= known and descriptors(server) <= before)
     messages = read_all(api, stream)
     assert len(messages) >= 1000
     assert [message.offset for message in messages] == list(range(len(messages)))

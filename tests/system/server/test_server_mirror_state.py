@@ -354,7 +354,8 @@ def test_promotion_erases_dead_letters_although_other_state_cannot_be_copied(tmp
         name = with_jobs_in_each_state(pair.there)
         pair.there.set_cursor("mine", name, 0, 1)
         pair.mirror(name, warn=lambda text: None)
-        until(lambda: f"{name}.dead" in pair.here.metadata().streams and pair.values(f"{name}.dead"))
+        wait_copied(pair.target, f"{name}.dead", 1)  # it is in the metadata before its log is open
+        assert pair.values(f"{name}.dead") == [b"1"]
         pair.there.cluster.delete_message(f"{name}.dead", 0)
         pair.here.cluster.promote(name, catch_up=MINUTE)
         assert pair.values(f"{name}.dead") == []
