@@ -6,7 +6,7 @@ import json
 
 import pytest
 from calls import create, publish_many
-from cli_support import NOBODY, cli, on_terminal, started
+from cli_support import NOBODY, cli, on_terminal, started, wait_formed
 from servers import NO_FAILOVER, Servers, described, until, values
 
 from liftbridge import __version__
@@ -19,6 +19,7 @@ from liftbridge.proto import api_pb2
 def three(tmp_path_factory):
     """Three servers; a test leaves them running, in sync, and neither drained nor on their way."""
     with Servers(tmp_path_factory.mktemp("operated"), 3, NO_FAILOVER) as servers:
+        wait_formed(servers)
         yield servers
 
 

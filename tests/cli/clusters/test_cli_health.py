@@ -106,7 +106,8 @@ def test_unreachable_server_and_lost_nats_are_reported(tmp_path):
     servers[1].config |= {"host": "127.0.0.1", "port": free_port()}  # what it advertises; nobody is there
     with servers:
         operator = Operator(servers[1])
-        until(lambda: operator.broker("s0").problems)
+        # Until the two are linked, s1 reports s0 as silent.
+        until(lambda: "unreachable" in [each.cause for each in operator.broker("s0").problems])
         text = cli(servers[0], "cluster", "status", status=10).out
         assert text.startswith("Not all is well: s0 reports problems.\n")
         assert "s0: s1 cannot be reached: " in text

@@ -13,6 +13,7 @@ import released
 from calls import TIMEOUT
 from cli_support import cli
 from harness import Server
+from operating import Operator
 from queue_calls import Worker
 from rounds import soak
 from servers import Servers, until
@@ -182,6 +183,9 @@ def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):
         assert f"0.2.0 on s0 and s1; {__version__} on s2" in cli(third, "cluster", "status", "--wait").out
         assert "older release" in cli(third, "cluster", "upgrade", "finish", status=1).err
         restart(first)
+        # It copies the hold only once, when the last server is upgraded, and needs its link to s2 by then.
+        operator = Operator(first)
+        until(lambda: operator.Status().upgrade.held)
         restart(second)
         first.wait_log("all servers run")
         assert third.stop() == 0

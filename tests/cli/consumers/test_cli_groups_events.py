@@ -107,6 +107,8 @@ async def test_groups_are_found_through_activity_stream_and_cursors(shared, stub
     join(stubs, group, "one", name)
     join(stubs, group, "two", name)
     leave(stubs, group, "two")
+    # Events are stored after their operations have returned.
+    until(lambda: "leave-consumer-group" in cli(shared, "events", "--until-end", "--group", group).out)
     cli(shared, "cursor", "set", f"__group:{group}", name, "6")
     async with lc.connect(shared.address) as client:
         listed = (await list_groups(client)).groups[group]

@@ -21,7 +21,7 @@ from calls import (
     read_all,
     until,
 )
-from cli_support import cli, started
+from cli_support import cli, started, wait_formed
 from harness import Server
 from servers import NO_FAILOVER, Servers, described, values
 
@@ -259,6 +259,7 @@ def test_a_backup_of_all_streams_waits_for_the_leaders_of_new_ones(tmp_path):
 
 def test_a_backup_names_what_a_dead_server_has(tmp_path):
     with Servers(tmp_path, 3, {"cursors.stream.partitions": 1} | NO_FAILOVER) as three:
+        wait_formed(three)
         api = three.any_api()
         wanted = api_pb2.CreateStreamRequest(name="s", subject="s", partitions=3, replicationFactor=1)
         api.CreateStream(wanted, timeout=TIMEOUT)
@@ -287,12 +288,14 @@ def test_a_backup_names_what_a_dead_server_has(tmp_path):
 def test_a_backup_without_readable_positions_has_the_messages(tmp_path):
     config = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 1}
     with Servers(tmp_path, 3, config | NO_FAILOVER) as three:
+        wait_formed(three)
         api = three.any_api()
         create(api, "s", replicationFactor=3)
-        publish_many(api, "s", [b"x"] * 10)
+        publish_many(api, "s", [b"x"] * 10, ackPolicy=api_pb2.ALL)
         cli(three[0], "cursor", "set", "c", "s", "5")
         assert three.leader_of("__cursors").stop() == 0
-        three.leader_of("s")
+        # A backup ends at the high watermark, which may lag on a new leader.
+        assert len(values(three.leader_of("s").api(), "s", 10)) == 10
         file, alive = tmp_path / "nightly", next(three.running())
         api = alive.api()
         until(lambda: not described(api, "__cursors").leader)

@@ -60,9 +60,10 @@ def held(s3, server, method, part, *arguments, prepare=""):
     """A command whose first such request waits until the block calls what it gets. That returns the status
     and the errors of the command."""
     arrived, free = threading.Event(), threading.Event()
+    first = threading.Lock()  # uploads arrive concurrently, and only one may be held
 
     def gate(request, answer):
-        if request.method == method and part in request.path and not arrived.is_set():
+        if request.method == method and part in request.path and first.acquire(blocking=False):
             arrived.set()
             free.wait(TIMEOUT * 4)
         return answer()
