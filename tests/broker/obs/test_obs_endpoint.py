@@ -267,6 +267,8 @@ def test_server_waiting_for_nats_is_alive_with_a_reason(tmp_path):
         server.spawn()
         try:
             server.wait_log("no NATS yet")
+            # Any of the three connections logs that, and the reason is that of the first one.
+            until(lambda: b"connecting" not in ask(server, "/readyz")[2])
             assert ask(server, "/healthz")[::2] == (200, b"alive\n")
             status, _, body = ask(server, "/readyz")
             (reason,) = json.loads(body)["reasons"]

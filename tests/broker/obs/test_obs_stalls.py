@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import time
+from types import SimpleNamespace
 
 import trio
 import trio.testing
@@ -31,6 +32,9 @@ async def test_blocked_event_loop_is_detected(nursery, caplog):
 
 
 async def test_quiet_loop_is_woken_up_less_often(nursery, autojump_clock, monkeypatch):
+    # On the real clock, a stall of this process would count as a delay and shorten the interval.
+    clock = SimpleNamespace(perf_counter=autojump_clock.current_time)
+    monkeypatch.setattr("liftbridge.broker.obs.stalls.time", clock)
     delays = []
     stalls = LoopStallMonitor()
     monkeypatch.setattr(stalls, "note", delays.append)

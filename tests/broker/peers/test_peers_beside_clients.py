@@ -74,7 +74,10 @@ async def test_link_gives_no_access_to_the_api():
 async def test_links_are_not_counted_among_the_connections_of_clients():
     async with net() as made:
         limits = RpcLimits(max_connections=1)
-        one, other = await made.add(Node(own(1), limits=limits)), await made.add(Node(own(2), limits=limits))
+        one, other = Node(own(1), limits=limits), Node(own(2), limits=limits)
+        for node in (one, other):
+            node.map.anybody = list  # a check of reachability would take the place of the client
+            await made.add(node)
         await linked(one, other)
         while one.server.connections or other.server.connections:
             await trio.sleep(0.01)

@@ -240,6 +240,9 @@ async def test_restarted_server_is_linked():
         await linked(node, first)
         made.stop(first)
         again = await made.add(Node(own(1)))
+        # A request on a link to the old process would get no response.
+        while (link := node.peers._links.control(1)) and link.other.incarnation == first.own.incarnation:
+            await trio.sleep(0.01)
         await linked(node, again)
 
 
@@ -320,16 +323,20 @@ async def test_garbage_ends_only_its_call():
         await linked(node, other)
 
 
-async def test_wait_for_a_silent_client_ends(monkeypatch):
+async def test_wait_for_a_silent_client_ends(monkeypatch, mock_clock):
+    """The clock runs only while the client is silent, because the limit also applies to the steps before."""
     monkeypatch.setattr(link_limits, "HANDSHAKE_SECONDS", 0.1)
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
         async with stranger(node, PeerLinkKind.CONTROL) as (messages, _):
+            mock_clock.rate = 1
             with pytest.raises(LinkError, match="no handshake within"):
                 await messages.receive_one()
+        mock_clock.rate = 0
         async with stranger(node, PeerLinkKind.CONTROL) as (messages, _pipe):
             await _hello(messages)
             await messages.receive_one()
+            mock_clock.rate = 1
             with pytest.raises(LinkError, match="no handshake within"):
                 await messages.receive_one()
 

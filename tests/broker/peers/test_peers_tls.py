@@ -197,5 +197,8 @@ async def test_links_stay_open_while_certificates_are_renewed(authority):
         one.server.use_tls(authority.server(mutual=True))
         await linked(one, other)
         assert link.lost is None
+        other_ends = list(other.peers._links._controls[1])
         link.lose("the test")
+        while all(end.lost is None for end in other_ends):  # or the other server could still ask on it
+            await trio.sleep(0.01)
         await linked(one, other)
