@@ -91,16 +91,19 @@ async def test_waiting_ack_does_not_wait_for_thousands_of_others(nursery, mock_c
             synced.append(self)
             return len(synced)
 
+    def late_done(offset):
+        if not late.synced:  # here, because any number of flushes may end before a task runs
+            flusher.request(Counted(), urgent.done, urgent.failed)
+        late.done(offset)
+
     synced: list[Counted] = []
     flusher, late, urgent = GroupCommitFlusher(), Waiter(), Waiter()
     await nursery.start(flusher.run)
     for _ in range(10 * MAX_LOGS):
-        flusher.request(Counted(), late.done, late.failed, delay=1)
+        flusher.request(Counted(), late_done, late.failed, delay=1)
     mock_clock.jump(1)
-    await late.called()
-    flusher.request(Counted(), urgent.done, urgent.failed)
     await urgent.called()
-    assert urgent.synced[0] <= 3 * MAX_LOGS + 1, "two flushes that had begun, and its own"
+    assert urgent.synced[0] <= 2 * MAX_LOGS + 1, "the flush that had begun, and its own"
     await flusher.drain()
     assert len(late.synced) == 10 * MAX_LOGS
 
