@@ -1,6 +1,7 @@
 """A server continues when its NATS user loses and regains permissions, and says why a publish is refused."""
 
 import json
+import re
 import socket
 
 import grpc
@@ -31,8 +32,12 @@ def publish(api, value):
     return api.Publish(request, timeout=SECONDS).ack.offset
 
 
-@pytest.mark.parametrize("subject", ["shop.orders", "*.ack.>"], ids=["of-a-partition", "of-acks"])
-def test_publishing_continues_when_its_permission_returns(tmp_path, subject):
+@pytest.mark.parametrize(
+    ("subject", "needed"),
+    [("shop.orders", r"'shop\.orders'"), ("*.ack.>", r"\.ack\.\w+\.\*\.\*'")],
+    ids=["of-a-partition", "of-acks"],
+)
+def test_publishing_continues_when_its_permission_returns(tmp_path, subject, needed):
     with Nats(tmp_path / "nats", denied("x")) as nats, server_on(tmp_path, nats) as server:
         api = server.api()
         api.CreateStream(api_pb2.CreateStreamRequest(name="orders", subject="shop.orders"), timeout=SECONDS)
@@ -40,7 +45,8 @@ def test_publishing_continues_when_its_permission_returns(tmp_path, subject):
         reload(nats, denied(subject))
         server.wait_log("NATS does not deliver")
         reload(nats, denied("x"))
-        server.wait_log("NATS delivers again")
+        # The acks of internal streams have another subscription, which NATS may accept one round earlier.
+        until(lambda: re.search(f"NATS delivers again: .*{needed}", server.log), describe=lambda: server.log)
         assert publish(api, b"after") == 1
 
 

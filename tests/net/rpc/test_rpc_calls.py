@@ -233,7 +233,8 @@ async def test_call_context_has_deadline_metadata_and_peer(client, api):
     await client.publish()
     with_deadline, without = api.state.contexts
     assert with_deadline.has_deadline
-    assert before + 50 < with_deadline.deadline <= trio.current_time() + 60
+    # grpcio rounds the remaining time up to three digits, so a call that starts at once has 60.1 s.
+    assert before + 50 < with_deadline.deadline <= trio.current_time() + 60.1
     assert ("name", "value") in with_deadline.metadata
     assert ("raw-bin", b"\x00\xff") in with_deadline.metadata
     assert with_deadline.method == "/proto.API/Publish"
