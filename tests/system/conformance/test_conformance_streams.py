@@ -1,6 +1,8 @@
 """Streams and partitions, as clients of the original see them: a test for each row of conformance_rows."""
 
 import time
+from contextlib import suppress
+from pathlib import Path
 
 import grpc
 import pytest
@@ -405,9 +407,12 @@ def test_encryption_at_rest(api, start, tmp_path, of, key):
     server, api = start({"streams.encryption": of == "server"}, environment={KEY: key})
 
     def hidden():
-        files = [path for path in server.data_dir.rglob("*") if path.is_file()]
-        assert files
-        return not any(MARKER in path.read_bytes() for path in files)
+        contents = []
+        for path in filter(Path.is_file, server.data_dir.rglob("*")):
+            with suppress(FileNotFoundError):  # a running server renames its temporary files
+                contents.append(path.read_bytes())
+        assert contents
+        return not any(MARKER in content for content in contents)
 
     name = create(api, **({} if of == "server" else {"encryption": boolean(True)}))
     for policy in (api_pb2.LEADER, api_pb2.ALL):
