@@ -168,7 +168,8 @@ def test_delete_a_stream(server, api):
     directory = server.data_dir / "streams"
     before = set(directory.iterdir())
     name = create(api)
-    fill(api, name, 3)
+    # With an ack inbox they go through NATS first, so no late copy can reach the next stream on this subject.
+    fill(api, name, 3, ackInbox=fresh("inbox."))
     (own,) = set(directory.iterdir()) - before
     running = subscribe(api, name, startPosition=api_pb2.EARLIEST)
     assert offsets(take(running, 3)) == [0, 1, 2]
