@@ -99,9 +99,10 @@ def test_failed_sync_followed_by_power_loss_loses_no_acked_data(machine, scratch
         ended = machine.run(
             "script", root, how, script=script, options={"segment_max_bytes": 1 << 20}, tolerant=True
         )
-        # The log reports every failed sync except that of its start offset, which it writes again later.
+        # The log reports every failed sync except those of its start offset, which it writes again later,
+        # and of an index, which it can rebuild.
         (failed,) = (event.name for event in ended.events if event.error)
-        assert ended.answer["errors"] or failed.startswith("log/start")
+        assert ended.answer["errors"] or failed.startswith("log/start") or failed.endswith(".index.tmp")
         for event in ended.events:
             disk.apply(event)
             history.apply(event)
