@@ -5,15 +5,11 @@ from __future__ import annotations
 import time
 from dataclasses import asdict
 
-import anyio
-
 from liftbridge.client import ConsumerGroup, ConsumerGroups
+from liftbridge.console.cache import CachedValue
 from liftbridge.console.history import KeyedTimeSeries
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import ApiError
-
-CACHE_TTL = 2.0
-"""The minimum number of seconds for which a fetched list of groups or queues is cached."""
 
 
 class ConsumerGroupCache:
@@ -21,33 +17,21 @@ class ConsumerGroupCache:
 
     def __init__(self, poller: ClusterPoller) -> None:
         self._poller = poller
-        self._found: ConsumerGroups | None = None
-        self._at = self._took = 0.0
-        self._lock = anyio.Lock()
+        self._groups = CachedValue(self._fetch)
         self._lags = KeyedTimeSeries(("lag",))
 
-    async def latest(self, *, fresh: bool = False) -> ConsumerGroups:
-        """Return the groups, fetching them if the cache is stale. Raises LiftbridgeError."""
-        async with self._lock:
-            age = time.monotonic() - self._at
-            if self._found is None or fresh or age > max(CACHE_TTL, 10 * self._took):
-                begun = time.monotonic()
-                self._found = await self._poller.client.cluster.groups()
-                self._at = time.monotonic()
-                self._took = self._at - begun
-                points: dict[object, dict[str, float | None]] = {
-                    name: {"lag": float(group.lag)} for name, group in self._found.groups.items()
-                }
-                self._lags.add(time.time(), points)
-            return self._found
+    async def _fetch(self) -> ConsumerGroups:
+        found = await self._poller.client.cluster.groups()
+        self._lags.add(time.time(), {name: {"lag": float(each.lag)} for name, each in found.groups.items()})
+        return found
 
     def invalidate(self) -> None:
         """Mark the cache as stale after a change."""
-        self._at = 0.0
+        self._groups.invalidate()
 
     async def list_document(self, search: str, first: int, count: int) -> dict[str, object]:
         """Return a page of the group list, sorted by descending lag."""
-        found = await self.latest()
+        found = await self._groups.get()
         words = search.lower().split()
         rows = [
             group
@@ -64,7 +48,8 @@ class ConsumerGroupCache:
         }
 
     async def document(self, name: str, first: int, count: int) -> dict[str, object]:
-        group = (await self.latest()).groups.get(name) or (await self.latest(fresh=True)).groups.get(name)
+        group = (await self._groups.get()).groups.get(name)
+        group = group or (await self._groups.get(fresh=True)).groups.get(name)
         if group is None:
             raise ApiError(
                 404, f"there is no group {name!r}", "A group exists while it has members or stored positions."

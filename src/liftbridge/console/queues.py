@@ -9,9 +9,9 @@ from dataclasses import asdict
 import anyio
 
 from liftbridge.client import Client, LiftbridgeError, QueueDescription, QueuePartition
+from liftbridge.console.cache import CachedValue
 from liftbridge.console.command_line import CommandLine, flag
 from liftbridge.console.findings import HealthFinding, counted
-from liftbridge.console.groups import CACHE_TTL
 from liftbridge.console.history import KeyedTimeSeries
 from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import ApiError, milliseconds
@@ -28,9 +28,7 @@ class WorkQueueCache:
 
     def __init__(self, poller: ClusterPoller) -> None:
         self._poller = poller
-        self._found: dict[tuple[str, str], QueueDescription] = {}
-        self._stale_at = 0.0
-        self._lock = anyio.Lock()
+        self._queues = CachedValue(self._fetch)
         self._history = KeyedTimeSeries(_STATES)
         self._notes: list[HealthFinding] = []
         self._poll_wanted = anyio.Event()
@@ -41,7 +39,7 @@ class WorkQueueCache:
         while True:
             await self._poll_wanted.wait()
             try:
-                self._notes = list(_notes_on((await self._latest()).values()))
+                self._notes = list(_notes_on((await self._queues.get()).values()))
             except (LiftbridgeError, ApiError):  # the queues page shows the error
                 self._notes = []
             self._polled.set()
@@ -54,32 +52,26 @@ class WorkQueueCache:
             await self._polled.wait()
         return self._notes
 
-    async def _latest(self, *, fresh: bool = False) -> dict[tuple[str, str], QueueDescription]:
-        """Return the queues keyed by (stream, group), refetched if stale. Raises LiftbridgeError."""
-        async with self._lock:
-            begun = time.monotonic()
-            if fresh or begun >= self._stale_at:
-                queues = await self._poller.client.cluster.queues()
-                self._found = {(each.stream, each.group): each for each in queues}
-                took = time.monotonic() - begun
-                self._stale_at = begun + took + max(CACHE_TTL, 10 * took)
-                self._history.add(time.time(), {name: _point(each) for name, each in self._found.items()})
-            return self._found
+    async def _fetch(self) -> dict[tuple[str, str], QueueDescription]:
+        """Return the queues keyed by (stream, group). Raises LiftbridgeError."""
+        found = {(each.stream, each.group): each for each in await self._poller.client.cluster.queues()}
+        self._history.add(time.time(), {name: _point(each) for name, each in found.items()})
+        return found
 
     def invalidate(self) -> None:
         """Mark the cache as stale after a change."""
-        self._stale_at = 0.0
+        self._queues.invalidate()
 
     async def list_document(self, search: str, first: int, count: int) -> dict[str, object]:
         """Return a page of the queue list, sorted by descending number of waiting jobs."""
-        found, words = await self._latest(), search.lower().split()
+        found, words = await self._queues.get(), search.lower().split()
         rows = [queue for name, queue in found.items() if all(w in "\n".join(name).lower() for w in words)]
         rows.sort(key=lambda queue: -queue.waiting)
         return {"found": len(rows), "all": len(found), "rows": [_row(each) for each in rows[first:][:count]]}
 
     async def document(self, stream: str, group: str, first: int, count: int) -> dict[str, object]:
         name = stream, group
-        queue = (await self._latest()).get(name) or (await self._latest(fresh=True)).get(name)
+        queue = (await self._queues.get()).get(name) or (await self._queues.get(fresh=True)).get(name)
         if queue is None:
             text = f"there is no queue of group {group!r} on stream {stream!r}"
             raise ApiError(404, text, "The first worker creates it.")
