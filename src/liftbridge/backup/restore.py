@@ -167,6 +167,8 @@ class StreamRestorer(RestoreDryRun):
         try:
             await self.read_messages(block, next_block)
             for stream in self.streams.values():
+                # In this order, one of the two reports old messages, whenever retention removes them.
+                await self._warn_of_retention(stream.name)
                 await self._verify(stream)
             for stream in self.streams.values():
                 await self._import_state(stream, self._final_state(stream))
@@ -174,7 +176,6 @@ class StreamRestorer(RestoreDryRun):
             # may need it as soon as the parent is writable.
             for stream in reversed(self.streams.values()):
                 await self._finish(stream)
-                await self._warn_of_retention(stream.name)
         except BaseException:
             with trio.move_on_after(CLEANUP_TIMEOUT) as scope:
                 scope.shield = True
