@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from servers import NO_FAILOVER, Servers
+from calls import partition_metadata
+from servers import NO_FAILOVER, Servers, until
 
 from liftbridge.client import Outgoing, sync
 
@@ -19,7 +20,11 @@ def test_table_has_what_was_acked_and_survives_the_death_of_a_leader(tmp_path):
         assert read(client.table("orders")).num_rows == 30
 
         publish(client, "orders", [Outgoing(bytes(100_000), partition=0)] * 200)
-        table, leader = client.table("orders"), servers.leader_of("orders", 0)
+        leader = servers.leader_of("orders", 0)
+        # A table waits only two seconds for commits, which may not be enough to replicate 20 MB.
+        api = leader.api()
+        until(lambda: partition_metadata(api, "orders").highWatermark == 209, alive=servers.alive)
+        table = client.table("orders")
 
         def kill(_):
             table.on_progress = None
