@@ -1,6 +1,6 @@
 """Starts Liftbridge or JetStream on loopback ports, with the settings of a deployment.
 
-A secured deployment has TLS on every connection: to clients, to NATS and between servers. Liftbridge then
+A secured deployment has TLS to clients, between servers, and to NATS unless that is local. Liftbridge then
 also authorizes each call by a policy, and has quotas that nobody reaches. JetStream has no such checks here.
 
 Only released settings and interfaces are used, so that `check.py` can start earlier versions too.
@@ -38,11 +38,17 @@ m = r.sub == p.sub && keyMatch(r.obj, p.obj) && keyMatch(r.act, p.act)
 
 @dataclass(frozen=True)
 class Settings:
-    """`sync` is Liftbridge's sync policy. JetStream keeps its default, and never waits for the disk."""
+    """The settings of a deployment.
+
+    Attributes:
+        sync: Liftbridge's sync policy. JetStream keeps its default, and never waits for the disk.
+        local_nats: whether NATS is treated like the embedded one, which Liftbridge reaches without TLS.
+    """
 
     servers: int = 1
     secured: bool = False
     sync: str = "never"
+    local_nats: bool = False
 
 
 @dataclass(frozen=True)
@@ -103,12 +109,14 @@ def liftbridge(settings: Settings, directory: Path, secrets: Path, python: str) 
             "tls.client.authz.model": f"{secrets}/model.conf",
             "tls.client.authz.policy": f"{secrets}/policy.csv",
             "tls.client.authz.tokens": f"{secrets}/tokens",
-            "nats.tls.ca": f"{secrets}/ca.pem",
             "quotas.client.publish.messages": 100_000_000,
             "quotas.client.read.bytes": 1 << 40,
         }
+    nats_tls = settings.secured and not settings.local_nats
+    if nats_tls:
+        config["nats.tls.ca"] = f"{secrets}/ca.pem"
     with ExitStack() as stack:
-        nats_config = _nats_config(nats, monitor, secrets if settings.secured else None)
+        nats_config = _nats_config(nats, monitor, secrets if nats_tls else None)
         processes = [_start(stack, [str(find_nats_server()), "-c"], nats_config, directory / "nats")]
         _wait_ready(processes[0], f"{monitor}/healthz", directory / "nats")
         for number in range(settings.servers):

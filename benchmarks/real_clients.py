@@ -48,7 +48,8 @@ class Result:
     cpu_us: float  # per message, of all server processes
 
 
-ONE, THREE, SYNCED = Settings(), Settings(servers=3), Settings(sync="always")
+ONE, THREE = Settings(local_nats=True), Settings(servers=3)
+SYNCED = replace(ONE, sync="always")
 WORKLOADS = {
     "Go, 1 publisher": (Load("wait", 6_000), ONE),
     "Go, 16 publishers": (Load("wait", 24_000, clients=16), ONE),

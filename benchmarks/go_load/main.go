@@ -19,6 +19,7 @@ import (
 	lift "github.com/liftbridge-io/go-liftbridge/v2"
 	"github.com/nats-io/nats.go"
 	"github.com/nats-io/nats.go/jetstream"
+	"github.com/serialx/hashring"
 )
 
 // How many messages of a pipelined publisher may wait for their acks.
@@ -38,6 +39,8 @@ var (
 
 type client interface {
 	create(stream string)
+	// publishesToLeader reports whether this client sends the stream's messages straight to its leader.
+	publishesToLeader(stream string) bool
 	publish(stream string, value []byte)
 	// pipeline publishes without waiting, and calls acked when the ack has arrived.
 	pipeline(stream string, value []byte, acked func())
@@ -51,6 +54,13 @@ type liftbridgeClient struct{ lift.Client }
 
 func (c liftbridgeClient) create(stream string) {
 	check(c.CreateStream(background, stream, stream, lift.ReplicationFactor(int32(*replicas))))
+}
+
+// go-liftbridge chooses the server by a hash of the partition and the servers' addresses.
+func (c liftbridgeClient) publishesToLeader(stream string) bool {
+	metadata := must(c.FetchMetadata(background))
+	chosen, _ := hashring.New(metadata.Addrs()).GetNode(stream + ":0")
+	return chosen == metadata.GetStream(stream).GetPartition(0).Leader().Addr()
 }
 
 // JetStream's ack means that the message is committed, which for one replica is the policy LEADER.
@@ -87,6 +97,10 @@ type jetStreamClient struct {
 
 func (c jetStreamClient) create(stream string) {
 	must(c.CreateStream(background, jetstream.StreamConfig{Name: stream, Replicas: *replicas}))
+}
+
+func (c jetStreamClient) publishesToLeader(stream string) bool {
+	return must(c.Stream(background, stream)).CachedInfo().Cluster.Leader == c.Conn().ConnectedServerName()
 }
 
 func (c jetStreamClient) publish(stream string, value []byte) {
@@ -132,7 +146,21 @@ func connect() client {
 	return c
 }
 
-func streamName(number int) string { return fmt.Sprintf("s%d", number%*streams) }
+var streamNames []string
+
+func streamName(number int) string { return streamNames[number%*streams] }
+
+// In a cluster, two of three streams are reached through a follower, which is slower. Only these are used, so that
+// runs are comparable.
+func createStreams(c client) {
+	for i := 0; len(streamNames) < *streams; i++ {
+		name := fmt.Sprintf("s%d", i)
+		c.create(name)
+		if *replicas == 1 || !c.publishesToLeader(name) {
+			streamNames = append(streamNames, name)
+		}
+	}
+}
 
 func run(c client, mode string, first, count int) {
 	value := make([]byte, *size)
@@ -160,9 +188,7 @@ func main() {
 	flag.Parse()
 	each := *messages / *clients
 	connected := []client{connect()}
-	for i := range *streams {
-		connected[0].create(streamName(i))
-	}
+	createStreams(connected[0])
 	for len(connected) < *clients {
 		connected = append(connected, connect())
 	}
