@@ -103,8 +103,9 @@ func (c jetStreamClient) publishesToLeader(stream string) bool {
 	return must(c.Stream(background, stream)).CachedInfo().Cluster.Leader == c.Conn().ConnectedServerName()
 }
 
+// In a cluster that has just started, a follower may answer "no responders" for longer than the default two retries.
 func (c jetStreamClient) publish(stream string, value []byte) {
-	must(c.Publish(background, stream, value))
+	must(c.Publish(background, stream, value, jetstream.WithRetryAttempts(20)))
 }
 
 func (c jetStreamClient) pipeline(stream string, value []byte, acked func()) {
