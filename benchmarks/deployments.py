@@ -1,6 +1,6 @@
 """Starts Liftbridge or JetStream on loopback ports, with the settings of a deployment.
 
-A secured deployment has TLS to clients, between servers, and to NATS unless that is local. Liftbridge then
+A secured deployment has TLS to clients, between servers, and by default to NATS. Liftbridge then
 also authorizes each call by a policy, and has quotas that nobody reaches. JetStream has no such checks here.
 
 Only released settings and interfaces are used, so that `check.py` can start earlier versions too.
@@ -42,13 +42,13 @@ class Settings:
 
     Attributes:
         sync: Liftbridge's sync policy. JetStream keeps its default, and never waits for the disk.
-        local_nats: whether NATS is treated like the embedded one, which Liftbridge reaches without TLS.
+        nats_tls: whether a secured Liftbridge also uses TLS to NATS.
     """
 
     servers: int = 1
     secured: bool = False
     sync: str = "never"
-    local_nats: bool = False
+    nats_tls: bool = True
 
 
 @dataclass(frozen=True)
@@ -112,7 +112,7 @@ def liftbridge(settings: Settings, directory: Path, secrets: Path, python: str) 
             "quotas.client.publish.messages": 100_000_000,
             "quotas.client.read.bytes": 1 << 40,
         }
-    nats_tls = settings.secured and not settings.local_nats
+    nats_tls = settings.secured and settings.nats_tls
     if nats_tls:
         config["nats.tls.ca"] = f"{secrets}/ca.pem"
     with ExitStack() as stack:

@@ -48,7 +48,8 @@ class Result:
     cpu_us: float  # per message, of all server processes
 
 
-ONE, THREE = Settings(local_nats=True), Settings(servers=3)
+# A single server usually embeds NATS, and connects to it without TLS.
+ONE, THREE = Settings(nats_tls=False), Settings(servers=3)
 SYNCED = replace(ONE, sync="always")
 WORKLOADS = {
     "Go, 1 publisher": (Load("wait", 6_000), ONE),
