@@ -50,7 +50,7 @@ from liftbridge.log.files import (
 )
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import SegmentSummary, ends_with, load_index, read_summary, try_write_index
-from liftbridge.log.segment_swap import finish_swaps
+from liftbridge.log.segment_swap import CLEANED_SUFFIX, SWAP_SUFFIX, finish_swaps
 from liftbridge.log.segments import (
     CodecFactory,
     PreviousBatchInfo,
@@ -190,10 +190,7 @@ class _LogRecovery:
 
     def run(self, *, power_lost: bool) -> RecoveredLog | None:
         """Return the result, or None if the log was truncated and has to be recovered again."""
-        make_missing_directories(self.directory)
-        self._rewrite_after_failed_sync()
-        finish_swaps(self.directory, self.stream_id, self.partition)
-        paths = self._from_start(self._clean_up())
+        paths = self._from_start(self._clean_up(self._prepare_directory()))
         if not paths and self.lost_segment_indexes:
             # All segment files are lost. Create an empty one at the first known offset, so that the lost
             # offsets become a hole in the log.
@@ -224,6 +221,23 @@ class _LogRecovery:
         return RecoveredLog(
             active, self.sealed, self.scanned_bytes, self.truncated_bytes, self.damage, self.noted_start
         )
+
+    def _prepare_directory(self) -> list[str]:
+        """Create the directory or finish interrupted changes in it, and return the names of its files.
+
+        The usual case needs few system calls, because each one passes the GIL to another opening thread.
+        """
+        names = self._names() if self.directory.is_dir() else []
+        if not any(map(_SEGMENT_NAME.fullmatch, names)):
+            make_missing_directories(self.directory)  # a directory is durable before its first segment
+        if FAILED_SYNC_NAME in names or any(name.endswith((CLEANED_SUFFIX, SWAP_SUFFIX)) for name in names):
+            self._rewrite_after_failed_sync()
+            finish_swaps(self.directory, self.stream_id, self.partition)
+            return self._names()
+        return names
+
+    def _names(self) -> list[str]:
+        return sorted(entry.name for entry in self.directory.iterdir())
 
     def _rewrite_after_failed_sync(self) -> None:
         """After a failed fsync, rewrite all segments that have no valid index file. Raises OSError."""
@@ -256,9 +270,8 @@ class _LogRecovery:
             self._trim(first.path, first.position)
         return True
 
-    def _clean_up(self) -> list[Path]:
+    def _clean_up(self, names: list[str]) -> list[Path]:
         """Delete temporary files, and return the segment files in the order of their offsets."""
-        names = sorted(entry.name for entry in self.directory.iterdir())
         paths = [self.directory / name for name in names if _SEGMENT_NAME.fullmatch(name)]
         indexes = {index_path(path).name for path in paths}
         summaries = {summary_path(path).name for path in paths}
@@ -329,23 +342,22 @@ class _LogRecovery:
 
     def _is_empty_file(self, path: Path) -> bool:
         """Return whether the process died while creating this last file, leaving no header and no data."""
-        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-        try:
-            size = os.fstat(fd).st_size
-            if size > SEGMENT_HEADER_BYTES or self._read_header(fd, path) is not None:
-                return False
-            if self._summary(path) is not None:
-                return False  # its index proves that it was once complete
-            self.truncated_bytes += size
-            return True
-        finally:
-            os.close(fd)
+        size = path.stat().st_size
+        if size > SEGMENT_HEADER_BYTES or self._read_header(path) is not None:
+            return False
+        if self._summary(path) is not None:
+            return False  # its index proves that it was once complete
+        self.truncated_bytes += size
+        return True
 
-    def _read_header(self, fd: int, path: Path) -> SegmentHeader | None:
+    def _read_header(self, path: Path) -> SegmentHeader | None:
+        fd = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
         try:
             return SegmentHeader.decode(os.pread(fd, SEGMENT_HEADER_BYTES, 0))
         except ValueError as error:
             raise LogDamagedError(path, 0, str(error)) from None
+        finally:
+            os.close(fd)
 
     def _open(self, path: Path, flags: int) -> tuple[LogSegment, int, bool]:
         """Open a file. Returns the segment, the size of the file, and whether its header is undamaged."""
@@ -465,7 +477,7 @@ class _LogRecovery:
     def _truncation_was_interrupted(self, path: Path, following: int) -> bool:
         """Return whether a truncation to this offset was interrupted after it had created a segment there."""
         later = segment_path(self.directory, following)
-        names = sorted(each.name for each in self.directory.iterdir() if _SEGMENT_NAME.fullmatch(each.name))
+        names = [name for name in self._names() if _SEGMENT_NAME.fullmatch(name)]
         return names[-1] == later.name and later.stat().st_size == SEGMENT_HEADER_BYTES
 
     def _finish_truncation(self, segment: LogSegment, size: int, following: int) -> LogSegment:

@@ -77,7 +77,8 @@ static int journal = -1;
 static int favours_syncfs; /* see disk_favour_syncfs */
 static pthread_mutex_t lock = PTHREAD_MUTEX_INITIALIZER;
 
-#define REAL(name) ((__typeof__(&name))real(#name))
+/* The function of the C library. Each use keeps the address, because dlsym takes longer than most calls. */
+#define REAL(name) ({ static void *found; (__typeof__(&name))(found ? found : (found = real(#name))); })
 
 static void *real(const char *name)
 {

@@ -47,6 +47,7 @@ START_ERRORS = (
     EmbeddedNatsError,
     InternalStreamError,
 )
+STARTUP_GC_THRESHOLD = 50_000  # allocations between two collections
 _PERMANENT_ERRORS = (ConfigError, EmbeddedNatsConfigError, DataDirectoryError)
 _PERMANENT_ERRNOS = (errno.EACCES, errno.EPERM, errno.EROFS, errno.ENOTDIR, errno.EEXIST)
 
@@ -61,6 +62,9 @@ def run_server(
     """Run a server in the foreground until a signal stops it, and return the exit status."""
 
     def run() -> None:
+        # Startup creates little garbage. At the default threshold, collections take a tenth of its time.
+        thresholds = gc.get_threshold()
+        gc.set_threshold(STARTUP_GC_THRESHOLD)
         config = configure()
         logs.setup(
             config.logging.level,
@@ -90,6 +94,7 @@ def run_server(
             # Objects created during startup live until exit, so exclude them from future collections.
             gc.collect()
             gc.freeze()
+            gc.set_threshold(*thresholds)
             if notifier is not None:
                 nats = tuple(map(hide_users, addresses.nats))
                 notifier.announce(ServerReadyNotification(addresses.grpc_host, addresses.grpc_port, nats))
