@@ -211,3 +211,15 @@ def test_deleted_log_leaves_no_files(tmp_path):
     delete_log(tmp_path / "stream")
     assert list(tmp_path.iterdir()) == []
     delete_log(tmp_path / "stream")
+
+
+def test_directory_is_made_durable_only_before_its_first_segment(tmp_path, monkeypatch):
+    synced = []
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.append(os.fstat(descriptor).st_ino))
+    directory = tmp_path / "log"
+    directory.mkdir()  # by a process that was killed before it synced the parent
+    open_log(directory).close()
+    assert synced[0] == tmp_path.stat().st_ino
+    synced.clear()
+    open_log(directory).close()
+    assert tmp_path.stat().st_ino not in synced
