@@ -76,7 +76,7 @@ $(VENV)/.docs: $(VENV)/.built
 # wait for their servers, so there are more workers than cores. With many more, tests that compute would time out.
 CORES := $(shell getconf _NPROCESSORS_ONLN)
 test: WORKERS ?= $(shell expr $(CORES) + 4)
-test: $(VENV)/.test
+test: build $(VENV)/.test
 	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 UNIT_TESTS := backup broker core log native protocol sim util

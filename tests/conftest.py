@@ -8,9 +8,13 @@ import signal
 import sys
 
 import pytest
+from build_cache import cached
 from harness import Server
 from hypothesis import settings
 from rounds import soak
+
+# Hypothesis takes seconds to compute its tables of characters and constants, so all checkouts share them.
+os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(cached("hypothesis", lambda directory: None)))
 
 # How long an example takes says how busy the machine is, and nothing else. The examples are the same in every
 # run, so a change causes each new failure. `make fuzz` tries new ones.

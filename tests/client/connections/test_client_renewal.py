@@ -132,7 +132,7 @@ def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(fi
     path = tmp_path / "token"
     config = {**server.config, **NO_FAILOVER, "clustering.secret": "0123456789abcdef" * 2}
 
-    def at_all(change, **arguments):
+    def on_all_servers(change, **arguments):
         """The shared server watches the same file, and must not lag behind when the next test begins."""
         return change(files, first, second, server, **arguments)
 
@@ -143,7 +143,7 @@ def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(fi
         sent += values
 
     async def scenario():
-        write(path, await in_thread(at_all, issue))
+        write(path, await in_thread(on_all_servers, issue))
         tls, sent = lc.tls_context(ca=files.directory / "ca.pem"), []
         async with lc.connect(first.address, tls=tls, token=path) as client:
             while len((await client.metadata()).brokers) < 2:
@@ -153,8 +153,8 @@ def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(fi
                 while not sent or not all(queue.leader for queue in publisher._queues.values()):
                     await publish(publisher, sent)
                     await anyio.sleep(0.02)
-                write(path, renewed := await in_thread(at_all, issue))
-                await in_thread(at_all, revoke, keep=renewed)
+                write(path, renewed := await in_thread(on_all_servers, issue))
+                await in_thread(on_all_servers, revoke, keep=renewed)
                 await publish(publisher, sent)
             for partition in range(2):
                 async with client.subscribe(name, partition, start="earliest", stop="latest") as messages:

@@ -11,12 +11,12 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
 import trustme
 from harness import Server
 
 ROOT = Path(__file__).parents[3]
 BACKEND = runpy.run_path(str(ROOT / "client" / "build_backend.py"))
-FILES = BACKEND["source_files"]()
 # What a module imports only when the program has it, or only for type checkers.
 OPTIONAL = {
     "background.py": {"trio"},
@@ -81,12 +81,17 @@ def test_client_has_the_version_bounds_of_the_full_package():
     assert requirements(ROOT / "client") <= requirements(ROOT)
 
 
-def test_client_imports_only_its_own_files_and_dependencies():
+@pytest.fixture(scope="module")
+def files():
+    return BACKEND["source_files"]()
+
+
+def test_client_imports_only_its_own_files_and_dependencies(files):
     declared = {
         re.match(r"\w+", each)[0].replace("protobuf", "google") for each in requirements(ROOT / "client")
     }
     foreign = {}
-    for file in (each for each in FILES if each.suffix == ".py"):
+    for file in (each for each in files if each.suffix == ".py"):
         for name in BACKEND["imports_of"](file):
             top, *rest = name.split(".")
             if top != "liftbridge":
@@ -99,8 +104,8 @@ def test_client_imports_only_its_own_files_and_dependencies():
     assert foreign == OPTIONAL
 
 
-def test_client_works_without_the_server_packages_and_without_posix(tmp_path):
-    for file in FILES:
+def test_client_works_without_the_server_packages_and_without_posix(files, tmp_path):
+    for file in files:
         target = tmp_path / file.relative_to(ROOT / "src")
         target.parent.mkdir(parents=True, exist_ok=True)
         shutil.copy2(file, target)

@@ -116,7 +116,7 @@ def flood(nats, subject):
 
     def work():
         numbers = itertools.count()
-        while not over.is_set():
+        while not over.wait(0.002):  # without a delay, this thread would starve the one that edits
             values = [b"%d" % next(numbers) for _ in range(50)]
             nats.publish(subject, *values)
             sent.extend(values)
