@@ -25,11 +25,11 @@ from liftbridge.proto import api_pb2
 PATIENCE = TIMEOUT
 
 ENVELOPE = b"\xb9\x0e\x43\xb4\x00\x08\x00"
-_numbers = itertools.count(1)
+_numbers = itertools.count(1000)
 
 
 def fresh(word: str = "s") -> str:
-    """A name that no other test of this run has."""
+    """A name that no other test of this run has. The numbers have equal widths, so later names sort last."""
     return f"{word}{next(_numbers)}"
 
 
