@@ -230,26 +230,25 @@ class _LogRecovery:
         names = self._names() if self.directory.is_dir() else []
         if not any(map(_SEGMENT_NAME.fullmatch, names)):
             make_missing_directories(self.directory)  # a directory is durable before its first segment
-        if FAILED_SYNC_NAME in names or any(name.endswith((CLEANED_SUFFIX, SWAP_SUFFIX)) for name in names):
-            self._rewrite_after_failed_sync()
+        if FAILED_SYNC_NAME in names:
+            self._rewrite_after_failed_sync(names)
+            names = self._names()
+        if any(name.endswith((CLEANED_SUFFIX, SWAP_SUFFIX)) for name in names):
             finish_swaps(self.directory, self.stream_id, self.partition)
-            return self._names()
+            names = self._names()
         return names
 
     def _names(self) -> list[str]:
         return sorted(entry.name for entry in self.directory.iterdir())
 
-    def _rewrite_after_failed_sync(self) -> None:
+    def _rewrite_after_failed_sync(self, names: list[str]) -> None:
         """After a failed fsync, rewrite all segments that have no valid index file. Raises OSError."""
-        note = self.directory / FAILED_SYNC_NAME
-        if not note.exists():
-            return
-        for path in sorted(self.directory.iterdir()):
-            if _SEGMENT_NAME.fullmatch(path.name):
-                summary = self._summary(path)
-                if summary is None or summary.end != path.stat().st_size:
-                    rewrite_file(path)
-        note.unlink()
+        for name in filter(_SEGMENT_NAME.fullmatch, names):
+            path = self.directory / name
+            summary = self._summary(path)
+            if summary is None or summary.end != path.stat().st_size:
+                rewrite_file(path)
+        (self.directory / FAILED_SYNC_NAME).unlink()
         sync_directory(self.directory)
 
     def _truncate_unproven(self, paths: list[Path]) -> bool:
