@@ -12,6 +12,7 @@ from build_cache import cached
 from harness import Server
 from hypothesis import settings
 from rounds import soak
+from scheduling import prefer_throughput
 
 # Hypothesis takes seconds to compute its tables of characters and constants, so all checkouts share them.
 os.environ.setdefault("HYPOTHESIS_STORAGE_DIRECTORY", str(cached("hypothesis", lambda directory: None)))
@@ -26,6 +27,7 @@ settings.load_profile("liftbridge")
 signal.signal(signal.SIGINT, signal.default_int_handler)
 signal.signal(signal.SIGHUP, signal.SIG_DFL)
 
+prefer_throughput()
 Server.under_pytest = True
 
 # The order in which workers take the files. The long ones come first, so that no worker is left with one at
