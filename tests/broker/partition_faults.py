@@ -382,7 +382,7 @@ async def _(scene: Scene) -> AsyncIterator[None]:
     await until_async(lambda: not any(each.connected for each in scene.services[ConnectionService]._to_nats))
     yield
     await trio.to_thread.run_sync(scene.nats.start)
-    await until_async(lambda: all(each.connected for each in scene.services[ConnectionService]._to_nats))
+    await until_async(lambda: all(each.ready for each in scene.services[ConnectionService]._to_nats))
 
 
 @brings("NATS refuses the subscription", "NATS does not deliver 'orders'")

@@ -190,7 +190,7 @@ class ConnectionService(BaseServerService):
 
     def problems(self) -> Iterable[ServerProblem]:
         for connection in self._to_nats:
-            if not connection.connected:
+            if not connection.ready:
                 reason = connection.last_error or "connecting"
                 text = f"the {connection.purpose} connection to NATS is down: {reason}"
                 yield ServerProblem("nats_down", text, unready=True)

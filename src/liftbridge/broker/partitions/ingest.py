@@ -49,8 +49,8 @@ class IngestConnection:
 
     @property
     def problem(self) -> PartitionHealthProblem | None:
-        """The problem that all partitions share while NATS is disconnected, or None while it is connected."""
-        if self.connection.connected:
+        """The problem that all partitions share during an outage of NATS, or None."""
+        if self.connection.ready:
             self._down = None
         elif self._down is None:
             reason = self.connection.last_error or "connecting"

@@ -161,7 +161,7 @@ class NatsConnection:
         self._moving: trio.Event | None = None
         self._received = 0  # messages counted by the parsers of closed links
         self._up = trio.Event()
-        self._lost: NatsLink | None = None  # a lost link whose outage `on_gap` has yet to report
+        self._lost: NatsLink | None = None  # a lost link, until a later one has the subscriptions
         self._limit_asked = -math.inf
         self._limit_wanted = trio.Event()
         self._limit_known = trio.Event()
@@ -181,6 +181,14 @@ class NatsConnection:
     @property
     def connected(self) -> bool:
         return self._link is not None
+
+    @property
+    def ready(self) -> bool:
+        """Whether the connection is up and, after a reconnect, NATS has processed the subscriptions again.
+
+        Until then, NATS drops messages that arrive on its other connections.
+        """
+        return self._link is not None and self._lost is None
 
     @property
     def silent(self) -> bool:
@@ -427,13 +435,17 @@ class NatsConnection:
         for subscription in self._subscriptions.wanted:
             link.ping(subscription)
         self._adopt(link)
-        self._log.info("connected to NATS %s at %s", link.info.get("version", "?"), opened.address)
+        if self.ready:
+            self._log_connected(link)
         while link is not None:
             async with trio.open_nursery() as beside:
                 beside.start_soon(self._retry_subscriptions, link)
                 await link.leaving.wait()
                 link = await self._migrate(links, link)
                 beside.cancel_scope.cancel()
+
+    def _log_connected(self, link: NatsLink) -> None:
+        self._log.info("connected to NATS %s at %s", link.info.get("version", "?"), link.opened.address)
 
     def _begin(self, links: trio.Nursery, opened: EstablishedConnection, parser: NatsParser) -> NatsLink:
         link = NatsLink(self, opened, parser, self._subscriptions, self._log, self._ping_interval)
@@ -689,7 +701,7 @@ class NatsConnection:
     async def _retry_subscriptions(self, link: NatsLink) -> None:
         """Retry refused subscriptions until NATS accepts them."""
         await link.ping().answered.wait()  # the PONG follows the responses to all subscriptions
-        self._end_gap()
+        self._end_outage()
         backoff = ExponentialBackoff(FIRST_RESUBSCRIBE_DELAY, MAX_RESUBSCRIBE_DELAY)
         delay = backoff.next_delay()
         while True:
@@ -704,12 +716,13 @@ class NatsConnection:
                 await ping.answered.wait()
             delay = backoff.next_delay() if asked else math.inf
 
-    def _end_gap(self) -> None:
-        """After a reconnect has restored the subscriptions, report the period of possible message loss."""
+    def _end_outage(self) -> None:
+        """Become ready once a reconnect has restored the subscriptions, and report the possible loss."""
         link, lost = self._link, self._lost
         if link is None or lost is None:
             return
         self._lost = None
+        self._log_connected(link)
         if link.info.get("server_id") == lost.info.get("server_id"):
             reason = (
                 "NATS had closed the connection, as it does when this server is stalled or reads too slowly, "
