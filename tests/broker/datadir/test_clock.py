@@ -1,9 +1,11 @@
 """Detection of clock jumps during a run, between runs and across a reboot."""
 
 import logging
+import os
 
 import pytest
 
+from liftbridge.broker.datadir.boot_marker import BOOT_FILE, boot_id
 from liftbridge.broker.datadir.clock import ClockJumpDetector
 from liftbridge.log.clock import ClockSkewHistory, machine_clock
 
@@ -127,3 +129,24 @@ def test_unwritable_directory_does_not_stop_the_server(machine, caplog):
     machine.go_on(1, jump=DAY)
     watch.now()
     assert watch.jumps == 1
+
+
+@pytest.mark.parametrize("clock_file", [None, b"damaged"])
+@pytest.mark.parametrize("rebooted", [True, False])
+def test_downtime_counts_from_the_last_write_without_a_clock_file(machine, clock_file, rebooted):
+    """Version 0.1.0 did not write the file, and its messages must survive a long downtime too."""
+    data_dir, written = machine.path.parent, machine.time
+    for stream, modified in ("idle", written - DAY), ("busy", written):
+        segment = data_dir / "streams" / stream / "0" / f"{0:020}.log"
+        segment.parent.mkdir(parents=True)
+        segment.touch()
+        os.utime(segment, ns=(modified, modified))
+    if clock_file:
+        machine.path.write_bytes(clock_file)
+    (data_dir / BOOT_FILE).write_text("another boot" if rebooted else boot_id())
+    machine.go_on(10 * DAY / SECOND)
+    for _ in range(2):  # the second start reads what the first has recorded
+        machine.watch()
+        age = machine.time - machine_clock.corrected(written)
+        assert age == pytest.approx(0 if rebooted else 10 * DAY, abs=2 * SECOND)
+    assert not [each for each in machine_clock.history.errors if each.certain]

@@ -7,6 +7,7 @@ corrects the age of messages (`log/clock.py`).
 The file `clock` in the data directory reveals jumps that happen while no server is running. Within one boot,
 the monotonic clock still tells how much time has passed. After a reboot, downtime cannot be distinguished
 from a clock change. All that is known then is when a server last ran, which is the file's modification time.
+If the file is damaged, or missing as in a directory of version 0.1.0, the last write to a segment is used.
 
 Invariant: every time-based decision reads the time through `now`, which first checks the clock for a jump.
 """
@@ -18,6 +19,7 @@ import logging
 import os
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import asdict, dataclass
 from datetime import timedelta
 from pathlib import Path
@@ -25,8 +27,9 @@ from pathlib import Path
 import trio
 
 from liftbridge._log import CLOCK_TOLERANCE_NS
-from liftbridge.broker.datadir.boot_marker import boot_id
+from liftbridge.broker.datadir.boot_marker import boot_id, power_may_be_lost
 from liftbridge.log.clock import ClockSkewHistory, ClockSkewPeriod, machine_clock
+from liftbridge.log.files import SEGMENT_SUFFIX
 from liftbridge.util.durable_files import replace_file
 
 CLOCK_FILE = "clock"
@@ -98,6 +101,9 @@ class ClockJumpDetector:
                 self._notice(noted.ahead)
             else:
                 self._notice_pause(self._path.stat().st_mtime_ns, now)
+        elif power_may_be_lost(self._path.parent) and (written := _last_segment_write(self._path.parent)):
+            # Modification times are coarse, and can be slightly earlier than the timestamp of a record.
+            self._notice_pause(written + CLOCK_TOLERANCE_NS, now)
         machine_clock.learn(self._history)
         self.note()
 
@@ -193,6 +199,15 @@ class ClockJumpDetector:
         self.last_jump_ns = by
         self._history = self._history.after_jump(last, by)
         machine_clock.learn(self._history)
+
+
+def _last_segment_write(data_dir: Path) -> int | None:
+    """Return the latest modification time of all segments in ns, or None if there is no segment."""
+    times = []
+    for path in data_dir.glob(f"streams/*/*/*{SEGMENT_SUFFIX}"):
+        with suppress(OSError):  # reported when its partition is opened
+            times.append(path.stat().st_mtime_ns)
+    return max(times, default=None)
 
 
 def _duration(ns: int) -> str:
