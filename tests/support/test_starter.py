@@ -1,19 +1,20 @@
 import os
 import subprocess
 import sys
-import time
 from pathlib import Path
 
 import pytest
 from starter import AVAILABLE
+from waiting import until
 
+# The started program must never end by itself, or the test would not show what has ended it.
 PROGRAM = """
-import os, sys, time
+import os, signal
 from starter import Starter
 
-started = Starter().command(["-m", "liftbridge.cli.main", "publish", "x"], dict(os.environ))
-print(started.pid, flush=True)
-time.sleep(60)
+waiting = "import os, signal; print(os.getpid(), flush=True); signal.pause()"
+Starter().command(["-c", waiting], dict(os.environ), files=(0, 1, 2))
+signal.pause()
 """
 
 
@@ -30,11 +31,10 @@ def test_started_processes_end_when_the_tests_are_killed():
     with subprocess.Popen(
         [sys.executable, "-c", PROGRAM], env=environment, stdout=subprocess.PIPE, text=True
     ) as tests:
-        pid = int(tests.stdout.readline())
-        assert _runs(pid)
-        tests.kill()
+        try:
+            pid = int(tests.stdout.readline())
+            assert _runs(pid)
+        finally:
+            tests.kill()
 
-    deadline = time.monotonic() + 20
-    while _runs(pid):
-        assert time.monotonic() < deadline, "the process has outlived the tests"
-        time.sleep(0.01)
+    until(lambda: not _runs(pid), describe=lambda: "the process has outlived the tests")
