@@ -6,7 +6,7 @@ import os
 import pytest
 
 from liftbridge.broker.datadir.boot_marker import BOOT_FILE, boot_id
-from liftbridge.broker.datadir.clock import ClockJumpDetector
+from liftbridge.broker.datadir.clock import TOUCH_INTERVAL, UNRECORDED_NS, ClockJumpDetector
 from liftbridge.log.clock import ClockSkewHistory, machine_clock
 
 SECOND = 10**9
@@ -93,16 +93,26 @@ def test_suspended_machine_is_reported_as_possible_jump(machine, caplog):
     """Retention ignores the time of suspension, and a time to live includes it."""
     machine.watch()
     old = machine.time
-    machine.restart(60)
+    machine.restart(600)
     machine.watch()
     assert [level for level, _ in told(caplog)] == ["INFO"]
     machine.restart(10 * 3600)
     machine.watch()
     ((level, text),) = told(caplog)
-    assert (level, "off for 10:00:00" in text) == ("WARNING", True)
-    assert machine_clock.corrected(old) == machine.time
-    assert machine_clock.corrected(old - DAY) == machine.time - DAY
+    assert (level, "off for 9:58:00 or more" in text) == ("WARNING", True)
+    assert machine_clock.corrected(old) == machine.time - 2 * UNRECORDED_NS
+    assert machine_clock.corrected(old - DAY) == machine.time - 2 * UNRECORDED_NS - DAY
     assert not [each for each in machine_clock.history.errors if each.certain]
+
+
+@pytest.mark.parametrize("seconds", [0.001, 30, TOUCH_INTERVAL + 30])
+def test_downtime_does_not_age_messages_that_are_newer_than_the_clock_file(machine, seconds):
+    machine.watch()
+    machine.go_on(seconds)
+    written = machine.time
+    machine.restart(10 * DAY / SECOND)
+    machine.watch()
+    assert 0 <= machine.time - machine_clock.corrected(written) <= UNRECORDED_NS
 
 
 def test_clock_set_back_across_a_reboot_is_detected(machine, caplog):
@@ -148,5 +158,5 @@ def test_downtime_counts_from_the_last_write_without_a_clock_file(machine, clock
     for _ in range(2):  # the second start reads what the first has recorded
         machine.watch()
         age = machine.time - machine_clock.corrected(written)
-        assert age == pytest.approx(0 if rebooted else 10 * DAY, abs=2 * SECOND)
+        assert age == (UNRECORDED_NS if rebooted else 10 * DAY)
     assert not [each for each in machine_clock.history.errors if each.certain]

@@ -36,6 +36,8 @@ CLOCK_FILE = "clock"
 CHECK_INTERVAL = 1.0
 TOUCH_INTERVAL = 60
 """How often the modification time of the file is updated."""
+UNRECORDED_NS = 2 * TOUCH_INTERVAL * 10**9
+"""How long a server may have run after the last modification time. A power failure can lose an update."""
 _FORMAT = 1
 _LONG_PAUSE_NS = 3600 * 10**9
 """If the machine was off for longer than this, the downtime is logged as a warning."""
@@ -102,8 +104,7 @@ class ClockJumpDetector:
             else:
                 self._notice_pause(self._path.stat().st_mtime_ns, now)
         elif power_may_be_lost(self._path.parent) and (written := _last_segment_write(self._path.parent)):
-            # Modification times are coarse, and can be slightly earlier than the timestamp of a record.
-            self._notice_pause(written + CLOCK_TOLERANCE_NS, now)
+            self._notice_pause(written, now)
         machine_clock.learn(self._history)
         self.note()
 
@@ -175,7 +176,10 @@ class ClockJumpDetector:
         )
 
     def _notice_pause(self, last: int, now: int) -> None:
-        """Record the downtime across a reboot. `last` is the last time at which a server ran."""
+        """Record the downtime across a reboot. A server is known to have run at the time `last`.
+
+        The downtime begins `UNRECORDED_NS` later, so that it does not age the messages stored until then.
+        """
         by = now - last
         if by < -CLOCK_TOLERANCE_NS:
             self._learn(last, by)
@@ -185,13 +189,13 @@ class ClockJumpDetector:
                 "stored",
                 _duration(by),
             )
-        elif by > CLOCK_TOLERANCE_NS:
-            self._history = self._history.after_jump(last, by, certain=False)
+        elif (downtime := by - UNRECORDED_NS) > CLOCK_TOLERANCE_NS:
+            self._history = self._history.after_jump(now - downtime, downtime, certain=False)
             logger.log(
-                logging.WARNING if by > _LONG_PAUSE_NS else logging.INFO,
-                "according to its clock, this machine was off for %s. Retention by age does not count that "
-                "time, as the clock may have been set forward meanwhile",
-                _duration(by),
+                logging.WARNING if downtime > _LONG_PAUSE_NS else logging.INFO,
+                "according to its clock, this machine was off for %s or more. Retention by age does not "
+                "count that time, as the clock may have been set forward meanwhile",
+                _duration(downtime),
             )
 
     def _learn(self, last: int, by: int) -> None:
