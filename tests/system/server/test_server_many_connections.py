@@ -26,6 +26,7 @@ MESSAGE = bytes(32 << 10)
 WRITE_BUFFER = 1 * MIB  # `write_buffer` of liftbridge.net.rpc.limits
 ONE_READ = 256 << 10  # what a subscription has read and not sent yet
 SLACK = 4 * MIB  # by what the server's memory goes up and down while messages flow
+IN_FLIGHT = 128 << 10  # published but not yet read; the server may buffer it, so it must be far below SLACK
 
 
 @pytest.fixture
@@ -145,6 +146,7 @@ class Flow:
         self._nats = RawNats(server.nats_url)
         self._stream = stream
         self._read = 0
+        self._window = threading.Semaphore(IN_FLIGHT // len(MESSAGE))
         self._call = subscribe(self._api, stream)
         self._thread = threading.Thread(target=self._reader)
         self._thread.start()
@@ -153,14 +155,14 @@ class Flow:
         with contextlib.suppress(Exception):  # cancelled
             for _ in self._call:
                 self._read += 1
+                self._window.release()
 
     def send(self, size):
         """Publish that many bytes; returns when they were read."""
         goal = self._read + size // len(MESSAGE)
-        for number in range(size // len(MESSAGE)):
+        for _ in range(size // len(MESSAGE)):
+            assert self._window.acquire(timeout=TIMEOUT)
             self._nats.publish(self._stream.encode(), MESSAGE)
-            if number % 100 == 99:
-                until(lambda number=number: self._read >= goal - size // len(MESSAGE) + number - 100)
         until(lambda: self._read == goal)
 
     def close(self):
