@@ -64,7 +64,7 @@ class StreamsConfig:
     """Delete a partition's oldest messages beyond this number. 0 or -1 means no limit."""
     retention_max_age: int = _default("retention_max_age", 168 * HOUR)
     """Delete a segment once this much time has passed since its last write. Time when the machine was off
-    does not count. 0 or -1 means no limit."""
+    counts for at most two minutes per reboot. 0 or -1 means no limit."""
     cleaner_interval: int = _default("cleaner_interval", 5 * MINUTE)
     """How often retention is checked. Size and message limits are also checked when a segment is full. A
     stream that overrides only the retention time is checked at least twice per retention period."""
