@@ -207,6 +207,30 @@ async def test_embedded_server_ends_with_a_killed_owner(tmp_path: Path) -> None:
         await until_async(lambda: guards(tmp_path) == [])
 
 
+async def test_start_waits_for_the_previous_server_to_free_the_port(nursery, tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(embedded, "_STOP_SECONDS", 60)
+    caplog.set_level(logging.INFO)
+    port = free_port()
+    with program("-c", OWNER, tmp_path, port) as owner:
+        url, _ = (await trio.to_thread.run_sync(owner.stdout.readline)).split()
+
+        async def kill_owner():
+            await until_async(lambda: "waiting for the previous" in caplog.text)
+            owner.process.kill()
+
+        nursery.start_soon(kill_owner)
+        assert await nursery.start(make(tmp_path, port=port).run) == url
+
+
+async def test_previous_server_on_another_port_does_not_prevent_the_start(
+    nursery, tmp_path, caplog, monkeypatch
+):
+    monkeypatch.setattr(embedded, "_STOP_SECONDS", 0.05)
+    urls = {await nursery.start(make(tmp_path).run) for _ in range(2)}
+    assert len(urls) == 2 and all(map(accepts, urls))
+    assert f"started earlier still runs in {tmp_path}" in caplog.text
+
+
 async def test_embedded_server_ignores_ctrl_c(nursery: trio.Nursery, tmp_path: Path) -> None:
     nats = make(tmp_path)
     await nursery.start(nats.run)

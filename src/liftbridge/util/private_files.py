@@ -46,14 +46,20 @@ def open_private(path: Path, replaced: Path | None = None) -> BinaryIO:
 
 
 def _lock(descriptor: int) -> None:
+    if not try_lock(descriptor):
+        raise OSError(errno.EBUSY, "another process is writing it; wait until it ends, or name another file")
+
+
+def try_lock(descriptor: int) -> bool:
+    """Lock a file exclusively if its file system has locks. Return False if it is locked already."""
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
     except BlockingIOError:
-        text = "another process is writing it; wait until it ends, or name another file"
-        raise OSError(errno.EBUSY, text) from None
+        return False
     except OSError as error:
         if error.errno not in _NO_LOCKS:
             raise
+    return True
 
 
 def _is_named(descriptor: int, path: Path) -> bool:
