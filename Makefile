@@ -77,6 +77,7 @@ $(VENV)/.docs: $(VENV)/.built
 CORES := $(shell getconf _NPROCESSORS_ONLN)
 test: WORKERS ?= $(shell expr $(CORES) + 4)
 test: build $(VENV)/.test
+	@$(BIN)/python tests/support/prebuild.py
 	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
 
 UNIT_TESTS := backup broker core log native protocol sim util

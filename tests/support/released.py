@@ -1,8 +1,7 @@
 """The released versions of the server, built from the history of this repository.
 
-Each is built once per interpreter (`build_cache.py`). A server runs
-one with `environment()`, on the interpreter and the packages of the tests. `python tests/support/released.py`
-builds them all in advance.
+Each is built once per interpreter (`build_cache.py`). A server runs one with `environment()`, on the
+interpreter and the packages of the tests.
 """
 
 from __future__ import annotations
@@ -85,8 +84,3 @@ def _check_imports(target: Path, environment: dict[str, str]) -> None:
         command, env={**os.environ, **environment}, capture_output=True, check=True, text=True
     )
     assert Path(done.stdout.strip()).is_relative_to(target), f"{done.stdout.strip()} was imported"
-
-
-if __name__ == "__main__":
-    for released in RELEASES.values():
-        environment(released)

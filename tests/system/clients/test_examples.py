@@ -1,18 +1,10 @@
-"""The programs of examples/, behind one nginx address while a leader is killed.
-
-Each is built once for its sources, into the user's cache directory, which all checkouts share.
-"""
+"""The programs of examples/, behind one nginx address while a leader is killed."""
 
 import contextlib
-import fcntl
-import hashlib
-import os
-import shutil
 import subprocess
-import sys
 import zlib
-from pathlib import Path
 
+import client_builds
 import pytest
 from calls import TIMEOUT, read_all
 from deploy_tools import program
@@ -22,52 +14,8 @@ from servers import Servers, metadata, until
 
 from liftbridge.proto import api_pb2
 
-ROOT = Path(__file__).parents[3]
-BUILD_SECONDS = 900
 PARTITIONS = 3
-# By language: the program that builds it, and its arguments for each step.
-BUILDS = {
-    "go": ("go", [["generate"], ["build", "-o", "orders"]]),
-    "typescript": ("npm", [["ci", "--no-audit"], ["run", "build"], ["prune", "--omit=dev", "--no-audit"]]),
-}
 ORDERS = [(f"customer-{number % 7}", "eu" if number % 2 else "us", f"item-{number}") for number in range(60)]
-
-
-def built(language):
-    """The directory in which an example is built. Skips the test without its tools."""
-    tool, steps = program(BUILDS[language][0]), BUILDS[language][1]
-    example = Path("examples", language)
-    if not (ROOT / example).is_dir():
-        pytest.skip("examples/ is not here")
-    files = [each.relative_to(ROOT) for each in sorted((ROOT / example).iterdir()) if each.is_file()]
-    files += [Path("proto", "api.proto"), Path("proto", "queue.proto")]
-    digest = hashlib.sha256(b"".join((ROOT / each).read_bytes() for each in files)).hexdigest()
-    cache = Path(os.environ.get("XDG_CACHE_HOME") or Path.home() / ".cache")
-    target = cache / "liftbridge" / "examples" / f"{language}-{digest[:16]}"
-    target.mkdir(parents=True, exist_ok=True)
-    with (target / "lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (target / "built").exists():
-            for each in files:
-                (target / each).parent.mkdir(parents=True, exist_ok=True)
-                shutil.copy(ROOT / each, target / each)
-            environment = os.environ | {
-                "PROTOC": f"{sys.executable} -m grpc_tools.protoc",
-                "CGO_ENABLED": "0",
-            }
-            for step in steps:
-                done = subprocess.run(
-                    [tool, *step],
-                    cwd=target / example,
-                    env=environment,
-                    capture_output=True,
-                    text=True,
-                    timeout=BUILD_SECONDS,
-                    check=False,
-                )
-                assert done.returncode == 0, done.stdout + done.stderr
-            (target / "built").touch()
-    return target / example
 
 
 class Example:
@@ -122,15 +70,15 @@ def all_in_sync(servers):
     return all(len(partition.isr) == 3 for stream in streams for partition in stream.partitions.values())
 
 
-@pytest.fixture(name="command", scope="module", params=BUILDS)
+@pytest.fixture(name="command", scope="module", params=client_builds.EXAMPLES)
 def _command(request):
-    directory = built(request.param)
+    directory = client_builds.example(request.param)
     return (
         [directory / "orders"] if request.param == "go" else [program("node"), directory / "dist/orders.js"]
     )
 
 
-@pytest.mark.timeout(BUILD_SECONDS)
+@pytest.mark.timeout(client_builds.BUILD_SECONDS)
 def test_example_loses_nothing_when_a_leader_is_killed(command, cluster, tmp_path):
     servers, address = cluster
     stream = command[-1].name.replace(".", "-")

@@ -1,0 +1,35 @@
+"""Fills the build cache before `make test` starts the tests.
+
+Beside the tests, a build would take several times as long, and would starve their servers. A failed build is
+only reported, so that the tests that do not need it still run.
+"""
+
+import os
+import sys
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+
+import client_builds
+import pytest
+import released
+
+BUILDS = {
+    **{f"release {name}": partial(released.environment, each) for name, each in released.RELEASES.items()},
+    **{f"examples/{each}": partial(client_builds.example, each) for each in client_builds.EXAMPLES},
+    "python-liftbridge": client_builds.python_liftbridge,
+    "the tests of gufo-liftbridge": client_builds.gufo_tests,
+    "the nats.go publisher": client_builds.nats_go,
+}
+
+
+def main():
+    print("Preparing released versions and other clients, which takes minutes the first time", flush=True)
+    with ThreadPoolExecutor(os.cpu_count()) as pool:
+        for name, build in [(name, pool.submit(each)) for name, each in BUILDS.items()]:
+            error = build.exception()
+            if error is not None and not isinstance(error, pytest.skip.Exception):
+                print(f"warning: cannot build {name}: {error}", file=sys.stderr)
+
+
+if __name__ == "__main__":
+    main()
