@@ -4,6 +4,7 @@ import asyncio
 import gc
 import os
 import random
+import shutil
 import signal
 import sys
 
@@ -98,6 +99,21 @@ def pytest_collection_modifyitems(items):
         return LONGEST_FIRST.index(directory) if directory in LONGEST_FIRST else len(LONGEST_FIRST), item.path
 
     items.sort(key=rank)
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _delete_module_directories(request, tmp_path_factory):
+    """Delete the temporary directories of a module whose tests have passed.
+
+    pytest would delete them after the last test, which takes up to a minute once they have reached the disk.
+    Fixtures with a wider scope than a module therefore must not use `tmp_path_factory`.
+    """
+    base = tmp_path_factory.getbasetemp()
+    earlier, failures = set(base.iterdir()), request.session.testsfailed
+    yield
+    if request.session.testsfailed == failures:
+        for path in set(base.iterdir()) - earlier:
+            shutil.rmtree(path, ignore_errors=True)  # pytest deletes the rest, such as its symbolic links
 
 
 # Of a class, which a function outside one is for itself: Hypothesis refuses those of a function.

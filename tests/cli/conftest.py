@@ -35,7 +35,7 @@ def s3_running():
         yield running
 
 
-@pytest.fixture(scope="package")
+@pytest.fixture(scope="module")
 def one_authority(tmp_path_factory):
     """A file of trusted certificates. obstore needs one, and loads that of the system slowly."""
     import trustme

@@ -53,7 +53,8 @@ async def main():
 
 anyio.run(main)
 """
-PYTEST = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "pytest_liftbridge"]
+# Without --basetemp, pytest would delete what earlier runs of this suite have left, which can take minutes.
+PYTEST = ["-m", "pytest", "-q", "-p", "no:cacheprovider", "-p", "pytest_liftbridge", "--basetemp=tmp"]
 # pytest would compile the installed plugins, such as Hypothesis, to rewrite their assertions.
 ONLY_NAMED_PLUGINS = {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
 # Each file is run with these arguments, one after the other. Applications start more than once.
