@@ -332,7 +332,9 @@ def test_acks_of_the_servers_own_calls_do_not_pass_nats(api, nats):
     inboxes = [Message.FromString(messages.get(timeout=TIMEOUT).data[8:]).ackInbox for _ in range(3)]
     assert all(inbox.startswith("liftbridge-default.ack.") for inbox in inboxes)
     nats.publish("liftbridge-default.ack.end", b"")  # what was sent before has come before
-    assert acks.get(timeout=TIMEOUT).subject == "liftbridge-default.ack.end"
+    while (message := acks.get(timeout=TIMEOUT)).subject != "liftbridge-default.ack.end":
+        assert message.subject not in inboxes
+        assert message.data == b"", "only the periodic probes of the NATS route, which are empty, may arrive"
 
 
 # -- PublishAsync --------------------------------------------------------------------------------------------
