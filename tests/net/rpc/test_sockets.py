@@ -122,6 +122,9 @@ async def test_a_buffer_that_is_replaced_is_sent_first_and_keeps_later_writes(pa
 async def test_reading_can_pause_and_gets_everything_before_the_end(pair, nursery):
     ours, theirs = pair
     sent, received = random.Random(3).randbytes(2_000_000), bytearray()
+    # The peer must read the TLS session tickets, because closing with unread input resets the connection.
+    ours.output.write(b"hello")
+    assert await receive(theirs, 5) == b"hello"
 
     async def send():
         await theirs.send_all(sent)
