@@ -34,6 +34,7 @@ for name in "fcntl grp pwd resource termios trio purerpc h2 grpc nats cryptograp
     sys.modules[name] = None
 for name in ("fork", "register_at_fork", "memfd_create", "O_NOCTTY", "O_CLOEXEC", "O_NONBLOCK", "getuid"):
     vars(os).pop(name, None)
+os.supports_dir_fd.clear()  # as on Windows; otherwise shutil.rmtree uses O_NONBLOCK
 for name in list(vars(signal)):
     in_windows = name[3:] in ("INT", "TERM", "ABRT", "FPE", "ILL", "SEGV", "_DFL", "_IGN")
     if name.startswith(("SIG", "pthread_", "setitimer", "alarm")) and not in_windows:
