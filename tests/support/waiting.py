@@ -16,6 +16,7 @@ import anyio
 TIMEOUT = 30.0
 _MIN_DELAY = 0.005
 _MAX_DELAY = 0.1
+_GIL_HANDOVER_SECONDS = 0.0005
 
 
 def until(
@@ -52,9 +53,11 @@ async def until_async(condition: Callable[[], Any], seconds: float = 2 * TIMEOUT
 
 
 async def spin_until(condition: Callable[[], Any]) -> Any:
-    """Like `until_async`, but only yields to other tasks, so that a mock clock can stand still."""
+    """Like `until_async`, but without the event loop's clock, so that a mock clock can stand still."""
     poll = _Poll(condition, TIMEOUT)
     for _ in poll.delays():
+        # A loop that never blocks releases the GIL too briefly for a thread on another core to take it.
+        time.sleep(_GIL_HANDOVER_SECONDS)
         await anyio.sleep(0)
     return poll.value
 
