@@ -37,6 +37,7 @@ LONGEST_FIRST = (
     "model",
     "chaos",
     "packaging",
+    "testing",
     "clients",
     "clustering",
     "bench",
