@@ -5,7 +5,8 @@ notice real failures, so it gets what only a test can know: which processes have
 
 - The Raft clock runs faster while no controller has a live majority, so elections take as long as by default.
 - The session of a server that `Servers.crash` has killed expires at once. Its lease has died with it.
-- Raft ticks are less frequent, because they are much of what an idle cluster costs.
+- Raft ticks and the heartbeats of Raft and of links are less frequent, because they are most of what an idle
+  cluster costs. The lease is longer, since followers extend it by answering those heartbeats.
 - A leadership transfer waits longer for a starved server to block its publishers, which keeps their order.
 """
 
@@ -16,27 +17,34 @@ from pathlib import Path
 
 from liftbridge.broker.metadata import raft_node
 from liftbridge.broker.partitions import leadership_transfer
+from liftbridge.broker.peers import link_limits
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata import controller_decisions
 from liftbridge.core.raft import RaftStateMachine
 
 TICK_SECONDS = 0.2
+RAFT_HEARTBEAT_SECONDS = 0.6
+LINK_HEARTBEAT_SECONDS = 1.5
+LEASE_SECONDS = 4.0
 SPEEDUP = 5  # the session timeout of `NO_FAILOVER` divided by the default
 
 
 def adapt(directory: str, server_id: str) -> None:
     """Patch this process. The servers of a cluster share `directory`."""
     Path(directory, f"{server_id}.crashed").unlink(missing_ok=True)
-    _tick_less_often()
+    _reduce_idle_work()
     _replace_dead_controllers(Path(directory))
     _expire_crashed_sessions(Path(directory))
     controller_decisions._RETRY_DELAY /= SPEEDUP
     leadership_transfer.BLOCK_TIMEOUT *= SPEEDUP
 
 
-def _tick_less_often() -> None:
+def _reduce_idle_work() -> None:
     FailureDetectionTimeouts.raft_tick = TICK_SECONDS
     raft_node.IDLE_TICK_FACTOR = 1
+    FailureDetectionTimeouts.raft_heartbeat_interval = RAFT_HEARTBEAT_SECONDS
+    link_limits.HEARTBEAT_INTERVAL = LINK_HEARTBEAT_SECONDS
+    FailureDetectionTimeouts.lease = LEASE_SECONDS
 
 
 def _replace_dead_controllers(directory: Path) -> None:

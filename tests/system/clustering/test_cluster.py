@@ -26,19 +26,16 @@ from operating import Operator
 from reuse import reused
 from rounds import soak
 from servers import NO_FAILOVER, Servers, constants, described, metadata, until, values
+from steady_member import LEASE_SECONDS
 
+from liftbridge.broker.peers.link_limits import HEARTBEAT_INTERVAL
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import Ack
 
 LARGEST = 1_000_000
 # For a server whose requests to the controller are expected to fail.
 IMPATIENT = constants("broker.metadata.controller", CONTROLLER_TIMEOUT=0.3)
-# Twice the real lease, so that it outlasts a starved process. It is shorter than a session of `NO_FAILOVER`.
-LEASE = 4.0
-LONG_LEASE = f"""
-from liftbridge.broker.timeouts import FailureDetectionTimeouts
-FailureDetectionTimeouts.lease = {LEASE}
-"""
+REAL_HEARTBEATS = constants("broker.peers.link_limits", HEARTBEAT_INTERVAL=HEARTBEAT_INTERVAL)
 
 
 @pytest.fixture(scope="module")
@@ -90,7 +87,7 @@ def test_metadata_changes_need_a_majority(tmp_path):
 def test_leader_with_followers_acks_without_a_controller(tmp_path):
     """Its lease would expire, but its followers extend it."""
     servers = Servers(tmp_path, 3, {**NO_FAILOVER, "clustering.raft.max.quorum.size": 1})
-    servers[1].prepare = servers[2].prepare = IMPATIENT + LONG_LEASE
+    servers[1].prepare = servers[2].prepare = IMPATIENT + REAL_HEARTBEATS
     with servers:
         create(servers.any_api(), "orders", replicationFactor=2, partitions=3)
         ((number, partition),) = (
@@ -104,7 +101,7 @@ def test_leader_with_followers_acks_without_a_controller(tmp_path):
         assert publish(api, "orders", partition=number, ackPolicy=api_pb2.ALL).offset == 0
         servers[0].kill()  # the only one that has a vote
         # Nobody says anything about the partition for longer than a lease lasts.
-        time.sleep(LEASE + 0.5)
+        time.sleep(LEASE_SECONDS + 0.5)
         freeze(follower.pid)  # what it has said of itself before is enough, it need not have the message
         assert publish(api, "orders", partition=number).offset == 1
         os.kill(follower.pid, signal.SIGCONT)
