@@ -31,13 +31,13 @@ def opened(directory, **options):
 
 
 def fill(log, rare=RARE, count=COUNT):
-    value = random.Random(1).randbytes(900)
+    value = random.Random(1).randbytes
     while log.next_offset < count:
         builder = BatchBuilder()
         for number in range(log.next_offset, log.next_offset + 20):
             kind = b"rare" if number in rare else b"rest"
             subject, key = b"shop.%s.%d" % (kind, number % 500), b"%s-%d" % (kind, number % 5000)
-            builder.add_record(value=value, timestamp=1000 * (number + 1), subject=subject, key=key)
+            builder.add_record(value=value(900), timestamp=1000 * (number + 1), subject=subject, key=key)
         log.writer.append(builder)
     log.writer.sync()
     return log
