@@ -11,6 +11,7 @@ from rounds import soak
 from liftbridge.native._wire import (
     AckRouter,
     NatsParser,
+    PermittedRoutes,
     PublishWaitReason,
     QuotaMeter,
     QuotaRateLimiter,
@@ -83,6 +84,35 @@ class Owner:
 @pytest.fixture
 def owner():
     return Owner()
+
+
+def test_calls_share_permissions_until_the_table_changes(owner):
+    names = [b"s%d" % number for number in range(3000)]
+    for name in names:
+        owner.table.put(StreamRoute(name, name, 1, False))
+    requests = b"".join(frame(api_pb2.PublishRequest(stream=name)) for name in names)
+    checked, permitted = [], PermittedRoutes()
+    for call in owner.open(), owner.open():
+        call.restrict(checked.append, permitted)
+        call.feed(requests * 2)
+        assert call.outstanding == 2 * len(names)
+    assert checked == names
+
+    owner.table.touch()
+    later = owner.open()
+    later.restrict(lambda name: b"denied", permitted)
+    later.feed(requests)
+    assert (later.denied, later.outstanding) == (len(names), 0)
+
+
+@pytest.mark.parametrize("stream", [b"orders", b"missing"])
+def test_each_call_checks_a_denied_stream_once(owner, stream):
+    checked, permitted = [], PermittedRoutes()
+    for call in owner.open(), owner.open():
+        call.restrict(lambda name: checked.append(name) or b"denied", permitted)
+        call.feed(frame(api_pb2.PublishRequest(stream=stream)) * 3)
+        assert call.denied == 3
+    assert checked == [stream, stream]
 
 
 def test_requests_become_envelopes(owner):

@@ -164,6 +164,28 @@ def test_calls_end_when_their_token_is_revoked(files, server, how):
         publish(brief, "s")
 
 
+def test_revoked_token_gets_no_permission_from_another_token_of_its_client(files, server):
+    old, new = (new_token(files, server, "joe") for _ in range(2))
+    requests = {token: RequestQueue() for token in (old, new)}
+    calls = {
+        token: api_of(files, server, token).PublishAsync(iter(queue), timeout=TIMEOUT)
+        for token, queue in requests.items()
+    }
+
+    def publish_with(token):
+        requests[token].send(stream="s")
+        return next(calls[token])
+
+    assert publish_with(old).ack.stream == publish_with(new).ack.stream == "s"
+    digest = tokens.digest_of(old)
+    tokens.change(files.tokens, lambda entries: tuple(each for each in entries if each.digest != digest))
+    reload(files, server)
+    assert publish_with(new).ack.stream == "s"
+    assert publish_with(old).asyncError.code == api_pb2.PublishAsyncError.PERMISSION_DENIED
+    for queue in requests.values():
+        queue.close()
+
+
 def test_revoked_token_ends_calls_without_a_signal(files, server):
     brief = api_of(files, server, new_token(files, server, "brief"))
     running = subscribe(brief, "s")

@@ -159,7 +159,7 @@ class PublishServicer(api_grpc.APIServicer):
         """Open a pipeline call that publishes to streams, with authorization and quotas attached."""
         call = self._publisher.open(owner, unary=unary)
         if self._authorizer is not None:
-            call.permit = self._authorizer.permit(context)
+            call.restrict(self._authorizer.permit(context), self._authorizer.permitted_routes(context))
         if self._quotas.publishing is not None:
             call.meter = self._quotas.publishing.meter(context)
         return call
@@ -271,8 +271,6 @@ class PublishServicer(api_grpc.APIServicer):
     def _end_publish(self, request: bytes, rpc: InlineUnaryCall, call: PublishCall[Any]) -> None:
         answer = call.take_answers()
         if call.failed:
-            # Drop the cached permissions, so that the next call is checked again and a denial is audited.
-            self._inline_callers.pop(rpc.connection, None)
             stream = api_pb2.PublishRequest.FromString(request).stream
             rpc.fail(self._failure(answer, stream), not_run=not call.published)
         else:

@@ -25,6 +25,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, NoReturn
+from weakref import WeakValueDictionary
 
 import trio
 from google.protobuf.message import Message
@@ -41,8 +42,9 @@ from liftbridge.broker.authz.rpcs import (
     RPCS,
     RequiredPermission,
 )
-from liftbridge.broker.authz.token_clients import WRONG, TokenAuthenticator
+from liftbridge.broker.authz.token_clients import WRONG, TokenAuthenticator, authorization_of
 from liftbridge.core.metadata.validation import RESERVED_NAMES, belongs_to_servers, shown
+from liftbridge.native._wire import PermittedRoutes
 from liftbridge.net.rpc import (
     AdmissionPendingException,
     CallContext,
@@ -98,6 +100,7 @@ class RpcAuthorizer:
         self.changed: Callable[[], None] = lambda: None
         """Called after a change of the policy."""
         self._running: set[_AuthorizedCall] = set()
+        self._permitted_routes = WeakValueDictionary[tuple[str, str | None], PermittedRoutes]()
         self.refused: dict[str, str] = {}
         """Why the last reload of a file was refused, under the key `policy` or `tokens`."""
         self._use(load_policy(model, policy))
@@ -327,6 +330,16 @@ class RpcAuthorizer:
             return text.encode()
 
         return ask
+
+    def permitted_routes(self, context: CallContext) -> PermittedRoutes:
+        """Return the cache for the results of `permit`, which open calls with the same credentials share.
+
+        The client's name is not enough as a key, because one of its tokens can be revoked while others stay.
+        """
+        if self.audit.logs_allowed:
+            return PermittedRoutes()  # each call needs its own audit log line
+        credentials = identity_of(context), authorization_of(context)
+        return self._permitted_routes.setdefault(credentials, PermittedRoutes())
 
     def reusable_until(self) -> float:
         """Return the Unix time until which the results of `permit` may be reused for the same caller.

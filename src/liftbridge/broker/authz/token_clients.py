@@ -95,7 +95,7 @@ class TokenAuthenticator:
 
         Returns "" if its token is not valid (any more), and None if the call has no token.
         """
-        text = _authorization(context)
+        text = authorization_of(context)
         if text is None:
             return None
         entry = self._known.get(text) or self._known.get(_canonical(text))
@@ -111,7 +111,7 @@ class TokenAuthenticator:
         name = self.name_of(context)
         if name != "":
             return name
-        text = _canonical(_authorization(context) or "")
+        text = _canonical(authorization_of(context) or "")
         secret = text[len(_SCHEME) :]
         if not secret or len(text) > _MAX_HEADER_CHARACTERS:
             raise rpc_error(
@@ -173,7 +173,8 @@ def _canonical(text: str) -> str:
     return _SCHEME + secret.strip(" ") if scheme.lower() == _SCHEME.lower() else ""
 
 
-def _authorization(context: CallContext) -> str | None:
+def authorization_of(context: CallContext) -> str | None:
+    """Return the `authorization` metadata of a call, which is a secret, or None."""
     for name, value in context.metadata:
         if name == HEADER:
             return str(value)

@@ -42,9 +42,9 @@ cdef class PublishCall(InlineRequestHandler):
     cdef public bint awaited
     cdef readonly bint unary
     cdef public bint silent  # whether the caller of a unary call does not wait for an ack
-    # Called once per stream and route table version with the stream name. Returns None if this call may publish to the
-    # stream, otherwise the error message.
-    cdef public object permit
+    cdef object permit  # see `restrict`; None without authorization
+    cdef PermittedRoutes permitted
+    cdef dict unusable  # stream name -> the error text of `permit`, or None if the stream does not exist
     cdef readonly uint64_t denied  # how many messages `permit` has refused
     cdef public QuotaMeter meter  # charges the messages to quotas; None without quotas
     cdef readonly PublishWaitReason obstacle  # why the call has stopped at a request
@@ -54,9 +54,8 @@ cdef class PublishCall(InlineRequestHandler):
     cdef readonly uint64_t acks_of_others  # the number of acks from other streams on the same subject
     cdef ByteBuffer other_name
     cdef StreamRoute subject_route  # see `use_subject`
-    cdef dict known  # stream name -> its route, None if it does not exist, or a permission error text
-    cdef uint64_t known_version
     cdef StreamRoute route  # the result of the last lookup
+    cdef uint64_t table_version  # for which `route` and `unusable` are valid
     cdef dict streams  # the numbers of the streams by name
     cdef list routes  # their routes by number
     cdef StreamName* names  # their names by number; the keys of `streams` own the bytes
@@ -89,6 +88,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef Py_ssize_t take(self, const uint8_t* data, size_t size, bytes failure, const char** problem) except -1
     cdef int publish(self, DecodedRequest* request, bytes failure) except -1
     cdef object find(self, DecodedRequest* request)
+    cdef object authorize(self, bytes name)
     cdef bytes check_delay(self, DecodedRequest* request, StreamRoute route)
     cdef int measure(self, DecodedRequest* request, StreamRoute route, EnvelopeLayout* layout) except -1
     cdef Py_ssize_t number_of(self, StreamRoute route) except -1

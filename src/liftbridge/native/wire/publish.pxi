@@ -9,8 +9,8 @@
 # quota, routes
 
 cdef enum:
-    # How many routes and permissions a call caches.
-    MAX_CACHED_ROUTES = 1024
+    # How many names of denied or missing streams a call caches.
+    MAX_UNUSABLE_NAMES = 1024
     # Space for a PUB command without subject, and for tags and lengths of the fields in an envelope.
     PUB_OVERHEAD = 160
     # The maximum number of outstanding messages, and of unsent response bytes, in an asynchronous call.
@@ -54,8 +54,8 @@ cdef class PublishCall(InlineRequestHandler):
         self.upstream = upstream
         self.unary = unary
         self.unacked = UnackedMessages()
-        self.known = {}
-        self.known_version = table.version
+        self.unusable = {}
+        self.table_version = table.version
         self.streams = {}
         self.routes = []
 
@@ -97,11 +97,17 @@ cdef class PublishCall(InlineRequestHandler):
             self.subject_route.marks = b"".join([plain.mark for plain, _ in plain_recorders])
             self.subject_route.prefixes = [b"%s%d." % (plain.prefix, each) for plain, each in plain_recorders]
 
+    def restrict(self, permit not None, PermittedRoutes permitted not None) -> None:
+        """Publish only to the streams that `permit` allows, and cache those in `permitted`.
+
+        `permit` is called with a stream name. It returns None to allow the stream, and otherwise the error message.
+        """
+        self.permit, self.permitted = permit, permitted
+
     def inherit(self, PublishCall template not None) -> None:
         """Reuse the cached permissions and the quota meter of `template`. Calls that share a meter must not wait
         for a quota."""
-        self.permit, self.meter = template.permit, template.meter
-        self.known, self.known_version = template.known, template.known_version
+        self.permit, self.permitted, self.meter = template.permit, template.permitted, template.meter
 
     # -- entering the pipeline
 
@@ -253,24 +259,35 @@ cdef class PublishCall(InlineRequestHandler):
         cdef object found
         if self.subject_route is not None:
             return self.subject_route
-        if self.known_version != self.table.version or len(self.known) >= MAX_CACHED_ROUTES:
-            self.known.clear()
-            self.known_version = self.table.version
+        if self.table_version != self.table.version:
+            self.unusable.clear()
+            self.table_version = self.table.version
         elif route is not None and request.stream_length == <size_t> len(route.name) \
                 and memcmp(request.stream, PyBytes_AS_STRING(route.name), request.stream_length) == 0:
             return route
         self.route = None
         name = request.stream[:request.stream_length]
-        found = self.known.get(name, self)
-        if found is self:
-            # Check the permission first. Otherwise clients without it could find out whether the stream exists.
-            found = None if self.permit is None else self.permit(name)
-            if found is None:
-                found = self.table.routes.get(name)
-            if len(name) <= MAX_INBOX:
-                self.known[name] = found
+        found = self.table.routes.get(name) if self.permit is None else self.authorize(name)
         if isinstance(found, StreamRoute):
             self.route = found
+        return found
+
+    cdef object authorize(self, bytes name):
+        """Implement `find` for a restricted call. Denials are cached per call, so that each call is audited."""
+        cdef dict permitted = self.permitted.current(self.table)
+        cdef object found = permitted.get(name)
+        if found is not None:
+            return found
+        if name in self.unusable:
+            return self.unusable[name]
+        # Check the permission first. Otherwise clients without it could find out whether the stream exists.
+        found = self.permit(name) or self.table.routes.get(name)
+        if isinstance(found, StreamRoute):
+            permitted[name] = found
+        elif len(name) <= MAX_INBOX:
+            if len(self.unusable) >= MAX_UNUSABLE_NAMES:
+                self.unusable.clear()
+            self.unusable[name] = found
         return found
 
     cdef bytes check_delay(self, DecodedRequest* request, StreamRoute route):

@@ -27,3 +27,12 @@ cdef class RouteTable:
     cdef dict routes
     cdef NatsRepublishBuffer copies
     cdef readonly uint64_t version
+
+
+cdef class PermittedRoutes:
+    cdef dict routes  # by stream name
+    cdef uint64_t version  # of the route table
+    cdef object __weakref__
+
+    # Return the cached routes, after removing them all if `table` has changed.
+    cdef dict current(self, RouteTable table)

@@ -84,3 +84,20 @@ cdef class RouteTable:
     def touch(self) -> None:
         """Invalidate the routes and permissions that publish calls have cached."""
         self.version += 1
+
+
+@cython.final
+cdef class PermittedRoutes:
+    """A cache of the routes that a caller may use, which all publish calls with the same credentials share.
+
+    It needs no size limit, because it holds only streams that exist.
+    """
+
+    def __cinit__(self):
+        self.routes = {}
+
+    cdef dict current(self, RouteTable table):
+        if self.version != table.version:
+            self.routes.clear()
+            self.version = table.version
+        return self.routes

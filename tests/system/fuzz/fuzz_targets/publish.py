@@ -15,6 +15,7 @@ from fuzz_targets.script import Script, pieces, written
 from liftbridge.client._publish.partitioners import partition_of_key
 from liftbridge.native._wire import (
     AckRouter,
+    PermittedRoutes,
     PublishWaitReason,
     ReadCycle,
     RouteTable,
@@ -97,7 +98,7 @@ def run(data: bytes) -> None:
     router = AckRouter(b"ns.ack.x")
     call = router.open(None, routes(), upstream(1 if options & 8 else MAX_MESSAGE, is_open=not options & 2))
     if options & 4:
-        call.permit = lambda stream: b"not allowed" if stream == b"strict" else None
+        call.restrict(lambda stream: b"not allowed" if stream == b"strict" else None, PermittedRoutes())
     refused = feed(call, bytes(wire), cuts)
     sent, answers = publishes(call.upstream.take()), answers_of(call.take_answers())
     check(bytes(wire), options, refused, sent, answers, call.outstanding)
