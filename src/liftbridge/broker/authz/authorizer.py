@@ -334,7 +334,7 @@ class RpcAuthorizer:
     def permitted_routes(self, context: CallContext) -> PermittedRoutes:
         """Return the cache for the results of `permit`, which open calls with the same credentials share.
 
-        The client's name is not enough as a key, because one of its tokens can be revoked while others stay.
+        The client's name is not enough as a key, because its tokens can be revoked individually.
         """
         if self.audit.logs_allowed:
             return PermittedRoutes()  # each call needs its own audit log line

@@ -281,7 +281,9 @@ cdef class PublishCall(InlineRequestHandler):
         if name in self.unusable:
             return self.unusable[name]
         # Check the permission first. Otherwise clients without it could find out whether the stream exists.
-        found = self.permit(name) or self.table.routes.get(name)
+        found = self.permit(name)
+        if found is None:
+            found = self.table.routes.get(name)
         if isinstance(found, StreamRoute):
             permitted[name] = found
         elif len(name) <= MAX_INBOX:
