@@ -24,6 +24,8 @@ from waiting import until
 ROOT = Path(__file__).parents[2]
 RELEASES = {"0.1.0": "b2ea1f6", "0.2.0": "820495f", "0.3.0": "d92c7d8"}
 COMMIT = RELEASES["0.1.0"]
+# Read at import, because `prebuild.py` has threads and `sysconfig` returns None while another one loads it.
+_ABI = sysconfig.get_config_var("SOABI")
 
 
 def environment(commit: str = COMMIT) -> dict[str, str]:
@@ -34,7 +36,7 @@ def environment(commit: str = COMMIT) -> dict[str, str]:
     known = ["git", "-C", str(ROOT), "cat-file", "-e", f"{commit}^{{commit}}"]
     if not (ROOT / ".git").exists() or subprocess.run(known, capture_output=True, check=False).returncode:
         pytest.skip(f"the history of the repository, with commit {commit}, is not here")
-    target = cached(f"released/{commit}-{sysconfig.get_config_var('SOABI')}", partial(_build, commit))
+    target = cached(f"released/{commit}-{_ABI}", partial(_build, commit))
     return {"PYTHONPATH": str(target / "src")}
 
 
