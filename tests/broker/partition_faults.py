@@ -462,14 +462,12 @@ async def _(scene: Scene) -> AsyncIterator[None]:
 
 @brings("the log cannot be opened", "cannot be opened")
 async def _(scene: Scene) -> AsyncIterator[None]:
-    directory = await scene.pause()
-    aside = directory.with_name("aside")
-    directory.rename(aside)
-    directory.write_text("no directory")
+    (file,) = (await scene.pause()).glob("*.log")
+    aside = file.rename(scene.directory / "aside")
+    file.symlink_to(file)
     await scene.resume()
     yield
-    directory.unlink()
-    aside.rename(directory)
+    aside.replace(file)  # atomically, because a retry that found no segment would begin an empty log
 
 
 @brings("the log is damaged as a whole", "damaged at byte")
