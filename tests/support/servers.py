@@ -19,8 +19,8 @@ from liftbridge.proto import api_pb2
 until = functools.partial(waiting.until, retry_on=grpc.RpcError)
 
 # A server that the machine starves of processor time stays a member. So does a killed one, unless the test
-# uses `Servers.crash`. Under pytest, these servers run with `steady_member.py`. Their heartbeats are too rare
-# for the default timeouts, so all servers of a cluster need this setting, or none.
+# uses `Servers.crash`. Under pytest, these servers run with `steady_member.py`. Their heartbeats are too
+# infrequent for the default timeouts, so all servers of a cluster need this setting, or none.
 NO_FAILOVER = {"clustering.session.timeout": "15s"}
 _STEADY_MEMBER = str(Path(__file__).with_name("steady_member.py"))
 

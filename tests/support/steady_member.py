@@ -25,7 +25,7 @@ from liftbridge.core.raft import RaftStateMachine
 TICK_SECONDS = 0.2
 RAFT_HEARTBEAT_SECONDS = 0.6
 LINK_HEARTBEAT_SECONDS = 1.5
-LEASE_SECONDS = 4.0
+LEASE_SECONDS = 4.0  # below the session timeout, so that only a leader without a lease is fenced
 SPEEDUP = 5  # the session timeout of `NO_FAILOVER` divided by the default
 
 
