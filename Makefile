@@ -78,17 +78,17 @@ CORES := $(shell getconf _NPROCESSORS_ONLN)
 test: WORKERS ?= $(shell expr $(CORES) + 4)
 test: build $(VENV)/.test
 	@$(BIN)/python tests/support/prebuild.py
-	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder
+	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist loadfile --no-loadscope-reorder -m "not long"
 
 UNIT_TESTS := backup broker core log native protocol sim util
 test-fast: WORKERS ?= $(shell expr $(CORES) + 1)
 test-fast: $(VENV)/.test
-	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow" \
+	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow and not long" \
 	  $(UNIT_TESTS:%=tests/%)
 
 test-long: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
 test-long: $(VENV)/.test
-	$(BIN)/python -m pytest -m "soak or hypothesis"
+	$(BIN)/python -m pytest -m "long or soak or hypothesis"
 
 MUTANTS ?= liftbridge.core.raft.*
 mutants: $(VENV)/.test

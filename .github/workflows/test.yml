@@ -48,6 +48,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: make test
+      - run: .venv/bin/python -m pytest --numprocesses 3 -m long
 
   console:
     name: the console in a browser

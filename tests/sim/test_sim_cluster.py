@@ -25,11 +25,16 @@ SEEDS = soak(4, 12)  # in a part
 PARTS = soak(1, 5)  # of each profile
 # How many of them are told apart at least: else all would be well because nothing happens.
 LEADERS = {"network": 1.2, "failover": 1.3}
+# `everything` has the faults of all profiles except `plots`, whose scenarios have a test of their own.
+PROFILE_CASES = [
+    pytest.param(each, marks=() if each in ("everything", "leaders", "disks") else pytest.mark.long)
+    for each in PROFILES
+]
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("part", range(PARTS))
-@pytest.mark.parametrize("profile", PROFILES)
+@pytest.mark.parametrize("profile", PROFILE_CASES)
 @pytest.mark.soak
 def test_simulated_clusters_keep_the_invariants(profile, part):
     seeds = max(SEEDS, 6) if profile == "failover" else SEEDS  # the victim is not always the leader

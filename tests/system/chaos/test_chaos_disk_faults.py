@@ -17,6 +17,7 @@ MESSAGES = soak(200, 500)
 
 @pytest.mark.soak
 @pytest.mark.timeout(300)
+@pytest.mark.long
 def test_damage_on_a_minority_of_servers_loses_nothing(tmp_path):
     with Liftbridge(tmp_path, seed=1, pause=soak(0.25, 0.02)) as system:
         run = DiskFaults(system, seed=1, patience=100, copies=tmp_path / "copies")

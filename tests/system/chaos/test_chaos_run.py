@@ -16,6 +16,7 @@ SECONDS = soak(6.0, 45.0)
 @pytest.mark.skipif(sys.platform != "linux", reason="the proxies look into /proc")
 @pytest.mark.timeout(300)
 @pytest.mark.soak
+@pytest.mark.long
 def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
     network = Network(tmp_path, 3, {"streams.sync.policy": "always"})
     with network:

@@ -55,6 +55,7 @@ def is_well(servers: Servers) -> bool:
 
 @pytest.mark.timeout(900)
 @pytest.mark.soak
+@pytest.mark.long
 def test_any_server_may_die_after_rolling_restarts(tmp_path):
     """Busy, idle and paused streams, cursors and groups go on each time. Acked messages are stored, and each
     message is read once without a gap in offsets."""

@@ -1,6 +1,6 @@
 """Three servers are upgraded under load and go back to each released version, at each stage of the upgrade.
 
-`make test` runs a few combinations, and `make test-long` all of them.
+`make test` runs one combination, and `make test-long` all of them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,10 @@ from liftbridge.client import AckPolicy, LiftbridgeError, sync
 STAGES = ("midway", "upgraded", "finished")
 SIGNALS = {"stop": signal.SIGTERM, "kill": signal.SIGKILL}
 COMBINATIONS = list(itertools.product(released.RELEASES, STAGES, SIGNALS))
-REPRESENTATIVE = [("0.2.0", "upgraded", "kill"), ("0.3.0", "finished", "kill")]
+REPRESENTATIVE = [
+    ("0.2.0", "upgraded", "kill"),
+    pytest.param("0.3.0", "finished", "kill", marks=pytest.mark.long),
+]
 MORE = soak(3, 30)  # messages that have to be acked in each stream before the next step
 
 

@@ -97,6 +97,7 @@ def test_servers_agree_with_the_model(sites, story):
 
 
 @pytest.mark.parametrize("seed", range(2))
+@pytest.mark.long
 def test_random_steps_agree_with_the_model(sites, seed):
     try:
         run_seed(sites, seed, Counter(), steps=15)
