@@ -64,7 +64,9 @@ def _build(commit: str, target: Path) -> None:
         ["git", "-C", str(ROOT), "archive", commit, *files], capture_output=True, check=True
     ).stdout
     with tarfile.open(fileobj=io.BytesIO(packed)) as archive:
-        archive.extractall(target)  # it is our own
+        # Python 3.12 warns without a filter, and earlier versions may have none.
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)
+        archive.extractall(target)
     for extension in ("_log", "_wire"):
         subprocess.run(
             [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"],
