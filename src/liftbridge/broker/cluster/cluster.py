@@ -68,6 +68,7 @@ from liftbridge.broker.metadata.initial_journal import (
 )
 from liftbridge.broker.metadata.journal import JournalDamagedError, JournalIncompleteError, MetadataJournal
 from liftbridge.broker.peers import PeerLinkManager, RequestDeclinedError, ServerIdentity
+from liftbridge.broker.periodic import next_check
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
@@ -734,4 +735,4 @@ async def _poll_until(condition: Callable[[], bool]) -> None:
     while True:
         if condition():
             return
-        await trio.sleep(MEMBERSHIP_POLL_INTERVAL)
+        await trio.sleep_until(next_check(MEMBERSHIP_POLL_INTERVAL))

@@ -29,6 +29,7 @@ import trio
 
 from liftbridge.broker.metadata.journal import JournalError
 from liftbridge.broker.metadata.raft_node import MembershipChangeError, NotRaftLeaderError, RaftNode
+from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import MembershipRefusal, NodeId, RaftMembership, RaftStateMachine
@@ -167,7 +168,7 @@ class RaftMembershipManager:
                     pass
                 await trio.sleep(CATCH_UP_POLL_INTERVAL)
                 if consensus.applied == seen and not self._catching_up:
-                    with trio.move_on_after(MEMBERSHIP_POLL_INTERVAL):
+                    with trio.move_on_at(next_check(MEMBERSHIP_POLL_INTERVAL)):
                         await consensus.wait_moved()
 
     async def _give_way(self) -> None:

@@ -21,6 +21,7 @@ from dataclasses import replace
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
+from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
 from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
 from liftbridge.util.backoff import ExponentialBackoff
@@ -72,4 +73,6 @@ class BrokerRegistrationTask:
                     # The registration succeeded, but `epoch` stays None until this server has applied it. Use
                     # the longest delay, to avoid registering again in the meantime.
                     backoff = ExponentialBackoff(MAX_RETRY_DELAY, MAX_RETRY_DELAY)
-            await trio.sleep(backoff.next_delay())
+                await trio.sleep(backoff.next_delay())
+            else:
+                await trio.sleep_until(next_check(MAX_RETRY_DELAY))

@@ -46,6 +46,7 @@ from liftbridge.broker.metadata.forwarding import (
     answer_not_controller,
 )
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, TooManyWaitersError
+from liftbridge.broker.periodic import next_check
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
@@ -175,7 +176,7 @@ class BrokerSessionManager:
                 pause = self._timeouts.heartbeat_interval
             else:
                 pause = PROOF_POLL_INTERVAL
-            with trio.move_on_after(pause):
+            with trio.move_on_at(next_check(pause)):
                 await self._beat_now.wait()
 
     async def _beat(self) -> None:

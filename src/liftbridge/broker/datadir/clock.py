@@ -28,6 +28,7 @@ import trio
 
 from liftbridge._log import CLOCK_TOLERANCE_NS
 from liftbridge.broker.datadir.boot_marker import boot_id, power_may_be_lost
+from liftbridge.broker.periodic import next_check
 from liftbridge.log.clock import ClockSkewHistory, ClockSkewPeriod, machine_clock
 from liftbridge.log.files import SEGMENT_SUFFIX
 from liftbridge.util.durable_files import replace_file
@@ -119,7 +120,7 @@ class ClockJumpDetector:
         """Check the clock every second and keep the file up to date, until cancelled."""
         noted_at = trio.current_time()
         while True:
-            await trio.sleep(CHECK_INTERVAL)
+            await trio.sleep_until(next_check(CHECK_INTERVAL))
             self.now()
             changed = self._noted is None or self._noted.history != self._history
             if changed or trio.current_time() - noted_at >= TOUCH_INTERVAL:

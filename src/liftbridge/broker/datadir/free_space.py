@@ -28,6 +28,7 @@ import trio
 
 from liftbridge.broker.datadir.reserve import fill, is_short
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
+from liftbridge.broker.periodic import next_check
 
 INTERVAL_SECONDS = 1.0
 # The size of a trial write. It is a little larger than a batch of messages.
@@ -99,7 +100,7 @@ class DiskSpaceMonitor:
             if is_short(self._path, self.free):
                 with suppress(OSError):  # the next check tries again
                     await trio.to_thread.run_sync(fill, self._path)
-            await trio.sleep(INTERVAL_SECONDS)
+            await trio.sleep_until(next_check(INTERVAL_SECONDS))
             self.look()
 
     def _judge(self) -> None:

@@ -35,6 +35,7 @@ from typing import Protocol
 import trio
 
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal, RecoveredJournal
+from liftbridge.broker.periodic import next_check
 from liftbridge.core.raft import (
     EntryKind,
     MembershipRefusal,
@@ -381,9 +382,11 @@ class RaftNode:
         """Tick the Raft clock. Ticks that were missed while this process was suspended are not made up,
         because the suspension does not mean that other nodes have failed."""
         while True:
-            # A leader without other members has no timeouts.
-            rests = self.leads and self.core.members.all == {self.core.node_id}
-            await trio.sleep(tick_seconds * (IDLE_TICK_FACTOR if rests else 1))
+            if self.leads and self.core.members.all == {self.core.node_id}:
+                # A leader without other members has no timeouts.
+                await trio.sleep_until(next_check(tick_seconds * IDLE_TICK_FACTOR))
+            else:
+                await trio.sleep(tick_seconds)
             self.core.tick(secrets.randbits(31))
             self._pump()
             if self._queue or self._waiting or self.role != self._seen:

@@ -58,6 +58,7 @@ from liftbridge.broker.partitions.plain_subjects import plain_route
 from liftbridge.broker.partitions.publisher import NatsPublisher
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
+from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBrokerOperation
@@ -292,7 +293,7 @@ class ReplicaManager:
         """Periodically sync logs while too many files are open. A log can close its file only after a sync,
         which some sync policies never request."""
         while True:
-            await trio.sleep(OPEN_FILES_POLL_INTERVAL)
+            await trio.sleep_until(next_check(OPEN_FILES_POLL_INTERVAL))
             if len(open_files) > open_files.capacity:
                 await trio.to_thread.run_sync(open_files.sync_waiting)
 

@@ -23,6 +23,7 @@ import trio
 
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.broker.metadata.forwarding import UnreachableError
+from liftbridge.broker.periodic import next_check
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.raft import RaftMessageBase
 from liftbridge.net.rpc import RawGrpcCall, RawGrpcService, StatusCode, rpc_error
@@ -170,7 +171,7 @@ class PeerLinkManager:
                         self._dialing.add(server_id)
                         nursery.start_soon(self._keep, server_id)
                 self._demand = trio.Event()
-                with trio.move_on_after(link_limits.PEER_POLL_INTERVAL):
+                with trio.move_on_at(next_check(link_limits.PEER_POLL_INTERVAL)):
                     await self._demand.wait()
 
     def _wanted(self) -> list[str]:

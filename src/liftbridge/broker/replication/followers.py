@@ -22,6 +22,7 @@ import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.peers import LinkToFollower
+from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.brokers import BrokerState
@@ -233,7 +234,7 @@ class LedPartitionRegistry:
         """Propose the necessary ISR changes to the controller."""
         since = trio.current_time()
         while True:
-            with trio.move_on_after(ISR_CHECK_INTERVAL):
+            with trio.move_on_at(next_check(ISR_CHECK_INTERVAL)):
                 await self._isr_changed.wait()
             self._isr_changed = trio.Event()
             self._retry_acks()
