@@ -118,7 +118,7 @@ class Files:
 
     def context(self, name: str) -> ssl.SSLContext:
         """A context for raw connections of a client with that common name."""
-        context = ssl.create_default_context()
+        context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)  # loading the system's CAs would be slow
         self.ca.configure_trust(context)
         self.ca.issue_cert(f"{name}@example.org", common_name=name).configure_cert(context)
         context.set_alpn_protocols(["h2"])

@@ -274,8 +274,11 @@ def fork_servers() -> int:
     names = [COMMAND, f"liftbridge.{server}", "encodings.idna"]
     if _ONLY_SERVERS not in sys.argv:
         names += [*_DEFERRED, *(each.name for each in pkgutil.walk_packages(cli.__path__, "liftbridge.cli."))]
+    # nats-py imports aiohttp if it is installed. Users' servers lack it, and it makes every fork larger.
+    sys.modules["aiohttp"] = None
     for name in names:
         importlib.import_module(name)
+    del sys.modules["aiohttp"]
     # Import what AnyIO needs with Trio and with asyncio.
     trio.run(anyio.sleep, 0)
     anyio.run(anyio.sleep, 0)

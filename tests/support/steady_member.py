@@ -5,8 +5,8 @@ notice real failures, so it gets what only a test can know: which processes have
 
 - The Raft clock runs faster while no controller has a live majority, so elections take as long as by default.
 - The session of a server that `Servers.crash` has killed expires at once. Its lease has died with it.
-- Raft ticks and the heartbeats of Raft and of links are less frequent, because they are most of what an idle
-  cluster costs. The lease is longer, since followers extend it by answering those heartbeats.
+- Raft ticks and the heartbeats of Raft, links and sessions are less frequent, because they are most of what
+  an idle cluster costs. The lease is longer, since the answers to those heartbeats extend it.
 - A leadership transfer waits longer for a starved server to block its publishers, which keeps their order.
 """
 
@@ -25,7 +25,8 @@ from liftbridge.core.raft import RaftStateMachine
 TICK_SECONDS = 0.2
 RAFT_HEARTBEAT_SECONDS = 0.6
 LINK_HEARTBEAT_SECONDS = 1.5
-LEASE_SECONDS = 4.0  # below the session timeout, so that only a leader without a lease is fenced
+SESSION_HEARTBEAT_SECONDS = 1.0
+LEASE_SECONDS = 4.5  # below the session timeout, so that only a leader without a lease is fenced
 SPEEDUP = 5  # the session timeout of `NO_FAILOVER` divided by the default
 
 
@@ -45,6 +46,7 @@ def _reduce_idle_work() -> None:
     FailureDetectionTimeouts.raft_heartbeat_interval = RAFT_HEARTBEAT_SECONDS
     link_limits.HEARTBEAT_INTERVAL = LINK_HEARTBEAT_SECONDS
     FailureDetectionTimeouts.lease = LEASE_SECONDS
+    FailureDetectionTimeouts.heartbeat_interval = SESSION_HEARTBEAT_SECONDS
 
 
 def _replace_dead_controllers(directory: Path) -> None:
