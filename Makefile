@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-fast test-long mutants torture sim chaos chaos-mirrors model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-fast test-rest test-long mutants torture sim chaos chaos-mirrors model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -20,6 +20,7 @@ help:
 	@echo "make run     build, and start a server with an embedded NATS server (liftbridge dev)"
 	@echo "make test    run the tests"
 	@echo "make test-fast  run the unit tests that are not marked slow"
+	@echo "make test-rest  run the tests that make test leaves out, in their short form"
 	@echo "make test-long  soak tests at full length, and upgrades and rollbacks of each released version"
 	@echo "make mutants  list the mutations of MUTANTS='liftbridge.core.raft.quorum.*' that no test detects"
 	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
@@ -85,6 +86,9 @@ test-fast: WORKERS ?= $(shell expr $(CORES) + 1)
 test-fast: $(VENV)/.test
 	$(BIN)/python -m pytest --numprocesses $(WORKERS) --dist worksteal -m "not slow and not long" \
 	  $(UNIT_TESTS:%=tests/%)
+
+test-rest: $(VENV)/.test
+	$(BIN)/python -m pytest --numprocesses 3 -m long
 
 test-long: export LIFTBRIDGE_TEST_LONG_SCENARIOS = 1
 test-long: $(VENV)/.test

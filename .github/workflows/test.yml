@@ -48,7 +48,7 @@ jobs:
         with:
           python-version: ${{ matrix.python }}
       - run: make test
-      - run: .venv/bin/python -m pytest --numprocesses 3 -m long
+      - run: make test-rest
 
   console:
     name: the console in a browser
