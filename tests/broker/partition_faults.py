@@ -464,7 +464,7 @@ async def _(scene: Scene) -> AsyncIterator[None]:
 async def _(scene: Scene) -> AsyncIterator[None]:
     (file,) = (await scene.pause()).glob("*.log")
     aside = file.rename(scene.directory / "aside")
-    file.symlink_to(file)
+    file.symlink_to(file)  # a link to itself cannot be opened, even by root
     await scene.resume()
     yield
     aside.replace(file)  # atomically, because a retry that found no segment would begin an empty log

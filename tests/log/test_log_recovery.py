@@ -195,6 +195,13 @@ def test_new_log_starts_at_zero_with_durable_directories(tmp_path):
     log.close()
 
 
+def test_file_in_place_of_the_directory_is_an_error_and_stays(tmp_path):
+    (tmp_path / "3").write_text("not a log")
+    with pytest.raises(OSError, match=str(tmp_path / "3")):
+        open_log(tmp_path / "3")
+    assert (tmp_path / "3").read_text() == "not a log"
+
+
 def test_last_timestamp_and_epoch_survive_restart(tmp_path):
     log = open_log(tmp_path)
     log.writer.append(numbered(5, 1), epoch=9)
