@@ -14,12 +14,14 @@ from metadata_cases import create
 from liftbridge.broker.metadata import controller as controller_module
 from liftbridge.broker.metadata.controller import LEADER_UNKNOWN_TEXT, OUTCOME_UNKNOWN_TEXT
 from liftbridge.broker.metadata.forwarding import (
+    PROPOSE,
     InvalidResponseError,
     NotControllerError,
     answer,
     answer_not_controller,
     decode_answer,
 )
+from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import (
     DeleteStreamOperation,
     JoinGroupOperation,
@@ -51,6 +53,36 @@ async def test_change_is_visible_on_the_asked_server_at_once(tmp_path):
         states = {controller.state.snapshot() for controller in controllers.running.values()}
         indices = {controller.consensus.applied for controller in controllers.running.values()}
         assert len(indices) > 1 or len(states) == 1
+
+
+async def test_stream_that_all_servers_need_at_once_is_created_once(tmp_path):
+    async with controllers_of(tmp_path) as controllers:
+        leader = controllers.running[await controllers.leader()]
+        followers = [each for each in controllers.running.values() if each is not leader]
+        both_decided, decided, created = trio.Event(), [], []
+
+        async def need(controller):
+            ask = controller._client.ask
+
+            async def ask_after_both_decisions(kind, payload):
+                if kind == PROPOSE:
+                    decided.append(controller)
+                    if len(decided) == len(followers):
+                        both_decided.set()
+                    await both_decided.wait()
+                return await ask(kind, payload)
+
+            controller._client.ask = ask_after_both_decisions
+            fields = {"replication_factor": 1, "partitions": 1, "settings": StreamSettings()}
+            creation = partial(controller.creation, name="shared", subject="shared", **fields)
+            created.append(await controller.create_if_missing("shared", creation))
+            assert "shared" in controller.state.streams
+
+        async with trio.open_nursery() as nursery:
+            for each in followers:
+                nursery.start_soon(need, each)
+        assert sorted(created) == [False, True]
+        assert not await leader.create_if_missing("shared", pytest.fail)
 
 
 async def test_server_answers_after_applying_a_late_commit(tmp_path, nursery):

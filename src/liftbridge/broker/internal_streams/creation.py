@@ -117,9 +117,7 @@ async def _create(
     if lack := streams.lack_of_room(partitions):
         raise InternalStreamError(f"stream {name} cannot have {partitions} partitions: {lack}")
 
-    def creation(state: ClusterState) -> CreateStreamOperation | None:
-        if name in state.streams:  # another server has created it
-            return None
+    def creation(state: ClusterState) -> CreateStreamOperation:
         return controller.creation(
             state,
             name=name,
@@ -130,11 +128,11 @@ async def _create(
         )
 
     try:
-        created = await controller.change(creation)
+        created = await controller.create_if_missing(name, creation)
         stream = controller.state.stream(name)
     except MetadataError as error:
         raise InternalStreamError(f"stream {name} cannot be created: {error.text}") from error
-    if created is not None:
+    if created:
         logger.info("created stream %s with %d partitions", name, partitions)
     with trio.move_on_after(LEADER_TIMEOUT):
         await readiness.wait(stream)

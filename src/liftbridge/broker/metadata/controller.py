@@ -492,6 +492,22 @@ class MetadataController:
         except NotRaftLeaderError:
             return answer_not_controller()
 
+    async def create_if_missing(
+        self, name: str, creation: Callable[[ClusterState], CreateStreamOperation]
+    ) -> bool:
+        """Create a stream that several servers may need at once. Returns whether this call has created it.
+
+        On return, `state` has the stream unless it was deleted again. Raises MetadataError.
+        """
+        try:
+            outcome = await self.change(lambda state: None if name in state.streams else creation(state))
+        except MetadataError as error:
+            if error.code is not MetadataErrorCode.ALREADY_EXISTS:
+                raise
+            await self.refresh()  # another server's operation was committed after the decision here
+            return False
+        return outcome is not None
+
     async def create_stream(
         self,
         *,

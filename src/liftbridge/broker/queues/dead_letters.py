@@ -164,9 +164,7 @@ class DeadLetterStore:
         controller, name = self._leaders.controller, of.name + DEAD_LETTER_SUFFIX
         wanted = len(of.partitions[0].target)
 
-        def creation(state: ClusterState) -> CreateStreamOperation | None:
-            if name in state.streams:
-                return None
+        def creation(state: ClusterState) -> CreateStreamOperation:
             inheriting = replace(of, settings=StreamSettings())
             return controller.creation(
                 state,
@@ -185,7 +183,7 @@ class DeadLetterStore:
                 ),
             )
 
-        created = name not in controller.state.streams and await controller.change(creation) is not None
+        created = name not in controller.state.streams and await controller.create_if_missing(name, creation)
         stream = controller.state.stream(name)
         if created and (replicas := len(stream.partitions[0].target)) < wanted:
             logger.warning(
