@@ -7,7 +7,7 @@ from hyperframe.frame import DataFrame, RstStreamFrame, WindowUpdateFrame
 from rpc_support import length_prefixed
 
 from liftbridge.net.rpc import RpcServer, StatusCode, inline, rpc_error
-from liftbridge.net.rpc.inline_calls import InlineCallDeadlineScheduler
+from liftbridge.net.rpc.deadlines import DeadlineScheduler
 from liftbridge.proto import api_grpc, api_pb2
 
 
@@ -260,7 +260,7 @@ class Ended:
 
 
 def test_deadlines_of_ended_calls_are_dropped():
-    deadlines = InlineCallDeadlineScheduler()
+    deadlines = DeadlineScheduler()
     for number in range(10_000):
         deadlines.add(1e9 - number, Ended())
         assert len(deadlines) <= 512

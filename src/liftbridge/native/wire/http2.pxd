@@ -66,6 +66,9 @@ cdef class ConnectionFlowControl:
     cdef public int64_t due_updates  # how many window updates the client may send before they count as a flood
     cdef public bint answered  # set whenever a frame of a call is sent; the owner resets it
     cdef bint due_ping  # whether DATA was sent since the last PING
+    cdef bint probe_waits  # whether the answer to a bandwidth probe is delayed
+    cdef int64_t sent_since_probe  # bytes of DATA since the last answer to a probe
+    cdef object on_probe_delayed
     cdef int64_t full_window
     cdef int64_t owed
 
@@ -73,7 +76,8 @@ cdef class ConnectionFlowControl:
     cpdef bint hold(self, int64_t change) noexcept
     cpdef int give_back(self, int64_t size) except -1
     cpdef int write(self, bytes frames) except -1
-    cpdef int expect_updates(self, int64_t size, bint whole) except -1
+    cpdef int note_sent(self, int64_t size, bint whole) except -1
+    cpdef int answer_probe(self) except -1
 
     # Internal to this part:
     cdef bint handle_control_frame(self, const uint8_t* frame) except -1

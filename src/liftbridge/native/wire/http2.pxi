@@ -22,6 +22,13 @@ cdef enum:
     # Flood detection allows a client one WINDOW_UPDATE frame for this many bytes of DATA sent to it.
     TYPICAL_WINDOW_UPDATE = 2048
     MAX_WINDOW = 0x7FFFFFFF
+    # A bandwidth probe is answered without delay once this much DATA has been sent since the last answer. It is a
+    # quarter of the smallest window, so a client that needs a larger window finds out as early as without delays.
+    PROBE_BYTES = 16384
+
+# The payload of the PINGs with which grpc-go estimates bandwidth.
+cdef bytes PROBE_PAYLOAD = b"\x02\x04\x10\x10\x09\x0e\x07\x07"
+cdef bytes PING_ACK_HEADER = b"\x00\x00\x08\x06\x01\x00\x00\x00\x00"
 
 cdef inline size_t frame_length(const uint8_t* header) noexcept:
     return (<size_t> header[0] << 16) | (<size_t> header[1] << 8) | header[2]
@@ -359,11 +366,16 @@ cdef class Http2FrameReader:
 
 
 cdef class ConnectionFlowControl:
-    """The flow-control windows of one connection."""
+    """The flow-control windows of one connection, and the client's bandwidth probes.
+
+    grpc-go follows each response with a probe, a PING and a WINDOW_UPDATE, unless its previous probe is unanswered.
+    For a publisher that waits for each ack, that can double the system calls on both sides. The answer is therefore
+    delayed while little DATA is sent. `on_probe_delayed` is then called, and must arrange a call of `answer_probe`.
+    """
 
     def __init__(
         self, SendBuffer writer not None, Http2FrameReader reader not None, SharedBufferBudget account not None, *,
-        int64_t send_window, size_t frame_size, int64_t max_partial_bytes,
+        int64_t send_window, size_t frame_size, int64_t max_partial_bytes, on_probe_delayed not None,
     ):
         self.writer = writer
         self.reader = reader
@@ -374,6 +386,7 @@ cdef class ConnectionFlowControl:
         self.frame_size = frame_size
         self.max_partial_bytes = max_partial_bytes
         self.full_window = reader.window
+        self.on_probe_delayed = on_probe_delayed
 
     cpdef int64_t send_room(self) noexcept:
         """Return how many bytes of DATA may be written now: the smaller of the send window and the
@@ -418,17 +431,27 @@ cdef class ConnectionFlowControl:
         p = put_frame(p, data, FRAME_DATA, 0, stream_id)
         put_frame(p, trailers, FRAME_HEADERS, FLAG_END_HEADERS | FLAG_END_STREAM, stream_id)
         self.send_window -= len(data)
-        self.expect_updates(len(data), True)
+        self.note_sent(len(data), True)
         self.write(frames)
 
-    cpdef int expect_updates(self, int64_t size, bint whole) except -1:
-        """Exempt from flood detection the WINDOW_UPDATE frames that the client will send for `size` bytes of DATA.
+    cpdef int note_sent(self, int64_t size, bint whole) except -1:
+        """Count `size` bytes of DATA, and exempt the client's control frames for them from flood detection.
 
         If the write consists of `whole` messages, two updates are allowed however small it is. A small write that was
         limited by the send window allows none, so a client cannot keep the server busy with one-byte updates.
         """
         self.due_updates += 2 * whole + size // TYPICAL_WINDOW_UPDATE
         self.due_ping = True
+        self.sent_since_probe += size
+        if self.sent_since_probe >= PROBE_BYTES:
+            self.answer_probe()
+        return 0
+
+    cpdef int answer_probe(self) except -1:
+        """Answer the delayed bandwidth probe, if there is one."""
+        if self.probe_waits and self.writer.is_open:
+            self.probe_waits, self.sent_since_probe = False, 0
+            self.writer.write_urgent(PING_ACK_HEADER + PROBE_PAYLOAD)
         return 0
 
     cdef bint handle_control_frame(self, const uint8_t* frame) except -1:
@@ -436,13 +459,19 @@ cdef class ConnectionFlowControl:
 
         Returns False, with no effect, for other frames and for those that count as a flood or must wake a sender.
         """
-        cdef uint8_t response[FRAME_HEADER + 8]
+        cdef bytes payload
         cdef int64_t increment
         if frame[3] == FRAME_PING and frame_length(frame) == 8 and not frame[4] & FLAG_ACK and self.due_ping:
             self.due_ping = False
-            put_frame_header(response, 8, FRAME_PING, FLAG_ACK, 0)
-            memcpy(response + FRAME_HEADER, frame + FRAME_HEADER, 8)
-            self.writer.write_urgent(response[:FRAME_HEADER + 8])
+            payload = frame[FRAME_HEADER:FRAME_HEADER + 8]
+            if payload != PROBE_PAYLOAD or self.probe_waits:
+                self.writer.write_urgent(PING_ACK_HEADER + payload)
+                return True
+            self.probe_waits = True
+            if self.sent_since_probe >= PROBE_BYTES:
+                self.answer_probe()
+            else:
+                self.on_probe_delayed()
             return True
         if frame[3] != FRAME_WINDOW_UPDATE or frame_length(frame) != 4 or not self.due_updates:
             return False

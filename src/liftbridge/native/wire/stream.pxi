@@ -161,6 +161,6 @@ cdef class GrpcCallStream(InboundHttp2Stream):
             writer.send(data, size)
         else:
             writer.write(cut_into_frames(self.id, data, size, self.flow.frame_size))
-        self.flow.expect_updates(size, True)
+        self.flow.note_sent(size, True)
         self.flow.answered = True
         return True

@@ -2,8 +2,8 @@
 
 `server` accepts a connection, `connection` reads its frames and `headers` decodes them, a `stream` buffers
 the request and sends responses, and `call` runs the servicer's method. `limits` defines the limits for each
-peer, and `context` what a handler knows about its call. `inline_calls` serves calls without a task, and
-`peer_calls` serves calls between servers.
+peer, and `context` what a handler knows about its call. `inline_calls` serves calls without a task,
+`deadlines` ends them in time, and `peer_calls` serves calls between servers.
 """
 
 from .call import AdmissionPendingException, inline, raw_requests

@@ -19,8 +19,9 @@ from purerpc import Cardinality
 from liftbridge.protocol.grpc_messages import message_frame
 
 from .context import CallContext, EncodedGrpcMessages, RpcRequest
+from .deadlines import DeadlineScheduler
 from .errors import Status, StatusCode, rpc_error
-from .inline_calls import InlineCallDeadlineScheduler, InlineHandler, InlineUnaryCall
+from .inline_calls import InlineHandler, InlineUnaryCall
 from .peer_calls import RawGrpcCall, RawGrpcService, RawHandler
 from .stream import Http2ServerStream
 
@@ -92,7 +93,7 @@ class RpcMethod:
         if begin is not None and self.streaming:
             raise TypeError(f"{name} is a streaming method, but `inline` only supports unary methods")
 
-    def try_inline(self, stream: Http2ServerStream, deadlines: InlineCallDeadlineScheduler) -> bool:
+    def try_inline(self, stream: Http2ServerStream, deadlines: DeadlineScheduler) -> bool:
         """Try to serve a call whose request is complete without starting a task.
 
         If this returns False, nothing has happened and the caller must use `run`.
@@ -108,9 +109,7 @@ class RpcMethod:
         stream.release()
         return True
 
-    def offer_inline(
-        self, data: bytes, call: InlineUnaryCall, deadlines: InlineCallDeadlineScheduler
-    ) -> bool:
+    def offer_inline(self, data: bytes, call: InlineUnaryCall, deadlines: DeadlineScheduler) -> bool:
         """Offer a request to the inline function. If this returns False, nothing has happened."""
         assert self.inline is not None, f"{self._name} needs a task"
         try:

@@ -13,9 +13,10 @@ Invariants:
 """
 
 import logging
+import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable
-from dataclasses import replace
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import NoReturn
 
@@ -30,14 +31,17 @@ from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Ht
 from . import headers
 from .call import RpcMethod, RpcMethodTable
 from .context import CallContext
+from .deadlines import DeadlineScheduler
 from .errors import Status, StatusCode
-from .inline_calls import InlineCallDeadlineScheduler, InlineUnaryCall
+from .inline_calls import InlineUnaryCall
 from .limits import Http2FloodDetector, RpcLimits, SharedBufferBudget
 from .stream import Http2ServerStream
 from .timeouts import ConnectionTimeouts, TimeoutKind
 
 logger = logging.getLogger("liftbridge.rpc")
 
+# The longest delay of the answer to a bandwidth probe (see `ConnectionFlowControl`).
+MAX_PROBE_DELAY = 0.05
 _REMEMBERED_RESETS = 1_000
 _ONLY_SERVERS = "this connection is only for other servers of the cluster: open another one"
 _SHUTTING_DOWN = "the server is shutting down"
@@ -46,6 +50,17 @@ _SHUTTING_DOWN = "the server is shutting down"
 def log_broken(peer: str, error: Exception) -> None:
     """Log a broken client connection at debug level, since it is not a server error."""
     logger.debug("the connection of %s broke: %r", peer, error)
+
+
+@dataclass(slots=True)
+class _DelayedProbe:
+    """The deadline for the answer to a bandwidth probe."""
+
+    flow: ConnectionFlowControl
+    ended: bool = False
+
+    def expire(self) -> None:
+        self.flow.answer_probe()
 
 
 class GrpcServerConnection:
@@ -58,7 +73,7 @@ class GrpcServerConnection:
         limits: RpcLimits,
         peer: str,
         account: SharedBufferBudget,
-        deadlines: InlineCallDeadlineScheduler,
+        deadlines: DeadlineScheduler,
         *,
         over_limit: "Callable[[], str] | None" = None,
         on_uncount: "Callable[[], None] | None" = None,
@@ -105,6 +120,7 @@ class GrpcServerConnection:
             send_window=http2.DEFAULT_WINDOW,
             frame_size=http2.DEFAULT_FRAME_SIZE,
             max_partial_bytes=limits.max_partial_bytes,
+            on_probe_delayed=self._answer_probe_later,
         )
         self._floods = Http2FloodDetector(limits, self.flow)
         # With more unsent bytes than this, the client is not reading its responses, so stop reading its
@@ -260,6 +276,11 @@ class GrpcServerConnection:
 
     def _ping(self) -> None:
         self._writer.write_urgent(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
+
+    def _answer_probe_later(self) -> None:
+        # The deadline is rounded so that one wakeup answers the probes of all connections.
+        deadline = (math.floor(self._now() / MAX_PROBE_DELAY) + 1) * MAX_PROBE_DELAY
+        self._deadlines.add(deadline, _DelayedProbe(self.flow))
 
     # Writing.
 

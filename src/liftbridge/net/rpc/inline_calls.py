@@ -17,13 +17,10 @@ Invariant: an inline call ends exactly once. If it has a stream, `abort_inline` 
 
 from __future__ import annotations
 
-import heapq
 import math
 from collections.abc import Callable
 from functools import partial
 from typing import TypeAlias
-
-import trio
 
 from .context import CallContext
 from .errors import Status
@@ -121,41 +118,3 @@ class InlineUnaryCall:
         if self.on_end is not None:
             self.on_end()
             self.on_end = None
-
-
-class InlineCallDeadlineScheduler:
-    """Enforces the deadlines of all inline calls, with one heap and one task for the whole server.
-
-    Ended calls are removed in bulk when they make up about half of the heap, so ending a call costs nothing.
-    """
-
-    _MIN_CLEANUP_SIZE = 256
-
-    def __init__(self) -> None:
-        self._queue: list[tuple[float, int, InlineUnaryCall]] = []
-        self._added = 0
-        self._clean_at = self._MIN_CLEANUP_SIZE
-        self._scope = trio.CancelScope()
-
-    def __len__(self) -> int:
-        return len(self._queue)
-
-    def add(self, deadline: float, call: InlineUnaryCall) -> None:
-        """End `call` at `deadline`, on Trio's clock, if it still runs."""
-        self._added += 1
-        heapq.heappush(self._queue, (deadline, self._added, call))
-        if deadline < self._scope.deadline:
-            self._scope.deadline = deadline
-        if len(self._queue) >= self._clean_at:
-            self._queue = [entry for entry in self._queue if not entry[2].ended]
-            heapq.heapify(self._queue)
-            self._clean_at = 2 * len(self._queue) + self._MIN_CLEANUP_SIZE
-
-    async def run(self) -> None:
-        """End expired calls until cancelled."""
-        while True:
-            with trio.CancelScope(deadline=self._queue[0][0] if self._queue else math.inf) as self._scope:
-                await trio.sleep_forever()
-            now = trio.current_time()
-            while self._queue and self._queue[0][0] <= now:
-                heapq.heappop(self._queue)[2].expire()

@@ -249,7 +249,7 @@ class Http2ServerStream(GrpcCallStream):
                     flow.write(self.response_headers())
                 flow.write(frames)
             position += count
-            flow.expect_updates(count, count == size)
+            flow.note_sent(count, count == size)
             self.connection.pass_room_on()
         # Yield, because a handler that always has more to send would otherwise starve other tasks.
         await trio.lowlevel.checkpoint()
@@ -281,7 +281,7 @@ class Http2ServerStream(GrpcCallStream):
             self._end(b"")
         else:
             flow.send_window -= size
-            flow.expect_updates(size, True)
+            flow.note_sent(size, True)
             frames = data_frames(self.id, data, flow.frame_size)
             self._end(self.response_headers() + frames + self._headers_frame(trailers, last=True))
         return True

@@ -24,7 +24,7 @@ from fuzz_targets.script import Script, pieces, written
 from liftbridge.net.rpc import EncodedGrpcMessages, RpcLimits, StatusCode, raw_requests, rpc_error
 from liftbridge.net.rpc.call import RpcMethodTable
 from liftbridge.net.rpc.connection import GrpcServerConnection
-from liftbridge.net.rpc.inline_calls import InlineCallDeadlineScheduler
+from liftbridge.net.rpc.deadlines import DeadlineScheduler
 from liftbridge.net.rpc.limits import SharedBufferBudget
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.proto import api_grpc, api_pb2
@@ -36,7 +36,7 @@ WORDS = (
     b"\0\4\0\0\0\0", b"\0\4\x7f\xff\xff\xff", b"\0\1\0\0\0\0", b"\0\5\0\0\x40\0", b"\0\0\0\1",
     b"\x7f\xff\xff\xff", b"\0\0\0\0", b"\0\0\0\0\2\x1a\0", b"\x1a\5sleep", b"\x1a\6refuse", b"\x1a\4many",
     b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", b"\0\0\0\4\0\0\0\0\0", b"\0\0\0\4\1\0\0\0\0", b"grpc-timeout",
-    b"\x20", b"\x3f\xe1\x1f", b"12345678",
+    b"\x20", b"\x3f\xe1\x1f", b"12345678", b"\2\4\x10\x10\x09\x0e\7\7",
 )  # fmt: skip
 
 LIMITS = RpcLimits(
@@ -220,7 +220,7 @@ async def converse(data: bytes, clock: trio.testing.MockClock) -> bytes:
     client, server = trio.SocketStream(near), SocketConnection(far, ReadCycle())
     account = SharedBufferBudget(LIMITS)
     account.connections = 1
-    connection = GrpcServerConnection(server, METHODS, LIMITS, "test", account, InlineCallDeadlineScheduler())
+    connection = GrpcServerConnection(server, METHODS, LIMITS, "test", account, DeadlineScheduler())
     received = bytearray()
     begun = trio.current_time()
     waited = 0
