@@ -95,7 +95,6 @@ async def test_single_batches_and_reports_pass_tls_without_the_tasks_of_the_foll
             payloads.append(payload)
             follow.send(key, fetch("s1", next_offset=described.batches[0].next_offset))
 
-        follow.on_batch = on_batch
         follow.on_received = lambda items: [on_batch(*item) for item in items]
         nursery.start_soon(follow.receive)
         await wait_idle()

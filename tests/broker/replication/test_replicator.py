@@ -213,11 +213,13 @@ async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path, nursery
         leading = replicator.lead(led)
         link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH))
         await answered(link, KEY)
-        payloads, alone = [], []
+        payloads, inline = [], []
 
-        def on_batch(key, data, payload):
-            payloads.append(payload)
-            alone.append(len(payload))
+        def on_received(items):
+            for _, _, payload in items:
+                payloads.append(payload)
+                inline.append(len(payload))
+                link.dealt_with(len(payload))
 
         async def receive():
             while True:
@@ -225,7 +227,7 @@ async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path, nursery
                     payloads.append(payload)
                     link.dealt_with(len(payload))
 
-        link.on_batch = on_batch
+        link.on_received = on_received
         nursery.start_soon(receive)
         active = led.log.segments.active
         start = active.end
@@ -238,7 +240,7 @@ async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path, nursery
             while number % 50 > 20 and sum(map(len, payloads)) < active.end - start:
                 await trio.sleep(0)
         assert b"".join(payloads) == active.read(start, active.end - start)
-        assert sum(alone) > 4 * link_limits.MIB
+        assert sum(inline) > 4 * link_limits.MIB
         assert active.end - start > link_limits.WINDOW
         nursery.cancel_scope.cancel()
 

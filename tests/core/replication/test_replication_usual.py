@@ -1,4 +1,4 @@
-"""The short ways for usual records and positions have the same results as the general ones."""
+"""The most common replication records: their encoding, and the limits that apply to them."""
 
 from __future__ import annotations
 
@@ -30,13 +30,6 @@ def codecs() -> tuple[FollowerCodec, LeaderCodec]:
     return follower, leading
 
 
-def variants(message: bytes) -> list[bytes]:
-    """The message, and the message with other values in each of its bytes."""
-    values = (0, 1, 2, 4, 5, 0x7F, 0x80, 0xFF)
-    changed = [message[:at] + bytes([v]) + message[at + 1 :] for at in range(len(message)) for v in values]
-    return [message, message[:-1], message + b"\0", *changed]
-
-
 @pytest.mark.parametrize(
     ("high_watermark", "encoded"),
     [
@@ -44,34 +37,23 @@ def variants(message: bytes) -> list[bytes]:
         (10, "05 00000000 02 0100 0a00000000000000  00 64000000 02000000"),
     ],
 )
-def test_usual_batch_is_decoded_like_any_other(high_watermark, encoded):
+def test_next_batch_has_the_released_encoding(high_watermark, encoded):
     data = ReplicationDataMessage(4, 7, (BatchInfo(11, 13, 4, 100),), high_watermark, 3)
     message = codecs()[1].data(KEY, data)
     assert message == bytes.fromhex(encoded), "released servers read this"
-    assert codecs()[0].decode_batch(message, 100) == (KEY, data)
-    assert codecs()[0].decode_batch(message, 99) is None
-    for variant in variants(message):
-        short, general = codecs()[0], codecs()[0]
-        if (found := short.decode_batch(variant, 100)) is not None:
-            update = general.decode(variant)
-            assert (update.messages, update.payload) == ([found], 100)
-        assert vars(short) == vars(general)
+    update = codecs()[0].decode(message)
+    assert (update.messages, update.payload) == ([(KEY, data)], 100)
 
 
 @pytest.mark.parametrize(
     ("synced", "encoded"),
     [(10, "03 00000000 01 0b00000000000000"), (11, "03 00000000 05 0b00000000000000 0b00000000000000")],
 )
-def test_usual_position_is_decoded_like_any_other(synced, encoded):
+def test_moved_position_has_the_released_encoding(synced, encoded):
     fetch = replace(BEGUN, next_offset=11, synced_offset=synced)
     message = codecs()[0].fetch(KEY, fetch)
     assert message == bytes.fromhex(encoded), "released servers read this"
-    assert codecs()[1].decode_move(message) == (KEY, fetch)
-    for variant in variants(message):
-        short, general = codecs()[1], codecs()[1]
-        if (found := short.decode_move(variant)) is not None:
-            assert list(general.decode(variant).fetches.items()) == [found]
-        assert vars(short) == vars(general)
+    assert codecs()[1].decode(message).fetches == {KEY: fetch}
 
 
 def test_batch_beyond_the_largest_offset_is_refused():
@@ -82,7 +64,6 @@ def test_batch_beyond_the_largest_offset_is_refused():
     message = leading.data(
         KEY, ReplicationDataMessage(4, 7, (BatchInfo(MAX_NUMBER, MAX_NUMBER + 1, 4, 90),), 9, 3)
     )
-    assert follower.decode_batch(message, 90) is None
     with pytest.raises(CodecError):
         follower.decode(message)
 

@@ -18,7 +18,6 @@ Invariant: if a leader exceeds its credit, the follower closes the link.
 from __future__ import annotations
 
 import uuid
-from collections.abc import Callable
 from itertools import islice
 
 import trio
@@ -66,8 +65,6 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
 
     Attributes:
         leader: the id of the server that leads the partitions.
-        on_batch: called instead of `on_received` when a read contains just one batch. The batch's credit is
-            renewed afterwards.
     """
 
     def __init__(
@@ -81,7 +78,6 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
         super().__init__(messages, other, read_cycle)
         self._clock: float | None = None  # the leader's timestamp, to be echoed
         self.leader = other.server_id
-        self.on_batch: Callable[[PartitionKey, ReplicationDataMessage, bytes], None] | None = None
         self._own = own.server_id
         self._window = window
         self._codec = FollowerCodec(own.server_id)
@@ -144,26 +140,6 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
             pass  # all messages were for partitions that are no longer followed
         return items
 
-    def _on_messages(self, messages: list[bytes]) -> bool:
-        if (
-            len(messages) == 2
-            and self.on_batch is not None
-            and self._receiving
-            and not (self._payload or self._inbox)
-            and self._outstanding < self._window
-            and self.lost is None
-        ):
-            description, payload = messages
-            size = len(payload)
-            found = self._codec.decode_batch(description, size)
-            if found is not None:
-                self._outstanding += size
-                self.read_cycle.linger()  # busy-wait briefly for the next batch
-                self.on_batch(found[0], found[1], payload)
-                self.dealt_with(size)
-                return True
-        return super()._on_messages(messages)
-
     def _count_received(self) -> int:
         return len(self._inbox)
 
@@ -181,13 +157,8 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
             self._due.set()
 
     def _send_in_turn(self) -> None:
-        count = len(self._fetches) + len(self._forgotten)
-        if self._writing or self._due.is_set() or self._pipe.room < link_limits.MAX_RECORDS:
-            self._due.set()
-        elif count == 1 and not (self._forgotten or self._grant_due) and self._clock is None:
-            record = self._codec.fetch(*self._fetches.popitem())
-            self._pipe.send_at_once(PREFIX.pack(0, len(record)) + record)
-        elif count > PARTITIONS_PER_SLICE:
+        many = len(self._fetches) + len(self._forgotten) > PARTITIONS_PER_SLICE
+        if many or self._writing or self._due.is_set() or self._pipe.room < link_limits.MAX_RECORDS:
             self._due.set()
         elif records := self._records(idle=False):
             self._pipe.send_at_once(_joined(records))
@@ -292,7 +263,6 @@ class LinkToFollower(ReplicationLink[tuple[PartitionKey, FetchPosition]]):
         turns: the remaining credit, and the round-robin order in which partitions may send.
         followed_at: the latest time, on this server's Trio clock, at which the other server is known to have
             been following all partitions that it has announced on this link. Initially NEVER.
-        on_position: called instead of `on_received` when a read contains just one fetch position.
     """
 
     def __init__(
@@ -306,7 +276,6 @@ class LinkToFollower(ReplicationLink[tuple[PartitionKey, FetchPosition]]):
     ) -> None:
         super().__init__(messages, other, read_cycle)
         self.followed_at = NEVER
-        self.on_position: Callable[[PartitionKey, FetchPosition], None] | None = None
         self._sends_clock = level >= 1
         self._sent_clock = NEVER
         self.broker = other.server_id
@@ -321,21 +290,6 @@ class LinkToFollower(ReplicationLink[tuple[PartitionKey, FetchPosition]]):
         self._due = trio.Event()
         self._sending = trio.Lock()
         self._in_a_row = 0  # bytes sent since the last yield to the event loop
-
-    def _on_messages(self, messages: list[bytes]) -> bool:
-        if (
-            len(messages) == 1
-            and self.on_position is not None
-            and self._receiving
-            and not (self._has_updates or self._forgotten)
-            and self.lost is None
-        ):
-            found = self._codec.decode_move(messages[0])
-            if found is not None:
-                self.read_cycle.linger()  # busy-wait briefly for other followers or the next publish
-                self.on_position(*found)
-                return True
-        return super()._on_messages(messages)
 
     def _has_received(self) -> bool:
         return self._has_updates

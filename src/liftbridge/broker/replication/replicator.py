@@ -49,7 +49,6 @@ from liftbridge.core.replication.messages import (
     FenceReason,
     FetchFencedResponse,
     FetchPosition,
-    ReplicationDataMessage,
     ToFollower,
 )
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -72,16 +71,6 @@ class _PerLeaderFetcherGroup:
         self.fetchers: dict[PartitionKey, ReplicaFetcher] = {}
         self.link: LinkToLeader | None = None
         self.scope = trio.CancelScope()
-
-    def receive_batch(self, key: PartitionKey, data: ReplicationDataMessage, payload: bytes) -> None:
-        """Pass a replication message that contains a single batch to its partition's fetcher."""
-        fetcher = self.fetchers.get(key)
-        if fetcher is not None:
-            try:
-                fetcher.receive(data, payload)
-            except Exception as error:
-                if not contain(fetcher.partition, error):
-                    raise
 
 
 class PartitionReplicator:
@@ -216,14 +205,13 @@ class PartitionReplicator:
                 with isolated(fetcher.partition):
                     fetcher.connected(link)
             link.on_received = partial(self._receive, upstream, link)
-            link.on_batch = upstream.receive_batch
             while True:
                 received = await link.receive()
                 for first in range(0, len(received), PARTITIONS_PER_SLICE):
                     self._receive(upstream, link, received[first : first + PARTITIONS_PER_SLICE])
                     await trio.lowlevel.checkpoint()
         finally:
-            upstream.link = link.on_received = link.on_batch = None
+            upstream.link = link.on_received = None
             for fetcher in upstream.fetchers.values():
                 fetcher.connected(None)
 
@@ -254,7 +242,6 @@ class PartitionReplicator:
         follower = FollowerLink(link, link.guarded(partial(self._send_in_turn, link)))
         self._led.links[link] = follower
         link.on_received = partial(self._handle_fetches, link)
-        link.on_position = partial(self._handle_fetch, follower)
         try:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._send, follower)
@@ -265,7 +252,7 @@ class PartitionReplicator:
                         await trio.lowlevel.checkpoint()
                         self._handle_fetches(link, fetches[first : first + PARTITIONS_PER_SLICE])
         finally:
-            link.on_received = link.on_position = None
+            link.on_received = None
             self._led.lost(follower)
 
     def _handle_fetches(

@@ -64,12 +64,6 @@ _SESSION = struct.Struct("<QQqQ")
 _SIGNED = struct.Struct("<q")
 _UNSIGNED = struct.Struct("<Q")
 _BATCH = struct.Struct("<BII")
-# Complete layouts of the most common records: one batch that continues the previous one, without and with a
-# new high watermark, and a fetch position with one or two new offsets.
-_NEXT_BATCH = struct.Struct("<BIBHBII")
-_NEXT_BATCH_COMMITS = struct.Struct("<BIBHqBII")
-_ONE_OFFSET = struct.Struct("<BIBQ")
-_TWO_OFFSETS = struct.Struct("<BIBQQ")
 
 _DECLARES, _BEGINS, _MOVES, _FORGETS, _GRANTS, _RETURNS_CLOCK = 1, 2, 3, 4, 5, 6
 _ACCEPTS, _DIVERGES, _BEGINS_AT, _FENCES, _HAS_DATA, _SENDS_CLOCK = 1, 2, 3, 4, 5, 6
@@ -202,12 +196,6 @@ class FollowerCodec(_ReplicationCodecBase):
                 fetch.synced_offset,
                 fetch.log_start,
             )
-        if fetch.last_epoch == before.last_epoch and fetch.log_start == before.log_start:
-            next_offset, synced_offset = fetch.next_offset, fetch.synced_offset
-            if next_offset != before.next_offset:
-                if synced_offset == before.synced_offset:
-                    return _ONE_OFFSET.pack(_MOVES, alias, _NEXT, next_offset)
-                return _TWO_OFFSETS.pack(_MOVES, alias, _NEXT | _SYNCED, next_offset, synced_offset)
         return _moved(alias, before, fetch)
 
     def forget(self, key: PartitionKey) -> bytes:
@@ -243,37 +231,6 @@ class FollowerCodec(_ReplicationCodecBase):
         except struct.error:
             raise CodecError("a message of a leader is incomplete") from None
         return update
-
-    def decode_batch(self, message: bytes, size: int) -> tuple[PartitionKey, ReplicationDataMessage] | None:
-        """Decode the most common message quickly: one batch of `size` bytes that continues the previous one.
-
-        Returns None for any other message, without changing state; pass that message to `decode`.
-        """
-        if len(message) == _NEXT_BATCH_COMMITS.size:
-            kind, alias, flags, count, committed, more, length, span = _NEXT_BATCH_COMMITS.unpack(message)
-            if flags != _NEW_HIGH_WATERMARK or committed < -1:
-                return None
-        elif len(message) == _NEXT_BATCH.size:
-            kind, alias, flags, count, more, length, span = _NEXT_BATCH.unpack(message)
-            if flags:
-                return None
-        else:
-            return None
-        state = self._data_states.get(alias)
-        if kind != _HAS_DATA or count != 1 or more or length != size or not size or state is None:
-            return None
-        first = state.next_offset
-        following = first + span
-        if first < 0 or state.epoch < 0 or following > MAX_NUMBER:
-            return None
-        state.next_offset = following
-        if flags:
-            state.high_watermark = committed
-        batches = (BatchInfo(first, following, state.epoch, size),)
-        data = ReplicationDataMessage(
-            state.leader_epoch, state.session, batches, state.high_watermark, state.log_start
-        )
-        return self._keys[alias], data
 
     def _key(self, alias: int) -> PartitionKey | None:
         """Return the partition of an alias, or None if it was forgotten."""
@@ -445,30 +402,6 @@ class LeaderCodec(_ReplicationCodecBase):
             raise CodecError("a message of a follower is incomplete") from None
         return update
 
-    def decode_move(self, message: bytes) -> tuple[PartitionKey, FetchPosition] | None:
-        """Decode the most common message quickly: the log of one partition has grown.
-
-        Returns the partition's previous fetch position, updated in place. Returns None for any other message,
-        without changing state; pass that message to `decode`.
-        """
-        if len(message) == _ONE_OFFSET.size:
-            kind, alias, flags, next_offset = _ONE_OFFSET.unpack(message)
-            before = self._positions.get(alias)
-            if flags != _NEXT or before is None:
-                return None
-            synced_offset = before.synced_offset
-        elif len(message) == _TWO_OFFSETS.size:
-            kind, alias, flags, next_offset, synced_offset = _TWO_OFFSETS.unpack(message)
-            before = self._positions.get(alias)
-            if flags != _NEXT | _SYNCED or before is None or synced_offset > MAX_NUMBER:
-                return None
-        else:
-            return None
-        if kind != _MOVES or not before.log_start <= next_offset <= MAX_NUMBER:
-            return None
-        before.next_offset, before.synced_offset = next_offset, synced_offset
-        return self._keys[alias], before
-
     def _declare(self, message: bytes, position: int, update: FollowerUpdate) -> int:
         _, alias, stream, partition = _DECLARE.unpack_from(message, position)
         key = uuid.UUID(bytes=stream), partition
@@ -589,17 +522,6 @@ class LeaderCodec(_ReplicationCodecBase):
         state = self._data_states.get(alias)
         if state is not None and (state.session != data.session or state.leader_epoch != data.leader_epoch):
             state = None
-        if state is not None and len(data.batches) == 1 and state.log_start == data.log_start:
-            (batch,) = data.batches
-            span = batch.next_offset - batch.first
-            if batch.first == state.next_offset and batch.epoch == state.epoch and span <= _UINT32:
-                state.next_offset = batch.next_offset
-                if state.high_watermark == data.high_watermark:
-                    return _NEXT_BATCH.pack(_HAS_DATA, alias, 0, 1, 0, batch.size, span)
-                state.high_watermark = data.high_watermark
-                return _NEXT_BATCH_COMMITS.pack(
-                    _HAS_DATA, alias, _NEW_HIGH_WATERMARK, 1, data.high_watermark, 0, batch.size, span
-                )
         assert len(data.batches) <= MAX_BATCHES, len(data.batches)
         parts = [b""]
         flags = 0

@@ -4,7 +4,7 @@ Each message carries its leader epoch and session, so delayed data of an earlier
 `codec.py` defines the encoding.
 
 The messages that are created for every batch are not frozen, because a frozen dataclass takes five times as
-long to create. Only `LeaderCodec.decode_move` modifies one.
+long to create. Nothing modifies them.
 """
 
 from __future__ import annotations
