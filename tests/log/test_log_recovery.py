@@ -2,6 +2,7 @@
 
 import os
 import random
+import re
 import shutil
 import signal
 from pathlib import Path
@@ -197,7 +198,7 @@ def test_new_log_starts_at_zero_with_durable_directories(tmp_path):
 
 def test_file_in_place_of_the_directory_is_an_error_and_stays(tmp_path):
     (tmp_path / "3").write_text("not a log")
-    with pytest.raises(OSError, match=str(tmp_path / "3")):
+    with pytest.raises(OSError, match=re.escape(str(tmp_path / "3"))):
         open_log(tmp_path / "3")
     assert (tmp_path / "3").read_text() == "not a log"
 

@@ -274,7 +274,7 @@ def fork_servers() -> int:
     names = [COMMAND, f"liftbridge.{server}", "encodings.idna"]
     if _ONLY_SERVERS not in sys.argv:
         names += [*_DEFERRED, *(each.name for each in pkgutil.walk_packages(cli.__path__, "liftbridge.cli."))]
-    # nats-py imports aiohttp if it is installed. Users' servers lack it, and it makes every fork larger.
+    # nats-py imports aiohttp if it is installed. A plain installation lacks it, and it enlarges every fork.
     sys.modules["aiohttp"] = None
     for name in names:
         importlib.import_module(name)

@@ -31,6 +31,7 @@ logger = logging.getLogger("liftbridge.cluster")
 # At startup, the first attempts usually fail only because the links to other servers are not open yet.
 FIRST_RETRY_DELAY = 0.05
 MAX_RETRY_DELAY = 0.5
+POLL_INTERVAL = 0.5
 
 
 class BrokerRegistrationTask:
@@ -75,4 +76,4 @@ class BrokerRegistrationTask:
                     backoff = ExponentialBackoff(MAX_RETRY_DELAY, MAX_RETRY_DELAY)
                 await trio.sleep(backoff.next_delay())
             else:
-                await trio.sleep_until(next_check(MAX_RETRY_DELAY))
+                await trio.sleep_until(next_check(POLL_INTERVAL))
