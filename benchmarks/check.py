@@ -41,7 +41,7 @@ from typing import Any, NoReturn
 import reference
 from command import bench
 from deployments import Settings, make_secrets
-from real_clients import PYTHON_LOAD, Load, measure
+from real_clients import PYTHON_LOAD, Load, prepared
 from tables import machine_line, table
 
 from liftbridge.bench import machine
@@ -89,7 +89,8 @@ class ClientWorkload(Workload):
             make_secrets(directory)
         load = Load("wait", max(16, self.messages), clients=16, streams=int(streams))
         settings = Settings(secured=security == "secured")
-        return [measure("liftbridge", PYTHON_LOAD, load, settings, directory, python).cpu_us]
+        with prepared("liftbridge", PYTHON_LOAD, load, settings, directory, python) as run:
+            return [run().cpu_us]
 
 
 PIPELINED = ("--window", "16384", "--size", "256")

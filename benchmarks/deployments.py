@@ -58,11 +58,6 @@ class Deployment:
     address: str
     pids: Sequence[int]
 
-    def cpu_seconds(self) -> float:
-        """Return the processor time of all threads that the servers have now. This needs Linux."""
-        threads = (each for pid in self.pids for each in Path(f"/proc/{pid}/task").iterdir())
-        return sum(int((each / "schedstat").read_text().split()[0]) for each in threads) / 1e9
-
 
 def make_secrets(directory: Path) -> None:
     """Write a CA, certificates for servers and clients, a token and a policy. This needs openssl."""

@@ -99,11 +99,13 @@ async def main(options: argparse.Namespace) -> None:
             for load in loads:
                 await load.wait(sorted(set(names)), value)
         print("ready", flush=True)
-        await asyncio.to_thread(sys.stdin.readline)
-        runs = [getattr(load, options.mode)(names[first:][:each], value) for first, load in enumerate(loads)]
-        start = time.perf_counter()
-        await asyncio.gather(*runs)
-        print(each * len(loads) / (time.perf_counter() - start), flush=True)
+        while await asyncio.to_thread(sys.stdin.readline):
+            runs = [
+                getattr(load, options.mode)(names[first:][:each], value) for first, load in enumerate(loads)
+            ]
+            start = time.perf_counter()
+            await asyncio.gather(*runs)
+            print(each * len(loads) / (time.perf_counter() - start), flush=True)
 
 
 if __name__ == "__main__":

@@ -2,9 +2,11 @@
 
     python benchmarks/real_clients.py [--only Python] [--repeat 5] [--share 0.1]
 
-Each workload runs without and with security (`deployments.py`), on both systems in turns, and every run has
-new servers. A ratio is the median of the ratios of neighbouring runs. The rows for Go need Go; go-liftbridge
-has no tokens, so it signs in with a certificate.
+Each workload runs without and with security (`deployments.py`), on both systems. The speed of a shared
+machine changes within seconds, so all four deployments run side by side and get the load in short turns. A
+ratio is the median of the ratios within a turn. Each repetition has new servers, which differ in speed too.
+
+The rows for Go need Go; go-liftbridge has no tokens, so it signs in with a certificate.
 """
 
 from __future__ import annotations
@@ -16,7 +18,8 @@ import statistics
 import subprocess
 import sys
 import tempfile
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import ExitStack, contextmanager
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 
@@ -25,10 +28,12 @@ from deployments import Settings
 from tables import machine_line, table
 
 from liftbridge.bench import machine
+from liftbridge.bench._load import process_cpu_ns
 
 HERE = Path(__file__).parent
 PYTHON_LOAD = (sys.executable, str(HERE / "python_load.py"))
 SYSTEMS = ("liftbridge", "jetstream")
+TURNS = 4
 
 
 @dataclass(frozen=True)
@@ -46,63 +51,91 @@ class Load:
 class Result:
     rate: float
     cpu_us: float  # per message, of all server processes
+    client_cpu_us: float
 
 
 # A single server usually embeds NATS, and connects to it without TLS.
 ONE, THREE = Settings(nats_tls=False), Settings(servers=3)
 SYNCED = replace(ONE, sync="always")
 WORKLOADS = {
-    "Go, 1 publisher": (Load("wait", 6_000), ONE),
-    "Go, 16 publishers": (Load("wait", 24_000, clients=16), ONE),
-    "Go, pipelined": (Load("pipeline", 100_000), ONE),
-    "Go, pipelined, 64 KiB": (Load("pipeline", 4_000, size=65_536), ONE),
-    "Go, replay": (Load("replay", 150_000), ONE),
-    "Go, replay to 100 subscribers": (Load("replay", 300_000, clients=100), ONE),
-    "Go, 200 streams, 64 publishers": (Load("wait", 19_200, clients=64, streams=200), ONE),
-    "Go, 200 streams, pipelined": (Load("pipeline", 50_000, streams=200), ONE),
-    "Go, 200 streams, 64 publishers, synced": (Load("wait", 12_800, clients=64, streams=200), SYNCED),
-    "Go, 3 replicas, 16 publishers": (Load("wait", 12_000, clients=16), THREE),
-    "Go, 3 replicas, pipelined": (Load("pipeline", 60_000), THREE),
-    "Python, 1 publisher": (Load("wait", 4_000), ONE),
-    "Python, pipelined": (Load("pipeline", 30_000), ONE),
-    "Python, replay": (Load("replay", 40_000), ONE),
+    "Go, 1 publisher": (Load("wait", 1_500), ONE),
+    "Go, 16 publishers": (Load("wait", 4_800, clients=16), ONE),
+    "Go, pipelined": (Load("pipeline", 25_000), ONE),
+    "Go, pipelined, 64 KiB": (Load("pipeline", 600, size=65_536), ONE),
+    "Go, replay": (Load("replay", 50_000), ONE),
+    "Go, replay to 100 subscribers": (Load("replay", 100_000, clients=100), ONE),
+    "Go, 200 streams, 64 publishers": (Load("wait", 4_800, clients=64, streams=200), ONE),
+    "Go, 200 streams, pipelined": (Load("pipeline", 15_000, streams=200), ONE),
+    "Go, 200 streams, 64 publishers, synced": (Load("wait", 3_200, clients=64, streams=200), SYNCED),
+    "Go, 3 replicas, 16 publishers": (Load("wait", 1_600, clients=16), THREE),
+    "Go, 3 replicas, pipelined": (Load("pipeline", 12_000), THREE),
+    "Python, 1 publisher": (Load("wait", 800), ONE),
+    "Python, pipelined": (Load("pipeline", 8_000), ONE),
+    "Python, replay": (Load("replay", 10_000), ONE),
 }
 
 
-def measure(
+@contextmanager
+def prepared(
     system: str,
     program: Sequence[str],
     load: Load,
     settings: Settings,
     secrets: Path,
     python: str = sys.executable,
-) -> Result:
-    """Run a load once, on new servers whose data is below `secrets`. `python` runs the Liftbridge servers."""
-    with tempfile.TemporaryDirectory(dir=secrets) as name:
+) -> Iterator[Callable[[], Result]]:
+    """Start servers and clients, and yield a function that runs the load once.
+
+    The servers keep their data below `secrets`. `python` runs the Liftbridge servers.
+    """
+    with ExitStack() as stack:
+        directory = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=secrets)))
         if system == "liftbridge":
-            servers = deployments.liftbridge(settings, Path(name), secrets, python)
+            servers = stack.enter_context(deployments.liftbridge(settings, directory, secrets, python))
         else:
-            servers = deployments.jetstream(settings, Path(name), secrets)
-        with servers as running:
-            flags = asdict(load) | {
-                "system": system,
-                "address": running.address,
-                "replicas": settings.servers,
+            servers = stack.enter_context(deployments.jetstream(settings, directory, secrets))
+        flags = asdict(load) | {"system": system, "address": servers.address, "replicas": settings.servers}
+        if settings.secured:
+            flags["secrets"] = secrets
+        command = [*program, *(f"--{flag}={value}" for flag, value in flags.items())]
+        clients = stack.enter_context(
+            subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
+        )
+
+        def read_line() -> str:
+            if not (line := clients.stdout.readline()):
+                raise SystemExit(f"this load has failed: {' '.join(command)}")
+            return line
+
+        def run() -> Result:
+            before = {pid: process_cpu_ns(pid) for pid in (clients.pid, *servers.pids)}
+            print(file=clients.stdin, flush=True)
+            rate = float(read_line())
+            costs = [(process_cpu_ns(pid) - ns) / 1000 / load.messages for pid, ns in before.items()]
+            return Result(rate, sum(costs[1:]), costs[0])
+
+        read_line()
+        yield run
+
+
+def _compare(
+    program: Sequence[str], load: Load, settings: Settings, secrets: Path, repeat: int
+) -> dict[str, list[Result]]:
+    """Return the results of all turns for each of the four deployments."""
+    results: dict[str, list[Result]] = {}
+    for _ in range(repeat):
+        with ExitStack() as stack:
+            runs = {
+                system + " secured" * secured: stack.enter_context(
+                    prepared(system, program, load, replace(settings, secured=secured), secrets)
+                )
+                for secured in (False, True)
+                for system in SYSTEMS
             }
-            if settings.secured:
-                flags["secrets"] = secrets
-            command = [*program, *(f"--{flag}={value}" for flag, value in flags.items())]
-            with subprocess.Popen(
-                command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True
-            ) as process:
-                assert process.stdout is not None
-                process.stdout.readline()
-                before = running.cpu_seconds()
-                rate, _ = process.communicate("\n")
-                cpu = running.cpu_seconds() - before
-    if process.returncode:
-        raise SystemExit(f"this load has failed: {' '.join(command)}")
-    return Result(float(rate), cpu * 1e6 / load.messages)
+            for _ in range(TURNS):
+                for name, run in runs.items():
+                    results.setdefault(name, []).append(run())
+    return results
 
 
 def _row(name: str, runs: dict[str, list[Result]]) -> list[str]:
@@ -111,18 +144,23 @@ def _row(name: str, runs: dict[str, list[Result]]) -> list[str]:
             f"{statistics.median(a.rate / b.rate for a, b in zip(runs[one], runs[other], strict=True)):.2f}"
         )
 
+    def cpu(key: str) -> str:
+        servers, clients = zip(*((each.cpu_us, each.client_cpu_us) for each in runs[key]), strict=True)
+        return f"{statistics.median(servers):,.1f} + {statistics.median(clients):,.1f}"
+
     cells = [name]
     for ours, theirs in SYSTEMS, (f"{each} secured" for each in SYSTEMS):
-        cpu = (f"{statistics.median(each.cpu_us for each in runs[key]):,.1f}" for key in (ours, theirs))
         rate = statistics.median(each.rate for each in runs[ours])
-        cells += [f"{rate:,.0f}", ratio(ours, theirs), " / ".join(cpu)]
+        cells += [f"{rate:,.0f}", ratio(ours, theirs), f"{cpu(ours)} / {cpu(theirs)}"]
     return [*cells, " / ".join(ratio(f"{each} secured", each) for each in SYSTEMS)]
 
 
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__.partition("\n")[0])
     parser.add_argument("--only", default="", help="workloads whose names contain this text")
-    parser.add_argument("--repeat", type=int, default=5, help="runs of each (5)")
+    parser.add_argument(
+        "--repeat", type=int, default=5, help=f"new servers for each workload, with {TURNS} turns (5)"
+    )
     parser.add_argument("--share", type=float, default=1.0, help="of the messages, to try it out (1)")
     parser.add_argument("--data-dir", type=Path, help="where the servers keep their data (a temporary one)")
     parser.add_argument("--json", type=Path, help="file for the results of all runs")
@@ -146,11 +184,7 @@ def main() -> None:
                 load, messages=max(1, int(load.messages * options.share / load.clients)) * load.clients
             )
             program = go_load if workload.startswith("Go") else PYTHON_LOAD
-            runs = results[workload] = {}
-            for secured in (False, True) * options.repeat:
-                for system in SYSTEMS:
-                    result = measure(system, program, load, replace(settings, secured=secured), secrets)
-                    runs.setdefault(system + " secured" * secured, []).append(result)
+            runs = results[workload] = _compare(program, load, settings, secrets, options.repeat)
             print(*_row(workload, runs), sep=" | ", file=sys.stderr, flush=True)
     columns = ["messages/s", "× JetStream", "CPU µs, ours / theirs"]  # noqa: RUF001
     head = [

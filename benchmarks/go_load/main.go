@@ -1,6 +1,6 @@
 // The load of real_clients.py from the usual Go clients: go-liftbridge for Liftbridge, and nats.go for JetStream.
 //
-// It connects and creates the streams, prints "ready", waits for a line on standard input, runs the workload, and
+// It connects, creates the streams and prints "ready". For each line on standard input, it then runs the workload and
 // prints the messages per second. python_load.py has the same interface.
 package main
 
@@ -202,15 +202,15 @@ func main() {
 		}
 	}
 	fmt.Println("ready")
-	must(bufio.NewReader(os.Stdin).ReadString('\n'))
-
-	var running sync.WaitGroup
-	start := time.Now()
-	for number, c := range connected {
-		running.Go(func() { run(c, *mode, number, each) })
+	for input := bufio.NewScanner(os.Stdin); input.Scan(); {
+		var running sync.WaitGroup
+		start := time.Now()
+		for number, c := range connected {
+			running.Go(func() { run(c, *mode, number, each) })
+		}
+		running.Wait()
+		fmt.Println(float64(each**clients) / time.Since(start).Seconds())
 	}
-	running.Wait()
-	fmt.Println(float64(each**clients) / time.Since(start).Seconds())
 }
 
 func check(err error) {

@@ -3,6 +3,7 @@
 import importlib.util
 import json
 import shutil
+import statistics
 import subprocess
 import sys
 from pathlib import Path
@@ -160,7 +161,7 @@ def test_real_clients_run_on_both_systems_with_and_without_security(tmp_path, pa
         "--only",
         "Python, replay",
         "--share",
-        0.005,
+        0.02,
         "--repeat",
         1,
         "--json",
@@ -172,11 +173,11 @@ def test_real_clients_run_on_both_systems_with_and_without_security(tmp_path, pa
     monkeypatch.setattr(part("deployments"), "_free_ports", lambda count: [free_port() for _ in range(count)])
     part("real_clients").main()
     (row,) = rows(capsys.readouterr().out, "real clients")
-    rates = {
-        name: run["rate"] for name, (run,) in json.loads((tmp_path / "runs.json").read_text())[row[0]].items()
-    }
-    assert float(row[2]) == pytest.approx(rates["liftbridge"] / rates["jetstream"], abs=0.01)
-    assert float(row[5]) == pytest.approx(rates["liftbridge secured"] / rates["jetstream secured"], abs=0.01)
+    runs = json.loads((tmp_path / "runs.json").read_text())[row[0]]
+    for cell, suffix in (row[2], ""), (row[5], " secured"):
+        turns = zip(runs["liftbridge" + suffix], runs["jetstream" + suffix], strict=True)
+        ratio = statistics.median(ours["rate"] / theirs["rate"] for ours, theirs in turns)
+        assert float(cell) == pytest.approx(ratio, abs=0.01)
 
 
 @pytest.mark.soak
