@@ -12,7 +12,7 @@ import trio
 from peers_support import KEY, STREAM, Net, Node, fetch, net, own, wait_idle
 
 from liftbridge._log import BatchBuilder
-from liftbridge.broker.peers import LinkToLeader, link_limits
+from liftbridge.broker.peers import LinkToFollower, LinkToLeader, link_limits
 from liftbridge.broker.replication import followers
 from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.core.metadata.model import DurabilitySettings, PartitionRecord
@@ -203,6 +203,37 @@ async def test_high_watermark_goes_with_the_next_batch_and_the_last_one_alone(tm
         monkeypatch.setattr(replicator._led, "_committed_sent", math.inf)  # none is told at once
         await replicate(5)
         assert [(data.batches, data.high_watermark) for _, data, _ in await link.receive()] == [((), 5)]
+
+
+async def test_high_watermark_that_moves_during_a_send_is_sent_too(tmp_path, monkeypatch):
+    """Otherwise readers of the follower lack the last messages until another one is published."""
+    monkeypatch.setattr(followers, "WATERMARK_DELAY", 1e-9)
+    monkeypatch.setattr(LinkToFollower, "takes", lambda *_: False)  # the link's task sends everything
+    async with replicating() as (replicator, link):
+        led = Led(tmp_path, 0, "s1")
+        for _ in range(2):
+            led.log.writer.append(one_record(), EPOCH)
+        leading = replicator.lead(led)
+        send_data = LinkToFollower.send_data
+
+        def report(offset):
+            link.send(KEY, fetch("s1", leader_epoch=EPOCH, last_epoch=EPOCH, next_offset=offset))
+
+        async def send_slowly(self, key, data, payload):
+            if data.high_watermark == 0:
+                report(2)
+                while leading.high_watermark < 1 or replicator._led.unsent_watermarks:
+                    await trio.sleep(0)
+            await send_data(self, key, data, payload)
+
+        monkeypatch.setattr(LinkToFollower, "send_data", send_slowly)
+        report(0)
+        high_watermark = -1
+        while high_watermark < 1:
+            for _, message, payload in await link.receive():
+                high_watermark = message.high_watermark
+                if payload:
+                    report(1)
 
 
 async def test_batches_arrive_in_order_whichever_way_they_take(tmp_path, nursery):

@@ -10,6 +10,7 @@ Invariants:
   its partition forever.
 - A partition with data waits for at most one turn of each other partition, unless it has exceeded its quantum
   in earlier turns.
+- A partition that is offered during its own turn gets another one, because the offer may be for newer data.
 - Sent bytes reduce the credit, even if the partition was removed before they are reported.
 """
 
@@ -37,6 +38,7 @@ class CreditScheduler(Generic[Key]):
         self._quantum = quantum
         self._turns: OrderedDict[Key, None] = OrderedDict()  # partitions that have data, the next one first
         self._turn: Key | None = None  # the partition chosen by `next()`, until `sent()` is called
+        self._offered_in_turn = False  # whether that partition was offered again since
         self._balance: dict[Key, int] = {}
 
     @property
@@ -63,6 +65,7 @@ class CreditScheduler(Generic[Key]):
     def offer(self, key: Key) -> None:
         """Queue a partition that has data to send."""
         self._turns.setdefault(key)
+        self._offered_in_turn |= key == self._turn
 
     def remove(self, key: Key) -> None:
         """Remove a partition from the schedule."""
@@ -83,7 +86,7 @@ class CreditScheduler(Generic[Key]):
             key = next(iter(self._turns))
             balance = self._balance.get(key, 0) + self._quantum
             if balance > 0:
-                self._turn = key
+                self._turn, self._offered_in_turn = key, False
                 return key, min(balance, self._credit)
             if not paid:
                 self._pay_debts()
@@ -112,7 +115,7 @@ class CreditScheduler(Generic[Key]):
         del self._turns[key]
         # Unused quantum is forfeited, but bytes sent beyond the quantum are deducted from later turns.
         self._balance[key] = min(0, self._balance.get(key, 0) + self._quantum - size)
-        if more:
+        if more or self._offered_in_turn:
             self.offer(key)
         elif self._balance[key] == 0:
             del self._balance[key]
