@@ -350,8 +350,19 @@ class Chaos:
         """What a replica holds, up to an offset that all have to have."""
         api = self._network.api(server)
         # A server that is short of processor time leaves the ISR for a moment, and then refuses readers.
-        messages = until(lambda: list(piece(api, stream, 0, newest, self.patience)), self.patience)
-        return {message.offset: Held.of(message) for message in messages}
+        held: dict[int, Held] = {}
+
+        def read() -> bool:
+            held.clear()
+            for message in piece(api, stream, 0, newest, self.patience):
+                held[message.offset] = Held.of(message)
+            return True
+
+        if not _comes_true(read, time.monotonic() + self.patience):
+            self.findings.append(
+                f"{server.server_id} delivers {stream} only up to {max(held, default=-1)} of {newest}"
+            )
+        return held
 
     def stop(self) -> None:
         """Stop all servers, and have the files of their logs read by who knows nothing of servers."""
@@ -419,8 +430,12 @@ def main() -> int:
         chaos.patience, chaos.trouble.calm = options.patience, options.calm
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: chaos.end())
-        chaos.run(60 * options.minutes)
-        chaos.stop()
+        try:
+            chaos.run(60 * options.minutes)
+            chaos.stop()
+        finally:
+            for server in network.all:
+                (directory / f"{server.server_id}.log").write_text(server.log)
         summary = chaos.summary()
     text = json.dumps({**summary, "findings": summary["findings"][:20]}, indent=2)
     print(text)
@@ -430,8 +445,6 @@ def main() -> int:
         shutil.rmtree(directory)
         print("nothing found")
         return 0
-    for server in network.all:
-        (directory / f"{server.server_id}.log").write_text(server.log)
     print(f"{len(chaos.findings)} findings; data and logs are in {directory}")
     return 1
 
