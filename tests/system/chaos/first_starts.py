@@ -53,18 +53,27 @@ def start_seeds(directory: Path, chance: random.Random, count: int = 3) -> list[
             founders = [server for server in servers if "creating cluster" in server.log]
             victim.spawn()
             if founders == [victim]:
-                _rejoin_if_refused(victim)
+                _rejoin_if_refused(victim, servers)
         return _wrong_with(servers)
 
 
-def _rejoin_if_refused(server: Server) -> None:
-    """Follow the advice of a server that exits because the others have created a cluster in its absence."""
+def _rejoin_if_refused(founder: Server, servers: list[Server]) -> None:
+    """Follow the advice of servers that exit because a second cluster was created without the founder."""
+    if _exits_with(founder, "of which no other server was found"):
+        shutil.rmtree(founder.data_dir)
+        founder.spawn()
+        for server in servers:
+            if _exits_with(server, "there are several clusters"):
+                server.spawn()
+
+
+def _exits_with(server: Server, text: str) -> bool:
+    """Wait until a server is up or has exited, and close it if its log contains `text`."""
     with suppress(AssertionError):  # `_wrong_with` reports any other failure
         server.wait_up()
-    if "of which no other server was found" in server.log:
+    if text in server.log:
         server.close()
-        shutil.rmtree(server.data_dir)
-        server.spawn()
+    return text in server.log
 
 
 def _moment(chance: random.Random) -> float:
