@@ -61,7 +61,7 @@ WORKLOADS = {
     "Go, 1 publisher": (Load("wait", 1_500), ONE),
     "Go, 16 publishers": (Load("wait", 4_800, clients=16), ONE),
     "Go, pipelined": (Load("pipeline", 25_000), ONE),
-    "Go, pipelined, 64 KiB": (Load("pipeline", 600, size=65_536), ONE),
+    "Go, pipelined, 64 KiB": (Load("pipeline", 4_000, size=65_536), ONE),
     "Go, replay": (Load("replay", 50_000), ONE),
     "Go, replay to 100 subscribers": (Load("replay", 100_000, clients=100), ONE),
     "Go, 200 streams, 64 publishers": (Load("wait", 4_800, clients=64, streams=200), ONE),
@@ -98,13 +98,14 @@ def prepared(
         if settings.secured:
             flags["secrets"] = secrets
         command = [*program, *(f"--{flag}={value}" for flag, value in flags.items())]
+        failure = f"this load has failed: {' '.join(command)}"
         clients = stack.enter_context(
             subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
         )
 
         def read_line() -> str:
             if not (line := clients.stdout.readline()):
-                raise SystemExit(f"this load has failed: {' '.join(command)}")
+                raise SystemExit(failure)
             return line
 
         def run() -> Result:
@@ -116,6 +117,8 @@ def prepared(
 
         read_line()
         yield run
+    if clients.returncode:
+        raise SystemExit(failure)
 
 
 def _compare(
