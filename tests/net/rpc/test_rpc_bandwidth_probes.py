@@ -14,9 +14,8 @@ PROBE_FRAME = PingFrame(0, opaque_data=PROBE)
 
 @pytest.fixture
 async def api(nursery, monkeypatch):
-    monkeypatch.setattr(
-        connection, "MAX_PROBE_DELAY", 1e9
-    )  # so that a slow machine cannot reach the deadline
+    # Even a slow machine must not reach the deadline.
+    monkeypatch.setattr(connection, "MAX_PROBE_DELAY", 1e9)
     api = Api()
     api.server, api.port = await serve(nursery, api)
     return api

@@ -349,7 +349,6 @@ class Chaos:
     def _content(self, server: Server, stream: str, newest: int) -> dict[int, Held]:
         """What a replica holds, up to an offset that all have to have."""
         api = self._network.api(server)
-        # A server that is short of processor time leaves the ISR for a moment, and then refuses readers.
         held: dict[int, Held] = {}
 
         def read() -> bool:
@@ -358,6 +357,7 @@ class Chaos:
                 held[message.offset] = Held.of(message)
             return True
 
+        # A server that is short of processor time leaves the ISR for a moment, and then refuses readers.
         if not _comes_true(read, time.monotonic() + self.patience):
             self.findings.append(
                 f"{server.server_id} delivers {stream} only up to {max(held, default=-1)} of {newest}"

@@ -90,7 +90,6 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
         self._payload = 0  # the size of the next payload; 0 if none is expected
         self._due = trio.Event()
         self._writing = False  # the writer task is in the middle of a send
-        self._grant_due = False
         self._send_before_end = self.guarded(self._send_in_turn)
         # The index in `_inbox` of the latest message of a partition.
         self._newest: dict[PartitionKey, int] = {}
@@ -130,7 +129,6 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
     def dealt_with(self, size: int) -> None:
         """Return `size` bytes of flow-control credit to the leader, for appended or dropped batches."""
         if self._receipts.dealt_with(size):
-            self._grant_due = True
             self._send_soon()
 
     async def receive(self) -> list[tuple[PartitionKey, ToFollower, bytes]]:
@@ -184,7 +182,6 @@ class LinkToLeader(ReplicationLink[tuple[PartitionKey, ToFollower, bytes]]):
         if self._fetches:
             self._due.set()  # send the remaining positions next
         granted = self._receipts.grant(idle=idle or bool(records))
-        self._grant_due = False
         if granted:
             self._outstanding -= granted
             records.append(codec.grant(granted))
