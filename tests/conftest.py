@@ -31,6 +31,9 @@ signal.signal(signal.SIGHUP, signal.SIG_DFL)
 prefer_throughput()
 Server.under_pytest = True
 
+# The virtual cluster forks, and replaces the system calls of Linux.
+collect_ignore = [] if sys.platform == "linux" else ["virtual"]
+
 # The order in which workers take the files. The long ones come first, so that no worker is left with one at
 # the end. Directories that are not listed follow; their files are short.
 LONGEST_FIRST = (

@@ -1,0 +1,129 @@
+"""The harness repeats runs exactly, reports failures, and causes the faults that it promises."""
+
+import os
+import subprocess
+import threading
+import time
+from types import SimpleNamespace
+
+import pytest
+import trio
+from virtual_cluster.disk import JOURNAL, LOGS
+from virtual_cluster.network import PORTS, as_stream
+from virtual_cluster.runs import Run
+from virtual_cluster.scenarios import RunServer, run_server, scenario
+from virtual_cluster.steps import STREAM, prepare, publish, within
+from virtual_cluster.world import CURRENT, Process, world
+
+from liftbridge.client import LiftbridgeError
+
+
+@scenario
+async def eventful_run(cluster):
+    await cluster.form()
+    leader = await prepare(cluster)
+    cluster.disks[cluster.others(leader)[0]].slow_down(0.1)
+    cluster.kill(leader)
+    async with cluster.client() as client:
+        await publish(client, [11])
+
+
+def test_same_seed_gives_same_log_and_traffic():
+    def execute(server, seed):
+        result = server.execute(run := Run(__name__, "eventful_run", {}, seed))
+        assert not result.failure, result.report(run)
+        return SimpleNamespace(log=result.log, traffic=result.traffic)
+
+    other_seed, first, another_process = execute(run_server, 2), execute(run_server, 1), RunServer()
+    try:
+        assert execute(another_process, 1) == first
+    finally:
+        another_process.close()
+    assert other_seed.log != first.log
+    assert other_seed.traffic != first.traffic
+
+
+@scenario
+async def failing_run(cluster, text):
+    await cluster.form(size=2)
+    raise AssertionError(text)
+
+
+def test_failure_shows_merged_log_and_command_that_repeats_it():
+    real = time.monotonic, os.fsync, threading.Thread.start
+    with pytest.raises(pytest.fail.Exception) as failure:
+        failing_run(text="on purpose")
+    report = str(failure.value)
+    assert "AssertionError: on purpose" in report
+    assert [line.split()[1] for line in sorted(report.splitlines()) if "serving clients" in line] in (
+        ["s1", "s2"],
+        ["s2", "s1"],
+    )
+    command = report.rpartition("To repeat this run: ")[2]
+    repeated = subprocess.run(command, shell=True, capture_output=True, text=True)
+    assert repeated.returncode == 1
+    assert repeated.stdout.partition("Traceback")[0] == report.partition("Traceback")[0]
+    assert (time.monotonic, os.fsync, threading.Thread.start) == real
+
+
+@scenario
+async def test_one_way_cut_holds_back_one_direction_until_it_heals(cluster):
+    client = CURRENT.get()
+    CURRENT.set(Process("s1"))
+    listener = world.network.listen(PORTS["s1"])
+    CURRENT.set(client)
+    near = as_stream(await world.network.connect(PORTS["s1"]))
+    far = await listener.accept()
+
+    cluster.network.cut_one_way("client", "s1")
+    await near.send_all(b"held")
+    await far.send_all(b"passes")
+    assert await near.receive_some() == b"passes"
+    with trio.move_on_after(100) as waiting:
+        await far.receive_some()
+    assert waiting.cancelled_caught
+    cluster.network.heal("s1")
+    assert await far.receive_some() == b"held"
+
+
+@scenario
+async def test_sync_faults_reach_logs_and_journal(cluster):
+    await cluster.form(size=1)
+    disk = cluster.disks[await prepare(cluster, "controller")]
+    async with cluster.client() as client:
+
+        async def durations():
+            began = world.now()
+            await publish(client, [11])
+            published = world.now()
+            await client.cluster.edit_stream(STREAM, retention_max_messages=int(published * 1e6))
+            return round(published - began), round(world.now() - published)
+
+        disk.slow_down(1, only=LOGS)
+        assert await durations() == (1, 0)
+        disk.slow_down(1, only=JOURNAL)
+        assert await durations() == (0, 1)
+
+        disk.hang()
+        with trio.move_on_after(2) as waiting:
+            await publish(client, [12])
+        assert waiting.cancelled_caught
+        disk.repair()
+        with within(1, "acks resume"):
+            await publish(client, [13])
+
+        disk.fail()
+        with pytest.raises(LiftbridgeError):
+            await publish(client, [14], timeout=1)
+
+
+@scenario
+async def test_paused_server_responds_only_after_it_resumes(cluster):
+    await cluster.form(size=1)
+    assert cluster.readiness("s1").ready
+    cluster.pause("s1")
+    with trio.move_on_after(1) as waiting:
+        await cluster.health("s1")
+    assert waiting.cancelled_caught
+    cluster.resume("s1")
+    assert await cluster.health("s1") == "SERVING"

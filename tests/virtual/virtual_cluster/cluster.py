@@ -1,0 +1,185 @@
+"""Starts, kills and pauses the servers of a run, and asks them for their health.
+
+Invariants:
+- Servers have the default settings, apart from addresses, busy polling and what the scenario sets.
+- A killed server affects nothing any more: its connections are closed, and the next start uses a copy of the
+  data directory as it was at the kill. Everything that was written survives, as after kill -9.
+- A server that ends with an exception fails the run, unless its syncs fail.
+"""
+
+from __future__ import annotations
+
+import contextvars
+import itertools
+import json
+import shutil
+import socket
+import traceback
+from contextlib import AbstractAsyncContextManager, suppress
+from dataclasses import dataclass
+from pathlib import Path
+from types import SimpleNamespace
+from typing import Any
+
+import trio
+
+from liftbridge.broker.app import LiftbridgeServer
+from liftbridge.broker.config import load
+from liftbridge.broker.obs.endpoint import MonitoringEndpoint
+from liftbridge.client import Client, Options, connect
+from liftbridge.proto.health_pb2 import HealthCheckResponse
+from virtual_cluster import raw_rpc
+from virtual_cluster.disk import Disk
+from virtual_cluster.network import HOST, NATS, PORTS
+from virtual_cluster.world import CURRENT, Process, world
+
+
+@dataclass(frozen=True)
+class Readiness:
+    """The response of `/readyz`."""
+
+    ready: bool
+    reasons: list[str]
+    problems: list[str]
+
+
+@dataclass
+class _Life:
+    process: Process
+    server: LiftbridgeServer
+    scope: trio.CancelScope
+    serving: trio.Event
+
+
+class Cluster:
+    """The servers s1, s2 and so on. Their data directories are below the working directory.
+
+    Attributes:
+        tasks: a nursery for background tasks, which are cancelled when the scenario ends.
+    """
+
+    def __init__(self, servers: trio.Nursery, tasks: trio.Nursery) -> None:
+        self.tasks = tasks
+        self.network = world.network
+        self.names: tuple[str, ...] = ()
+        self.disks: dict[str, Disk] = {}
+        self.directories: dict[str, Path] = {}
+        self._settings: dict[str, object] = {}
+        self._servers = servers
+        self._lives: dict[str, _Life] = {}
+        self._copies = itertools.count(1)
+
+    async def form(self, settings: dict[str, object] | None = None, *, size: int = 3) -> None:
+        """Start a new cluster, and wait until all servers serve clients."""
+        self.names = tuple(f"s{number + 1}" for number in range(size))
+        self._settings = {"clustering.raft.bootstrap.peers": self.names, "busy.polling": False}
+        self._settings |= settings or {}
+        for name in self.names:
+            self.disks[name], self.directories[name] = Disk(name), Path(f"{name}-0")
+            self.start(name)
+        await self.wait_serving(*self.names)
+
+    def others(self, *names: str) -> list[str]:
+        return [name for name in self.names if name not in names]
+
+    def client(self, *names: str, **options: float) -> AbstractAsyncContextManager[Client]:
+        """Connect a client that starts from these servers, or from all."""
+        addresses = [f"{HOST}:{PORTS[name]}" for name in names or self.names]
+        return connect(*addresses, options=Options(**options))
+
+    # Processes.
+
+    def start(self, name: str, settings: dict[str, object] | None = None) -> None:
+        assert name not in self._lives or not self.is_alive(name), f"{name} is already running"
+        world.log(f"start {name}")
+        own = {
+            "listen": f"{HOST}:{PORTS[name]}",
+            "data.dir": self.directories[name],
+            "clustering.server.id": name,
+            "nats.servers": [f"nats://{HOST}:{PORTS[NATS]}"],
+        }
+        server = LiftbridgeServer(load(None, self._settings | own | (settings or {}), {}))
+        life = _Life(Process(name, self.disks[name]), server, trio.CancelScope(), trio.Event())
+        self._lives[name] = life
+        self._servers.start_soon(self._serve, life)
+
+    async def _serve(self, life: _Life) -> None:
+        CURRENT.set(process := life.process)
+        try:
+            with life.scope:
+                await life.server.serve(SimpleNamespace(started=lambda _: life.serving.set()))
+        except Exception:
+            if process.alive:
+                world.log(text := f"{process.name} has crashed:\n{traceback.format_exc()}")
+                if not process.disk.fails:
+                    world.faults.append(text)
+        if process.alive:
+            world.log(f"{process.name} has exited")
+            self._end(life)
+
+    async def wait_serving(self, *names: str) -> None:
+        for name in names:
+            await self._lives[name].serving.wait()
+
+    def is_alive(self, name: str) -> bool:
+        return self._lives[name].process.alive
+
+    def stop(self, name: str) -> None:
+        """Begin a graceful shutdown, like SIGTERM."""
+        world.log(f"stop {name}")
+        self._in_process(name, self._lives[name].server.stop)
+
+    def kill(self, *names: str) -> None:
+        """Act like kill -9."""
+        for name in names:
+            world.log(f"kill {name}")
+            old, self.directories[name] = self.directories[name], Path(f"{name}-{next(self._copies)}")
+            if old.exists():
+                shutil.copytree(old, self.directories[name])
+            self._end(self._lives[name])
+
+    def pause(self, name: str) -> None:
+        """Act like SIGSTOP: no task of the server runs, but its sockets still accept data."""
+        world.log(f"pause {name}")
+        self._lives[name].process.paused = True
+
+    def resume(self, name: str) -> None:
+        world.log(f"resume {name}")
+        self._lives[name].process.release()
+
+    def _end(self, life: _Life) -> None:
+        life.process.alive = False
+        for sock in life.process.sockets:
+            with suppress(OSError):
+                sock.shutdown(socket.SHUT_RDWR)
+        life.scope.cancel()
+        life.process.release()
+        life.process.disk.changes.announce()
+
+    # Faults of the network that concern a whole server.
+
+    def cut_off(self, name: str, *, keep_nats: bool = False) -> None:
+        """Cut a server from everything but its clients."""
+        self.network.cut(name, *self.others(name), *(() if keep_nats else (NATS,)))
+
+    def lose_nats(self, name: str, how: str = "refused") -> None:
+        """Take NATS from a server, whose connections are then "refused" or stay "silent"."""
+        {"refused": self.network.refuse, "silent": self.network.cut}[how](name, NATS)
+
+    # Health.
+
+    def readiness(self, name: str) -> Readiness:
+        """Return what `/readyz` says now."""
+        page = MonitoringEndpoint(self._lives[name].server.services).pages["/readyz"]
+        status, _, body = self._in_process(name, page)
+        content = json.loads(body)
+        return Readiness(status == 200, content["reasons"], content["problems"])
+
+    async def health(self, name: str) -> str:
+        """Return the status of the gRPC health check, such as "SERVING"."""
+        return HealthCheckResponse.ServingStatus.Name((await raw_rpc.call(name, "Check")).status)
+
+    def _in_process(self, name: str, function: Any) -> Any:
+        context = contextvars.copy_context()
+        context.run(CURRENT.set, self._lives[name].process)
+        return context.run(function)

@@ -1,0 +1,115 @@
+"""gRPC calls to one server, which show what any client gets from that server.
+
+Invariants:
+- A call has its own connection. It is never retried or routed elsewhere, and has no deadline or keepalive.
+- No code of the product's client takes part.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager
+from typing import Any
+from urllib.parse import unquote
+
+import h2.config
+import h2.connection
+import h2.events
+import trio
+from google.protobuf.message_factory import GetMessageClass
+
+from liftbridge.client import StatusCode
+from liftbridge.proto import api_pb2, health_pb2
+from virtual_cluster.network import HOST, PORTS, as_stream
+from virtual_cluster.world import world
+
+PREFIX_SIZE = 5
+METHODS = {
+    method.name: method
+    for module in (api_pb2, health_pb2)
+    for service in module.DESCRIPTOR.services_by_name.values()
+    for method in service.methods
+}
+
+
+class CallEndedError(Exception):
+    """The server has ended the call with a status. A lost connection is a `ConnectionError` instead."""
+
+    def __init__(self, code: StatusCode, text: str) -> None:
+        super().__init__(f"{code.name}: {text}")
+        self.code = code
+
+
+class RawCall:
+    def __init__(self, stream: trio.SocketStream, method: Any) -> None:
+        self._stream = stream
+        self._method = method
+        self._http = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
+        self._events: deque[h2.events.Event] = deque()
+        self._data = bytearray()
+
+    async def send(self, server: str, fields: dict[str, Any], metadata: dict[str, str]) -> None:
+        headers = {
+            ":method": "POST",
+            ":scheme": "http",
+            ":authority": f"{HOST}:{PORTS[server]}",
+            ":path": f"/{self._method.containing_service.full_name}/{self._method.name}",
+            "content-type": "application/grpc",
+            "te": "trailers",
+        }
+        request = GetMessageClass(self._method.input_type)(**fields).SerializeToString()
+        self._http.initiate_connection()
+        self._http.send_headers(1, list((headers | metadata).items()))
+        self._http.send_data(1, len(request).to_bytes(PREFIX_SIZE, "big") + request, end_stream=True)
+        await self._stream.send_all(self._http.data_to_send())
+
+    async def receive(self) -> Any:
+        """Return the next response. Raises CallEndedError at the end of the call."""
+        while len(self._data) < (end := PREFIX_SIZE + int.from_bytes(self._data[1:PREFIX_SIZE], "big")):
+            self._handle(await self._next_event())
+        response = GetMessageClass(self._method.output_type).FromString(bytes(self._data[PREFIX_SIZE:end]))
+        del self._data[:end]
+        return response
+
+    async def _next_event(self) -> h2.events.Event:
+        while not self._events:
+            try:
+                if pending := self._http.data_to_send():
+                    await self._stream.send_all(pending)
+                data = await self._stream.receive_some()
+            except trio.BrokenResourceError:
+                data = b""
+            if not data:
+                raise ConnectionResetError("the server has closed the connection")
+            self._events.extend(self._http.receive_data(data))
+        return self._events.popleft()
+
+    def _handle(self, event: h2.events.Event) -> None:
+        if isinstance(event, h2.events.DataReceived):
+            self._data += event.data
+            self._http.acknowledge_received_data(event.flow_controlled_length, event.stream_id)
+        elif isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
+            headers = dict(event.headers)
+            if "grpc-status" in headers:
+                code = StatusCode(int(headers["grpc-status"]))
+                raise CallEndedError(code, unquote(headers.get("grpc-message", "")))
+        elif isinstance(event, h2.events.StreamReset):
+            raise ConnectionResetError("the server has reset the call")
+
+
+@asynccontextmanager
+async def open_call(
+    server: str, method: str, *, metadata: dict[str, str] | None = None, **fields: Any
+) -> AsyncIterator[RawCall]:
+    """Send a request with these fields to a method of the API or the health service."""
+    async with as_stream(await world.network.connect(PORTS[server])) as stream:
+        opened = RawCall(stream, METHODS[method])
+        await opened.send(server, fields, metadata or {})
+        yield opened
+
+
+async def call(server: str, method: str, **fields: Any) -> Any:
+    """Return the response of a unary call. Raises CallEndedError if the call fails."""
+    async with open_call(server, method, **fields) as opened:
+        return await opened.receive()

@@ -1,0 +1,113 @@
+"""Runs scenarios, each in a fork of a process in which the outside world is replaced.
+
+Invariants:
+- The process that forks has run no scenario, so a run does not depend on earlier ones.
+- A run ends: it fails after `VIRTUAL_LIMIT` virtual seconds or `CPU_LIMIT` seconds of processor time.
+- A run leaves no files.
+"""
+
+from __future__ import annotations
+
+import gc
+import importlib
+import json
+import os
+import resource
+import signal
+import sys
+import tempfile
+import traceback
+from collections.abc import Awaitable, Callable
+from dataclasses import asdict
+from functools import partial
+from typing import Any, NoReturn
+
+import trio
+
+from virtual_cluster import patches
+from virtual_cluster.nats import Nats
+from virtual_cluster.network import Network
+from virtual_cluster.runs import Result, Run
+from virtual_cluster.world import CURRENT, Process, world
+
+VIRTUAL_LIMIT = 900
+CPU_LIMIT = 100
+
+
+def prepare_process() -> None:
+    """Replace the outside world and import the product. The process may restart itself first."""
+    if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets of strings depends on it
+        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    patches.install()
+    importlib.import_module("virtual_cluster.steps")
+    gc.collect()
+    gc.freeze()
+
+
+def execute(run: Run) -> Result:
+    scenario = partial(getattr(importlib.import_module(run.module), run.name).scenario, **run.arguments)
+    in_memory = "/dev/shm" if os.access("/dev/shm", os.W_OK) else None
+    with tempfile.TemporaryDirectory(dir=in_memory, prefix="virtual-cluster-") as directory:
+        reading, writing = os.pipe()
+        if (child := os.fork()) == 0:
+            os.close(reading)
+            os.chdir(directory)
+            _run_and_exit(scenario, run.seed, writing)
+        os.close(writing)
+        try:
+            with open(reading) as pipe:
+                report = pipe.read()
+        finally:
+            os.kill(child, signal.SIGKILL)
+            os.waitpid(child, 0)
+    return Result(**json.loads(report)) if report else Result("the process of the run has died")
+
+
+def _run_and_exit(scenario: Callable[..., Awaitable[None]], seed: int, output: int) -> NoReturn:
+    def finish(*failures: str) -> NoReturn:
+        usage = resource.getrusage(resource.RUSAGE_SELF)
+        result = Result(
+            failure="\n".join([*world.faults[:1], *failures]),
+            log=world.lines,
+            traffic=world.traffic.hexdigest(),
+            virtual_seconds=world.now(),
+            cpu_seconds=usage.ru_utime + usage.ru_stime,
+        )
+        with open(output, "w") as pipe:
+            json.dump(asdict(result), pipe)
+        os._exit(0)
+
+    def give_up(_: int, frame: Any) -> None:
+        finish(f"not finished after {CPU_LIMIT} CPU seconds:\n{''.join(traceback.format_stack(frame))}")
+
+    try:
+        signal.signal(signal.SIGPROF, give_up)
+        signal.setitimer(signal.ITIMER_PROF, CPU_LIMIT)
+        gc.set_threshold(20_000)
+        patches.seed(seed)
+        trio.run(_simulate, scenario, finish, clock=world.clock)
+    except BaseException:
+        finish(traceback.format_exc())
+    finally:
+        os._exit(1)
+
+
+async def _simulate(scenario: Callable[..., Awaitable[None]], finish: Callable[..., NoReturn]) -> None:
+    """Run the scenario beside NATS. The process exits from here, so the servers need not unwind."""
+    from virtual_cluster.cluster import Cluster  # imports the product, so it must follow the patches
+
+    patches.enable_pauses()
+    async with trio.open_nursery() as background:
+        world.network = Network(background)
+        background.start_soon(Nats().run)
+        CURRENT.set(Process("client"))
+        try:
+            with trio.fail_after(VIRTUAL_LIMIT):
+                async with trio.open_nursery() as tasks:
+                    await scenario(Cluster(background, tasks))
+                    tasks.cancel_scope.cancel()
+        except Exception as error:
+            while len(getattr(error, "exceptions", ())) == 1:
+                error = error.exceptions[0]
+            finish("".join(traceback.format_exception(error)))
+        finish()

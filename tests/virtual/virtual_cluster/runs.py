@@ -1,0 +1,52 @@
+"""What identifies a run, and its result. Both pass between processes as JSON.
+
+Invariant: the command of a run repeats it exactly, given the same source.
+"""
+
+from __future__ import annotations
+
+import os
+import shlex
+import sys
+from dataclasses import dataclass, field
+from pathlib import Path
+
+PROGRAM = Path(__file__).parents[1] / "run.py"
+
+
+@dataclass(frozen=True)
+class Run:
+    module: str
+    name: str
+    arguments: dict[str, str]
+    seed: int
+
+    def __str__(self) -> str:
+        arguments = [f"{name}={value}" for name, value in self.arguments.items()]
+        return shlex.join([f"{self.module}.py::{self.name}", *arguments, "--seeds", str(self.seed)])
+
+    @property
+    def command(self) -> str:
+        return f"{shlex.join(map(os.path.relpath, (sys.executable, PROGRAM)))} {self}"
+
+
+@dataclass(frozen=True)
+class Result:
+    failure: str  # empty if the run has passed
+    log: list[str] = field(default_factory=list)
+    traffic: str = ""  # a hash of all bytes on the network and their times
+    virtual_seconds: float = 0
+    cpu_seconds: float = 0
+
+    def report(self, run: Run) -> str:
+        return "\n".join([*self.log, "", self.failure, f"To repeat this run: {run.command}"])
+
+    @property
+    def summary(self) -> str:
+        verdict = f"FAILED: {self.failure.strip().splitlines()[-1]}" if self.failure else "passed"
+        return f"{verdict} ({self.virtual_seconds:.0f} virtual s, {self.cpu_seconds:.1f} CPU s)"
+
+
+def seed_range(text: str) -> range:
+    first, _, last = text.partition("-")
+    return range(int(first), int(last or first) + 1)

@@ -1,0 +1,123 @@
+"""What most scenarios do: prepare a stream, publish numbers to it, read them back, and wait.
+
+Invariants: the stream is `STREAM` with one partition, its messages are numbers with the key `KEY`, and they
+are acked with the policy ALL. All times are virtual seconds.
+"""
+
+from __future__ import annotations
+
+import inspect
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import contextmanager, suppress
+from typing import Any
+
+import trio
+
+from liftbridge.client import AckPolicy, Client, LiftbridgeError
+from virtual_cluster.cluster import Cluster
+from virtual_cluster.world import world
+
+STREAM = "t"
+KEY = b"k"
+POLL_INTERVAL = 0.25
+
+
+def numbers(first: int, last: int) -> list[int]:
+    return list(range(first, last + 1))
+
+
+@contextmanager
+def within(seconds: float, what: str, *, since: float | None = None) -> Iterator[None]:
+    """Fail unless the block ends at most `seconds` after `since`, or after now."""
+    since = world.now() if since is None else since
+    with trio.move_on_at(since + seconds) as limit:
+        yield
+    assert not limit.cancelled_caught, f"not within {seconds:g} s: {what}"
+    world.log(f"after {world.now() - since:.1f} s: {what}")
+
+
+async def until(condition: Callable[[], Any]) -> None:
+    """Poll a function or a coroutine function until its result is true. A client error counts as false."""
+    while True:
+        with suppress(LiftbridgeError):
+            result = condition()
+            if await result if inspect.isawaitable(result) else result:
+                return
+        await trio.sleep(POLL_INTERVAL)
+
+
+async def wait_healthy(cluster: Cluster) -> None:
+    """Wait until all servers vote and are ready, and all replicas are in sync."""
+
+    async def is_healthy() -> bool:
+        status = await client.cluster.status()
+        return (
+            not (status.offline or status.under_replicated or status.moving or status.failing)
+            and sum(broker.votes for broker in status.brokers) == len(cluster.names)
+            and all(cluster.readiness(name).ready for name in cluster.names)
+        )
+
+    with within(90, "the cluster is healthy"):
+        await cluster.wait_serving(*cluster.names)
+        async with cluster.client() as client:
+            await until(is_healthy)
+
+
+async def leader_of(client: Client, stream: str = STREAM) -> str:
+    return (await client.stream(stream)).partitions[0].leader
+
+
+async def controller_of(client: Client) -> str:
+    return (await client.cluster.status()).controller
+
+
+async def elect(client: Client, leader: str, stream: str = STREAM) -> None:
+    with within(20, f"{leader} leads {stream}"):
+        while True:
+            await client.cluster.elect(stream, leader=leader)  # also makes it the preferred leader
+            if await leader_of(client, stream) == leader:
+                return
+            await trio.sleep(POLL_INTERVAL)
+
+
+async def prepare(cluster: Cluster, leader: str = "other", **settings: Any) -> str:
+    """Create the stream with a replica on each server and the messages 1 to 10, and return its leader.
+
+    Arguments:
+        leader: the name of a server, or "controller", or "other" for a server that is not the controller.
+    """
+    size = len(cluster.names)
+    async with cluster.client() as client:
+        await client.create_stream(STREAM, **{"replication_factor": size, "min_isr": min(size, 2)} | settings)
+        await wait_healthy(cluster)
+        controller = await controller_of(client)
+        if leader not in cluster.names:
+            leader = {"controller": [controller], "other": cluster.others(controller)}[leader][0]
+        await elect(client, leader)
+        await publish(client, numbers(1, 10))
+    world.log(f"{controller} is the controller")
+    return leader
+
+
+async def publish(client: Client, values: Iterable[int], *, timeout: float | None = None) -> None:
+    for value in values:
+        await client.publish(STREAM, b"%d" % value, key=KEY, ack_policy=AckPolicy.ALL, timeout=timeout)
+
+
+async def publish_until_acked(client: Client, value: int) -> None:
+    """Publish a message until it is acked, with a short timeout. It may be stored several times."""
+
+    async def is_acked() -> bool:
+        await publish(client, [value], timeout=1)
+        return True
+
+    await until(is_acked)
+
+
+async def read_all(cluster: Cluster, *names: str) -> list[int]:
+    """Read the stream to its end with a new client, which starts from these servers."""
+    async with (
+        cluster.client(*names) as client,
+        client.subscribe(STREAM, start="earliest", stop="latest") as messages,
+    ):
+        return [int(message.value) async for message in messages]

@@ -1,0 +1,150 @@
+"""Worker threads that take virtual time and cannot race.
+
+Work for a thread usually runs in one piece in the event loop, between two short delays. While the disk of its
+server is slow or hangs, the work has to stop in the middle of a function and keep its locks. It then gets a
+real thread, which takes turns with the event loop.
+
+Invariant: only one thread runs at any time, and the seed decides which.
+"""
+
+from __future__ import annotations
+
+import _thread
+import contextvars
+import threading
+import traceback
+from collections.abc import Awaitable, Callable
+from typing import Any
+
+import outcome
+import trio
+
+from virtual_cluster.world import CURRENT, Changes, Process, world
+
+THREAD_DELAY = (0.00005, 0.001)  # seconds, both before and after the work
+
+_local = threading.local()
+_released: list[SteppedLock] = []  # contended locks that were released in this turn
+_lock_released = Changes()
+
+
+class _SteppedThread:
+    """A real thread that runs only while the event loop waits for it."""
+
+    def __init__(self, work: Callable[[], Any]) -> None:
+        self._work = work
+        self._own_turn, self._loop_turn = _thread.allocate_lock(), _thread.allocate_lock()
+        self._own_turn.acquire()
+        self._loop_turn.acquire()
+        self._awaited: Callable[[], Awaitable[None]] | None = None
+        self._result: outcome.Outcome | None = None
+
+    async def run(self) -> outcome.Outcome:
+        _thread.start_new_thread(contextvars.copy_context().run, (self._main,))
+        while True:
+            self._loop_turn.acquire()
+            if _released:
+                _released.clear()
+                _lock_released.announce()
+            if self._result is not None:
+                return self._result
+            await self._awaited()
+            self._own_turn.release()
+
+    def _main(self) -> None:
+        _local.thread = self
+        self._result = outcome.capture(self._work)
+        self._loop_turn.release()
+
+    def block_on(self, awaited: Callable[[], Awaitable[None]]) -> None:
+        self._awaited = awaited
+        self._loop_turn.release()
+        self._own_turn.acquire()
+
+
+def block_on(awaited: Callable[[], Awaitable[None]], what: str) -> None:
+    """Block the calling worker thread until `awaited` has returned in the event loop.
+
+    The event loop itself cannot block here. A real server would freeze, so that fails the run.
+    """
+    if (thread := getattr(_local, "thread", None)) is None:
+        stack = "".join(traceback.format_stack(limit=12))
+        world.faults.append(text := f"the event loop of {CURRENT.get().name} waits for {what}:\n{stack}")
+        raise AssertionError(text)
+    thread.block_on(awaited)
+
+
+class SteppedLock:
+    """Replaces `threading.Lock` in the product, so that a thread that waits for it gives up its turn."""
+
+    def __init__(self) -> None:
+        self._locked = self._contended = False
+
+    def acquire(self, blocking: bool = True) -> bool:
+        while self._locked:
+            if not blocking:
+                return False
+            self._contended = True
+            block_on(_lock_released.wait, "a lock that is held during a sync")
+        self._locked = True
+        return True
+
+    def release(self, *_: object) -> None:
+        if self._contended:
+            _released.append(self)
+        self._locked = self._contended = False
+
+    def locked(self) -> bool:
+        return self._locked
+
+    __enter__, __exit__ = acquire, release
+
+
+async def _perform(work: Callable[[], Any]) -> outcome.Outcome:
+    process: Process = CURRENT.get()
+    with trio.CancelScope(shield=True):
+        await trio.sleep(world.delays.uniform(*THREAD_DELAY))
+        if process.unfinished_threads or (process.disk is not None and process.disk.delays_syncs):
+            process.unfinished_threads += 1
+            result = await _SteppedThread(work).run()
+            process.unfinished_threads -= 1
+        else:
+            result = outcome.capture(work)
+        await trio.sleep(world.delays.uniform(*THREAD_DELAY))
+    return result
+
+
+async def run_sync(
+    function: Callable[..., Any],
+    *args: Any,
+    abandon_on_cancel: bool = False,
+    limiter: trio.CapacityLimiter | None = None,
+    thread_name: str | None = None,
+) -> Any:
+    """Replace `trio.to_thread.run_sync`. The work cannot be cancelled once it has begun."""
+    limiter = limiter or CURRENT.get().limiter
+    finished, results = trio.Event(), []
+    await limiter.acquire_on_behalf_of(finished)
+
+    def deliver(result: outcome.Outcome) -> None:
+        limiter.release_on_behalf_of(finished)
+        results.append(result)
+        finished.set()
+
+    if abandon_on_cancel:
+        start_thread_soon(lambda: function(*args), deliver)
+        await finished.wait()
+    else:
+        deliver(await _perform(lambda: function(*args)))
+    return results.pop().unwrap()
+
+
+def start_thread_soon(
+    function: Callable[[], Any], deliver: Callable[[outcome.Outcome], None], name: str | None = None
+) -> None:
+    """Replace `trio.lowlevel.start_thread_soon`."""
+
+    async def work() -> None:
+        deliver(await _perform(function))
+
+    trio.lowlevel.spawn_system_task(work)
