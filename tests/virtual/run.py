@@ -9,7 +9,6 @@ from __future__ import annotations
 
 import argparse
 import json
-import signal
 import sys
 from dataclasses import asdict
 from pathlib import Path
@@ -37,7 +36,6 @@ def main() -> int:
     if not options.serve and "::" not in (options.scenario or ""):
         parser.error("name a scenario as FILE::TEST")
     prepare_process()
-    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the current run and removes its files
     if options.serve:
         return serve()
     file, name = options.scenario.split("::")

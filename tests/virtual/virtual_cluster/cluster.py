@@ -124,6 +124,9 @@ class Cluster:
     def is_alive(self, name: str) -> bool:
         return self._lives[name].process.alive
 
+    def is_paused(self, name: str) -> bool:
+        return self._lives[name].process.paused
+
     def stop(self, name: str) -> None:
         """Begin a graceful shutdown, like SIGTERM."""
         world.log(f"stop {name}")

@@ -25,6 +25,7 @@ from virtual_cluster.network import HOST, PORTS, as_stream
 from virtual_cluster.world import world
 
 PREFIX_SIZE = 5
+NO_FORWARDING = {"liftbridge-forwarded": ""}  # a call that was forwarded is not forwarded again
 METHODS = {
     method.name: method
     for module in (api_pb2, health_pb2)

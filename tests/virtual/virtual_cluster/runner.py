@@ -38,6 +38,7 @@ def prepare_process() -> None:
     """Replace the outside world and import the product. The process may restart itself first."""
     if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets of strings depends on it
         os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the current run and removes its files
     patches.install()
     importlib.import_module("virtual_cluster.steps")
     gc.collect()

@@ -7,19 +7,23 @@ are acked with the policy ALL. All times are virtual seconds.
 from __future__ import annotations
 
 import inspect
+import itertools
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
 
 import trio
 
-from liftbridge.client import AckPolicy, Client, LiftbridgeError
+from liftbridge.client import AckPolicy, Client, LiftbridgeError, Move
+from liftbridge.proto import api_pb2
+from virtual_cluster import raw_rpc
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.world import world
 
 STREAM = "t"
 KEY = b"k"
 POLL_INTERVAL = 0.25
+FREQUENT_SNAPSHOTS = {"clustering.raft.snapshot.threshold": 40}
 
 
 def numbers(first: int, last: int) -> list[int]:
@@ -47,13 +51,14 @@ async def until(condition: Callable[[], Any]) -> None:
 
 
 async def wait_healthy(cluster: Cluster) -> None:
-    """Wait until all servers vote and are ready, and all replicas are in sync."""
+    """Wait until all servers are ready and have their votes, and all replicas are in sync."""
+    voters = (len(cluster.names) - 1) | 1  # the largest odd number
 
     async def is_healthy() -> bool:
         status = await client.cluster.status()
         return (
             not (status.offline or status.under_replicated or status.moving or status.failing)
-            and sum(broker.votes for broker in status.brokers) == len(cluster.names)
+            and sum(broker.votes for broker in status.brokers) >= voters
             and all(cluster.readiness(name).ready for name in cluster.names)
         )
 
@@ -89,6 +94,7 @@ async def prepare(cluster: Cluster, leader: str = "other", **settings: Any) -> s
     size = len(cluster.names)
     async with cluster.client() as client:
         await client.create_stream(STREAM, **{"replication_factor": size, "min_isr": min(size, 2)} | settings)
+        await trio.sleep(1)  # the internal streams get their replicas
         await wait_healthy(cluster)
         controller = await controller_of(client)
         if leader not in cluster.names:
@@ -121,3 +127,60 @@ async def read_all(cluster: Cluster, *names: str) -> list[int]:
         client.subscribe(STREAM, start="earliest", stop="latest") as messages,
     ):
         return [int(message.value) async for message in messages]
+
+
+async def read_replica(name: str) -> list[int]:
+    """Read the committed messages in the log of one server."""
+    found = []
+    async with raw_rpc.open_call(
+        name,
+        "Subscribe",
+        metadata=raw_rpc.NO_FORWARDING,
+        stream=STREAM,
+        readISRReplica=True,
+        startPosition=api_pb2.EARLIEST,
+    ) as call:
+        await call.receive()  # the empty message that confirms the subscription
+        with trio.move_on_after(0.5):
+            while True:
+                found.append(int((await call.receive()).value))
+    return found
+
+
+async def follow(client: Client, found: list[int], **options: Any) -> None:
+    """Append all messages of the stream to `found`, until cancelled."""
+    async with client.subscribe(STREAM, start="earliest", **options) as messages:
+        async for message in messages:
+            found.append(int(message.value))  # noqa: PERF401
+
+
+async def move(client: Client, *replicas: str) -> None:
+    """Move the stream to these servers, of which the first leads."""
+
+    async def has_moved() -> bool:
+        partition = (await client.stream(STREAM)).partitions[0]
+        return set(partition.replicas) == set(partition.isr) == set(replicas)
+
+    await client.cluster.reassign([Move(STREAM, 0, replicas)])
+    with within(20, f"the replicas are on {', '.join(replicas)}"):
+        await until(has_moved)
+    await elect(client, replicas[0])
+
+
+async def take_snapshot(cluster: Cluster, client: Client, name: str) -> None:
+    """Change a harmless setting until a server has a new snapshot. The cluster needs `FREQUENT_SNAPSHOTS`."""
+    before = snapshots(cluster, name)
+    for limit in itertools.count(10**9 + round(world.now() * 1e6)):
+        await client.cluster.edit_stream(STREAM, retention_max_bytes=limit)
+        if snapshots(cluster, name) - before:
+            world.log(f"{name} has a new snapshot")
+            return
+
+
+def snapshots(cluster: Cluster, name: str) -> set[str]:
+    return {path.name for path in cluster.directories[name].glob("metadata/snapshot-0*[0-9]")}
+
+
+def leaderships(since: float, stream: str = STREAM) -> list[str]:
+    """Return the log lines in which a server has begun to lead the stream."""
+    return [line for line in world.lines if f" {stream}/0 leads " in line and float(line.split()[0]) >= since]
