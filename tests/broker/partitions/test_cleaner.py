@@ -108,9 +108,17 @@ def clock(mock_clock):
     return mock_clock
 
 
+def new_cleaner(**changes):
+    async def always_current():
+        pass
+
+    usual = {"workers": 2, "compactions": 2, "throttle": DiskBandwidthThrottle()}
+    return LogCleaner(**usual | {"wait_current": always_current, "clock": lambda: NOW} | changes)
+
+
 @pytest.fixture
 async def cleaner(nursery):
-    cleaner = LogCleaner(workers=2, compactions=2, throttle=DiskBandwidthThrottle(), clock=lambda: NOW)
+    cleaner = new_cleaner()
     await nursery.start(cleaner.run)
     return cleaner
 
@@ -277,7 +285,7 @@ async def test_log_closed_during_a_job_is_not_a_failure(clock, cleaner, open_log
 
 
 async def test_stop_waits_for_running_jobs(clock, nursery, open_log):
-    cleaner = LogCleaner(workers=2, compactions=2, throttle=DiskBandwidthThrottle(), clock=lambda: NOW)
+    cleaner = new_cleaner()
     ended = trio.Event()
 
     async def run(task_status=trio.TASK_STATUS_IGNORED):
@@ -384,7 +392,7 @@ def stuck():
 
 
 async def started(nursery, throttle, **limits):
-    cleaner = LogCleaner(throttle=throttle, clock=lambda: NOW, **limits)
+    cleaner = new_cleaner(throttle=throttle, **limits)
     await nursery.start(cleaner.run)
     return cleaner
 
@@ -480,3 +488,21 @@ async def test_stop_ends_waiting_compactions(clock, nursery, open_log, stuck):
     cleaner.stop()
     await cleaner.wait_idle(partition)
     assert (stuck.waiting, partition.failures, partition.changes) == (0, [], 0)
+
+
+@pytest.mark.parametrize("outdated", [{"retention_max_messages": 1}, {"compact": True}])
+async def test_settings_apply_only_once_the_metadata_is_current(clock, nursery, open_log, outdated):
+    current = trio.Event()
+    cleaner = new_cleaner(wait_current=current.wait)
+    await nursery.start(cleaner.run)
+    partition = Cleaned(open_log(**outdated))
+    size = partition.log.size_bytes
+    cleaner.add(partition)
+    await jump(clock, 2 * INTERVAL)
+
+    partition.settings.log = LogOptions(segment_max_bytes=1)
+    partition.log.configure(partition.settings.log)
+    current.set()
+    await wait_idle()
+    await cleaner.wait_idle(partition)
+    assert (partition.turns, partition.log.size_bytes) == (1, size)

@@ -73,6 +73,7 @@ async def replicating() -> AsyncIterator[tuple[PartitionReplicator, LinkToLeader
             SimpleNamespace(broker="s2", state=ClusterState()),
             leader.peers,
             PartitionLeaderLease(2.0),
+            lambda: 1,
             max_lag=10.0,
         )
         await made.nursery.start(replicator.run)

@@ -79,6 +79,15 @@ def test_data_of_another_session_or_epoch_changes_nothing(changes):
     assert machine.high_watermark == -1
 
 
+@pytest.mark.parametrize(
+    "answer", [LogDivergedResponse(EPOCH, 1, EPOCH, 8), LogStartAheadResponse(EPOCH, 1, 20)]
+)
+def test_log_with_a_newer_epoch_than_the_leader_is_kept(answer):
+    machine = follower(log_of((2, 6), (EPOCH, 2), (EPOCH + 1, 5)))
+    assert machine.receive(answer) == WaitForMetadataAction(FenceReason.OLD_LEADER_EPOCH, retry=False)
+    assert machine.position() is None
+
+
 # -- high watermark
 
 

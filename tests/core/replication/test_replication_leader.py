@@ -111,6 +111,7 @@ def test_empty_follower_log_matches_anywhere_in_leader_log():
     [
         ({"leader_epoch": EPOCH - 1}, FenceReason.OLD_LEADER_EPOCH),
         ({"leader_epoch": EPOCH + 1}, FenceReason.UNKNOWN_LEADER_EPOCH),
+        ({"last_epoch": EPOCH + 1}, FenceReason.UNKNOWN_LEADER_EPOCH),
         ({"broker": "d"}, FenceReason.NOT_A_REPLICA),
         ({"broker": "a"}, FenceReason.NOT_A_REPLICA),
         ({"broker_epoch": BROKER_EPOCHS["b"] - 1}, FenceReason.OLD_BROKER_EPOCH),

@@ -185,11 +185,13 @@ class ClusterMembershipManager:
         """Whether `run` is active."""
         return self._sessions is not None
 
-    def is_registered(self) -> bool:
-        """Whether the metadata has a registration of this process."""
-        controller = self._controller
-        record = None if controller is None else controller.state.brokers.get(controller.broker)
-        return record is not None and record.incarnation == self._incarnation
+    def broker_epoch(self) -> int:
+        """Return the broker epoch of this process, or 0 while it is not registered.
+
+        The epoch of an earlier run does not count: until this server has applied its own registration, its
+        metadata may be older than its logs.
+        """
+        return 0 if self._registration is None else self._registration.epoch or 0
 
     # -- start-up
 

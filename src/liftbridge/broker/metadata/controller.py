@@ -58,6 +58,7 @@ from liftbridge.broker.metadata.initial_journal import (
 from liftbridge.broker.metadata.journal import JournalError, MetadataJournal, RecoveredJournal, read_entries
 from liftbridge.broker.metadata.journal_format import snapshot_path
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, RaftNode, TooManyWaitersError
+from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.brokers import BrokerState
@@ -161,6 +162,7 @@ class MetadataController:
         self._encryption_refusal = encryption_refusal
         self._stream_defaults = stream_defaults or StreamSettings()
         self._lock = trio.Lock()
+        self._shared_refresh = CoalescedCall(self.refresh)
         self.prepare_upgrade: Callable[[int, str], Awaitable[None]] | None = None
 
     @classmethod
@@ -426,6 +428,17 @@ class MetadataController:
         Raises MetadataError when the controller does not answer within `seconds`.
         """
         await self.change(None, seconds=seconds)
+
+    async def wait_current(self) -> None:
+        """Wait like `refresh`, but without a time limit. Concurrent callers share their requests.
+
+        Call this before a step that cannot be undone, and decide on that step afterwards. A server cannot
+        tell by itself that its metadata is stale, for example after a pause.
+        """
+        while True:
+            with suppress(MetadataError):
+                return await self._shared_refresh.ask()
+            await trio.sleep(RETRY_DELAY)
 
     async def register(self, operation: RegisterBrokerOperation) -> None:
         """Register a broker. This works even if this server does not know the controller yet.

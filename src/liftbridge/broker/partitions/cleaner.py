@@ -21,6 +21,7 @@ A compaction pass processes as many keys as fit into its memory limit. If keys r
 again at once, after the partitions that are already waiting.
 
 Invariants:
+- A job that may remove messages begins only with current metadata, because the settings may have changed.
 - At most one job at a time works on a partition, and none starts after `discard`.
 - At most `workers` threads remove segments, and at most `min(workers, compactions)` threads compact.
 - The number of partitions of a stream that are compacted at the same time is limited by its settings.
@@ -36,7 +37,7 @@ import random
 import time
 import uuid
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
 from functools import partial
@@ -94,6 +95,7 @@ class LogCleaner:
         workers: the maximum number of retention threads, and also of compaction threads.
         compactions: an additional limit on the number of compaction threads.
         throttle: limits the bytes per second of all compactions.
+        wait_current: waits until the metadata is current.
         clock: returns ns since the epoch.
     """
 
@@ -103,10 +105,12 @@ class LogCleaner:
         workers: int,
         compactions: int,
         throttle: DiskBandwidthThrottle,
+        wait_current: Callable[[], Awaitable[None]],
         clock: Callable[[], int] = time.time_ns,
     ) -> None:
         self._clock = clock
         self._throttle = throttle
+        self._wait_current = wait_current
         self._removers = trio.CapacityLimiter(workers)
         self._compactors = trio.CapacityLimiter(min(workers, compactions))
         self._entries: dict[PartitionReplica, _PartitionCleaningState] = {}
@@ -230,8 +234,13 @@ class LogCleaner:
             await trio.lowlevel.checkpoint()
             entry = await self._next_due()
             partition = entry.partition
+            if removes := self._removal(partition) is not None:
+                await self._wait_current()
+            if entry.discarded:
+                continue
             with self._running_job(entry):
-                await self._retain(entry)
+                if removes:
+                    await self._retain(entry)
                 partition.data.shrink_buffers()
             if entry.discarded:
                 continue
@@ -254,10 +263,10 @@ class LogCleaner:
             with trio.CancelScope(deadline=due):
                 await self._wake.wait()
 
-    async def _retain(self, entry: _PartitionCleaningState) -> None:
-        partition = entry.partition
+    def _removal(self, partition: PartitionReplica) -> Callable[[], int] | None:
+        """Return a blocking function that removes old segments and counts them, or None if there are none."""
         if partition.state not in _CLEANED:
-            return
+            return None
         log, committed = partition.data.log.maintenance, partition.data.high_watermark + 1
         # Purged messages are already unreadable. This removes the segments that contain nothing else.
         start = min(partition.model.purged, committed)
@@ -266,12 +275,18 @@ class LogCleaner:
         if partition.state is ReplicaState.FOLLOWING:
             start = max(start, partition.leader_start)
         if not retains and not log.ends_before(start):
-            return
+            return None
 
         def remove() -> int:
             removed = log.drop_before(start) if log.ends_before(start) else 0
             return removed + (log.retain(now, committed) if retains else 0)
 
+        return remove
+
+    async def _retain(self, entry: _PartitionCleaningState) -> None:
+        partition = entry.partition
+        if (remove := self._removal(partition)) is None:
+            return
         try:
             removed = await trio.to_thread.run_sync(remove, limiter=self._removers)
         except LogClosedError:
@@ -296,8 +311,10 @@ class LogCleaner:
             stream = partition.stream.stream_id
             self._compacting[stream] += 1
             try:
-                with self._running_job(entry):
-                    entry.unfinished = await self._compact(partition, go_on=entry.unfinished)
+                await self._wait_current()
+                if not entry.discarded:
+                    with self._running_job(entry):
+                        entry.unfinished = await self._compact(partition, go_on=entry.unfinished)
             finally:
                 self._compacting[stream] -= 1
                 self._change_queue()
@@ -320,7 +337,7 @@ class LogCleaner:
 
     async def _compact(self, partition: PartitionReplica, *, go_on: bool) -> bool:
         """Run one compaction pass, and return whether keys remain for another pass."""
-        if partition.state not in _CLEANED:
+        if partition.state not in _CLEANED or not partition.settings.log.compact:
             return False
         compact = partial(
             partition.data.log.maintenance.compact,

@@ -12,6 +12,7 @@ If no other replica is in sync, the log is used anyway, and an error is logged.
 Invariants:
 - An erasure is confirmed when it and all earlier ones are complete here, and their offsets are committed
   here. No truncation and no other replica can bring these messages back once all replicas have confirmed.
+- An attempt begins only with current metadata.
 - At most one thread works on a log, and none starts on a log that is closing or offline.
 - Partitions without erasures cost nothing.
 
@@ -22,7 +23,7 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Collection
+from collections.abc import Awaitable, Callable, Collection
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import takewhile
@@ -75,11 +76,13 @@ class _ErasureProgress:
 class LogEraser:
     """A task (`run`) that removes erased messages from the segment files of all replicas on a server.
 
-    `throttle` limits the disk bandwidth. Stopping the throttle aborts any erasure in progress.
+    `throttle` limits the disk bandwidth. Stopping the throttle aborts any erasure in progress. `wait_current`
+    waits until the metadata is current.
     """
 
-    def __init__(self, throttle: DiskBandwidthThrottle) -> None:
+    def __init__(self, throttle: DiskBandwidthThrottle, wait_current: Callable[[], Awaitable[None]]) -> None:
         self._throttle = throttle
+        self._wait_current = wait_current
         self._partitions: dict[PartitionReplica, _ErasureProgress | None] = {}
         self._busy: dict[PartitionReplica, trio.Event] = {}  # each is set when its erasure attempt ends
         self._threads = trio.CapacityLimiter(MAX_CONCURRENT_LOGS)
@@ -137,17 +140,26 @@ class LogEraser:
         async with trio.open_nursery() as nursery:
             while True:
                 self._wake = trio.Event()
-                async for partition in in_slices(self._partitions):
-                    if partition in self._busy:
-                        continue
-                    progress = self._progress(partition)
-                    if partition.closing:
-                        del self._partitions[partition]
-                    elif progress is not None and _is_due(partition, progress):
-                        self._busy[partition] = trio.Event()
-                        nursery.start_soon(self._attempt, partition, progress)
+                if due := await self._find_due():
+                    await self._wait_current()
+                for partition, progress in due.items():
+                    self._busy[partition] = trio.Event()
+                    nursery.start_soon(self._attempt, partition, progress)
                 with trio.move_on_after(POLL_INTERVAL if self._partitions else math.inf):
                     await self._wake.wait()
+
+    async def _find_due(self) -> dict[PartitionReplica, _ErasureProgress]:
+        """Return the partitions that need an attempt, and forget those that are closing."""
+        due = {}
+        async for partition in in_slices(self._partitions):
+            if partition in self._busy:
+                continue
+            progress = self._progress(partition)
+            if partition.closing:
+                del self._partitions[partition]
+            elif progress is not None and _is_due(partition, progress):
+                due[partition] = progress
+        return due
 
     def _progress(self, partition: PartitionReplica) -> _ErasureProgress | None:
         """Return the progress of a partition. None if it has no erasures, or no usable log."""

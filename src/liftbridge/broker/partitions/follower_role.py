@@ -1,6 +1,9 @@
 """The role of a follower of a partition. It copies the log of the leader (`broker/replication`).
 
-Invariant: the replica stops fetching from the old leader before it starts fetching from the new one.
+Invariants:
+- The replica stops fetching from the old leader before it starts fetching from the new one.
+- It fetches only while this process is registered, because the metadata before that may name a deposed
+  leader.
 
 Tests: tests/system/clustering/test_deposed_leader.py.
 """
@@ -9,6 +12,7 @@ from __future__ import annotations
 
 from functools import partial
 
+from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole, role_changes
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
@@ -38,9 +42,18 @@ class FollowerRole(ReplicaRole):
                 self.spawn(partial(self._follow_later, fetcher))
                 return
             self.fetcher = None
-        if model.leader and model.leader != replicator.broker and replicator.broker_epoch:
-            self.fetcher = replicator.follow(self._replica)
-            role_changes.info("%s follows %s", self._replica, model.leader)
+        if model.leader in ("", replicator.broker) or not replicator.broker_epoch:
+            return
+        if (newest := self._replica.log.last_epoch) > model.leader_epoch:
+            self._replica.fail(
+                f"its log has leader epoch {newest}, but the cluster's metadata is older and has epoch "
+                f"{model.leader_epoch}. The log is kept. Stop this server, move {self._replica.directory} "
+                "elsewhere, and recover its messages with `liftbridge log restore`",
+                PartitionProblemCause.REPLICAS_DIFFER,
+            )
+            return
+        self.fetcher = replicator.follow(self._replica)
+        role_changes.info("%s follows %s", self._replica, model.leader)
 
     async def _follow_later(self, fetcher: ReplicaFetcher) -> None:
         await fetcher.idle()

@@ -21,6 +21,7 @@ from __future__ import annotations
 import logging
 import os
 import time
+from collections.abc import Awaitable, Callable
 from functools import partial
 from math import inf
 
@@ -46,6 +47,8 @@ from liftbridge.log.encryption_keys import MasterKeyError
 
 # How long a leader that closes waits for messages that NATS has already sent to it.
 DRAIN_TIMEOUT = 1.0
+# How long a retry waits for current metadata before it keeps a log that it could replace.
+CATCH_UP_TIMEOUT = 2.0
 
 logger = logging.getLogger("liftbridge.partition")
 
@@ -61,6 +64,7 @@ class ReplicaLifecycle:
         cleaner: LogCleaner,
         eraser: LogEraser,
         autopause: IdlePartitionPauser,
+        wait_current: Callable[[], Awaitable[None]],
         *,
         power_lost: bool,
     ) -> None:
@@ -72,6 +76,7 @@ class ReplicaLifecycle:
         self._cleaner = cleaner
         self._eraser = eraser
         self._autopause = autopause
+        self._wait_current = wait_current
         self._power_lost = power_lost
         self._retries = ReplicaRetryScheduler()
         self._pacer = TaskPacer()
@@ -259,6 +264,10 @@ class ReplicaLifecycle:
     async def _delete_log(self, partition: PartitionReplica, offline: OfflineRole) -> bool:
         """Delete a replaceable log, so that the replica copies the leader's. Returns False if it is kept."""
         if not self._is_replaceable(partition, offline):
+            return False
+        with trio.move_on_after(CATCH_UP_TIMEOUT) as timeout:
+            await self._wait_current()  # the other servers may have lost their logs since
+        if timeout.cancelled_caught or not self._is_replaceable(partition, offline):
             return False
         logger.warning("%s: its log is deleted, and copied again from %s", partition, partition.model.leader)
         try:

@@ -66,11 +66,12 @@ class PartitionService(BaseServerService):
         self._acks = connections.acks
         self._autopause = IdlePartitionPauser()
         cleaner_rate = DiskBandwidthThrottle(config.streams.cleaner_max_rate)
-        self.eraser = LogEraser(cleaner_rate)
+        self.eraser = LogEraser(cleaner_rate, controller.wait_current)
         self._cleaner = LogCleaner(
             workers=config.streams.cleaner_workers,
             compactions=config.streams.compact_max_goroutines,
             throttle=cleaner_rate,
+            wait_current=controller.wait_current,
             clock=storage.clock.now,
         )
         self.publisher = NatsPublisher(
@@ -80,9 +81,7 @@ class PartitionService(BaseServerService):
         self.streams = ReplicaManager(
             config,
             services.data.path,
-            controller.state,
-            broker=controller.broker,
-            registered=cluster.is_registered,
+            controller,
             connections=connections,
             storage=storage,
             replication=replication,

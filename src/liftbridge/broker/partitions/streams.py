@@ -5,8 +5,8 @@ and routes tell publishers which partitions take messages. At the start, all par
 opened. Later, log files that belong to no partition of this server are deleted if no data can be lost, and
 reported otherwise (`replica_files.py`).
 
-No replica leads until this server process has registered in the metadata, because a leadership from before
-the restart does not prove that the disk still has the data.
+No replica leads or follows until this server process has registered in the metadata. A leadership from before
+the restart does not prove that the disk still has the data, and the leader may have been deposed since.
 
 A pause ends a `PartitionReplica` object, and a resume creates a new one. The new object waits until the old
 one has closed the log, so pauses and resumes can be applied faster than logs open and close. While a
@@ -47,6 +47,7 @@ from liftbridge.broker.config.partition_settings import PartitionSettings, parti
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.replica_files import ReplicaDirectoryManager, held_elsewhere
 from liftbridge.broker.datadir.service import StorageService
+from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.eraser import LogEraser
@@ -67,7 +68,7 @@ from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operations import DeleteStreamOperation, Operation
 from liftbridge.core.metadata.replicas import ClusterOperationResult
-from liftbridge.core.metadata.state import ClusterState, Outcome
+from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.metadata.validation import RESERVED_NAMES
 from liftbridge.log.open_files import open_files
 from liftbridge.native._wire import ReceiveCounters, StreamRoute
@@ -163,9 +164,6 @@ class _PublishBarrier:
 class ReplicaManager:
     """The manager of all partition replicas on this server.
 
-    Arguments:
-        registered: returns whether this server process has registered in the metadata.
-
     Attributes:
         counts: counters for the messages of all partitions, including those that were removed.
     """
@@ -174,10 +172,8 @@ class ReplicaManager:
         self,
         config: ServerConfig,
         data_dir: Path,
-        state: ClusterState,
+        controller: MetadataController,
         *,
-        broker: str,
-        registered: Callable[[], bool],
         connections: ConnectionService,
         storage: StorageService,
         replication: ReplicationService,
@@ -188,10 +184,10 @@ class ReplicaManager:
     ) -> None:
         self._config = config
         self._unproven: PartitionReplica | None = None  # cached result of the last search in `proven`
-        self._files = ReplicaDirectoryManager(data_dir / "streams", broker)
-        self._state = state
-        self._broker = broker
-        self._registered = registered
+        self._files = ReplicaDirectoryManager(data_dir / "streams", controller.broker)
+        self._state = state = controller.state
+        self._broker = controller.broker
+        self._wait_current = controller.wait_current
         self._ingest = ingest = IngestConnection(connections.streams, connections.acks)
         self.ack_latency = ingest.ack_latency
         self._cleaner = cleaner
@@ -215,7 +211,13 @@ class ReplicaManager:
         self._paths = publisher.paths
         self._published = publisher.published
         self._lifecycle = ReplicaLifecycle(
-            config, self._services, cleaner, eraser, autopause, power_lost=storage.power_lost
+            config,
+            self._services,
+            cleaner,
+            eraser,
+            autopause,
+            self._wait_current,
+            power_lost=storage.power_lost,
         )
         self._local: dict[uuid.UUID, _LocalStreamReplicas] = {}
         self._blocked: dict[PartitionKey, _PublishBarrier] = {}
@@ -363,7 +365,7 @@ class ReplicaManager:
         elif isinstance(outcome, StreamRecord):
             self._changed(outcome)
         elif isinstance(operation, RegisterBrokerOperation) and operation.broker == self._broker:
-            self.on_restored()  # this broker may lead now
+            self.on_restored()  # this broker may lead and follow now
         elif isinstance(outcome, ClusterOperationResult):
             changed: defaultdict[uuid.UUID, set[int]] = defaultdict(set)
             for result in outcome.results:
@@ -506,7 +508,7 @@ class ReplicaManager:
             self._spawn(partial(self._pause, pausing))
 
     def _leads(self, model: PartitionRecord) -> bool:
-        return model.leader == self._broker and self._registered()
+        return model.leader == self._broker and self._services.replicator.broker_epoch != 0
 
     # -- the tasks of replicas ---------------------------------------------------------------------------
 
@@ -753,17 +755,16 @@ class ReplicaManager:
         del local.partitions[model.id]
         partition.mark_moved(stream, model)
         self._logger.info(HAS_MOVED, stream.name, model.id)
-        if self._nursery is not None:
-            key = stream.stream_id, model.id
-            self._nursery.start_soon(self._remove_replica, local, key, local.reserve(model.id))
+        self._spawn(partial(self._remove_replica, local, (stream.stream_id, model.id)))
 
-    async def _remove_replica(
-        self, local: _LocalStreamReplicas, key: PartitionKey, reservation: Awaitable[None]
-    ) -> None:
+    async def _remove_replica(self, local: _LocalStreamReplicas, key: PartitionKey) -> None:
         """Delete the files of a replica that was moved away if other servers have all its data."""
         stream_id, partition_id = key
+        await self._wait_current()  # a server that is catching up may not know yet that the replica came back
+        if local.deleted or partition_id in local.partitions:
+            return
         with trio.CancelScope(shield=True):
-            await reservation
+            await local.reserve(partition_id)
             if partition_id not in local.partitions:  # otherwise the replica was reassigned to this server
                 directory = self._files.directory(stream_id, partition_id)
                 stream = self._state.stream_by_id(stream_id)
@@ -792,7 +793,7 @@ class ReplicaManager:
                 continue  # the replica is open, or another task is removing its files
             if self._broker not in stream.partitions[key[1]].replicas:
                 self._logger.info(HAS_MOVED, stream.name, key[1])
-                await self._remove_replica(local, key, local.reserve(key[1]))
+                await self._remove_replica(local, key)
 
 
 def _max_open_logs() -> int:

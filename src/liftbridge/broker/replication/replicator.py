@@ -81,6 +81,7 @@ class PartitionReplicator:
         controller: MetadataController,
         peers: PeerLinkManager,
         lease: PartitionLeaderLease,
+        broker_epoch: Callable[[], int],
         *,
         max_lag: float,
         max_idle: float = math.inf,
@@ -89,6 +90,7 @@ class PartitionReplicator:
         """Create the replicator.
 
         Arguments:
+            broker_epoch: returns the broker epoch of this process, or 0 while it is not registered.
             max_lag: for how long an in-sync replica may lag, in seconds.
             max_idle: for how long a follower without new data may be silent, in seconds.
             fill_rate: bytes per second for all replicas that are not in sync. 0 for no limit.
@@ -96,6 +98,7 @@ class PartitionReplicator:
         self._controller = controller
         self.broker = controller.broker
         self._peers = peers
+        self._broker_epoch = broker_epoch
         self.max_lag = max_lag
         self._fill_rate = CatchUpThrottle(fill_rate)
         self._idle_report_interval = min(
@@ -154,9 +157,8 @@ class PartitionReplicator:
 
     @property
     def broker_epoch(self) -> int:
-        """The broker epoch of this server, 0 while it is not registered."""
-        record = self._controller.state.brokers.get(self.broker)
-        return 0 if record is None else record.epoch
+        """The broker epoch of this process, or 0 while it is not registered."""
+        return self._broker_epoch()
 
     def fetchers(self) -> Iterator[ReplicaFetcher]:
         """Return the fetchers of all followed partitions."""
@@ -363,7 +365,7 @@ class PartitionReplicator:
 
     def withdraw(self, partition: ReplicaLog, *, lost: bool) -> None:
         """Ask the controller to take this unusable replica out of service, so that another one leads."""
-        if len(partition.model.replicas) > 1:
+        if len(partition.model.replicas) > 1 and self.broker_epoch:
             self.spawn(partial(self._withdraw, partition, lost))
 
     async def _withdraw(self, partition: ReplicaLog, lost: bool) -> None:

@@ -39,6 +39,7 @@ class ReplicationService(BaseServerService):
             metadata.controller,
             cluster.peers,
             cluster.lease,
+            cluster.broker_epoch,
             max_lag=config.replica_max_lag_time / 1e9,
             max_idle=config.replica_max_idle_wait / 1e9,
             fill_rate=config.replica_fill_max_rate,

@@ -15,6 +15,8 @@ Invariants:
 - A batch is appended only if it follows the end of the log, belongs to the current session and leader epoch,
   and has an epoch that neither decreases nor exceeds the leader's.
 - The high watermark is below the end of the local log, and decreases only after an unclean election.
+- The log is never changed for a leader whose epoch is older than the newest one in the log. Such a leader was
+  deposed, and the metadata that names it is stale.
 - No data is accepted between a `TruncateLogAction` action and the next session.
 """
 
@@ -256,6 +258,9 @@ class FollowerStateMachine:
             return self._fenced(message)
         if message.leader_epoch != self.epoch or message.session != self._session:
             return NOTHING  # the session has ended
+        if self._log.last_epoch > self.epoch:
+            self._session = None
+            return WaitForMetadataAction(FenceReason.OLD_LEADER_EPOCH, retry=False)
         self._answered = True
         if isinstance(message, ReplicationDataMessage):
             if message.sent > self._leader_time:

@@ -19,7 +19,7 @@ offsets from earlier leaders that this leader does not yet know to be committed.
 Invariants:
 - The high watermark never decreases, and is below the end of the leader's log.
 - A fetch position from another leader epoch, an earlier run of a broker, an earlier session or an unknown
-  broker changes nothing and is answered with `FetchFencedResponse`.
+  broker changes nothing and is answered with `FetchFencedResponse`. So is that of a log with a newer epoch.
 - With fewer committed in-sync replicas than the partition requires, nothing is committed.
 - After `retire`, nothing is committed, acked, accepted or proposed.
 """
@@ -159,8 +159,9 @@ class LeaderStateMachine:
         return FetchAcceptedResponse(self.epoch, fetch.session, self.high_watermark)
 
     def _fence(self, fetch: FetchPosition) -> FenceReason | None:
-        if fetch.leader_epoch > self.epoch:
+        if fetch.leader_epoch > self.epoch or fetch.last_epoch > self.epoch:
             # Checked before `retired`, because this broker may have been re-elected without knowing it yet.
+            # Followers up to version 0.4.0 would remove the batches of a newer epoch if they were told to.
             return FenceReason.UNKNOWN_LEADER_EPOCH
         if self.retired:
             return FenceReason.NOT_LEADING
