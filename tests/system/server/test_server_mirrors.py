@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import codecs
+import os
 import shutil
+import signal
 import urllib.request
 from typing import NamedTuple
 
@@ -23,7 +25,7 @@ from calls import (
     take,
     until,
 )
-from harness import Server
+from harness import Server, freeze
 from mirror_targets import POLL_INTERVAL, delete_streams, impatient
 from mirroring import column, content, problem, wait_copied, write_sources
 from operating import Operator
@@ -277,6 +279,23 @@ def test_mirror_survives_kills_and_is_promoted_without_its_source(own):
     own.target.kill()
     assert publish(own.target.start().api(), name, b"new").offset == 2
     assert own.promote(name) == [1]
+
+
+def test_mirror_of_a_silent_source_does_not_show_a_lag_of_zero(own):
+    name = create(own.source.api())
+    own.mirror(name)
+    until(lambda: column(own.target, name, "mirror_lag") == {0: 0})
+    assert "\nliftbridge_mirror_lag_max 0" in own.metrics()
+    freeze(own.source.pid)
+    try:
+        until(lambda: column(own.target, name, "mirror_lag") == {0: -1})
+        assert (
+            not Operator(own.target).DescribeStreams(streams=[name]).problems
+        )  # the connection is still open
+        assert "\nliftbridge_mirror_lag" not in own.metrics()
+    finally:
+        os.kill(own.source.pid, signal.SIGCONT)
+    until(lambda: column(own.target, name, "mirror_lag") == {0: 0})
 
 
 def test_mirror_stops_for_good_when_its_source_is_set_back(own, tmp_path):

@@ -206,6 +206,7 @@ class MirrorService(BaseServerService):
         text = "Time since the last moment for which a mirror is known to have everything of its source."
         ages = found.gauge("mirror_behind_seconds", text)
         largest_lag, largest_age, now = 0, 0.0, time.time_ns()
+        all_known = True
         for key in self._tasks:
             partition = self._leading(key)
             progress = None if partition is None or partition.leading is None else partition.leading.mirror
@@ -214,12 +215,15 @@ class MirrorService(BaseServerService):
             lag = progress.lag(partition.data.high_watermark)
             age = max(0, now - (progress.complete_ns or partition.stream.creation_ns)) / 1e9
             largest_lag, largest_age = max(largest_lag, lag or 0), max(largest_age, age)
+            all_known = all_known and lag is not None
             if len(self._tasks) <= self._max_listed:
                 labels = {"stream": partition.stream.name, "partition": str(key[1])}
                 ages.add(age, **labels)
                 if lag is not None:
                     lags.add(lag, **labels)
-        found.gauge("mirror_lag_max", "The largest lag of a mirror that this server leads.", largest_lag)
+        largest = found.gauge("mirror_lag_max", "The largest lag of a mirror that this server leads.")
+        if largest_lag or all_known:
+            largest.add(largest_lag)
         found.gauge("mirror_behind_seconds_max", "The longest time that any mirror is behind.", largest_age)
         text = "Offsets that the source of a mirror has removed before they were copied."
         found.counter("mirror_missed_total", text, self._missed)

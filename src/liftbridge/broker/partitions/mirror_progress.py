@@ -1,12 +1,17 @@
 """Tracks how far a mirror partition lags behind its source. `broker/mirrors/copier.py` updates it.
 
-Invariant: the lag is unknown while copying is interrupted, because a stale lag of 0 would hide
-the interruption.
+Invariant: the lag is unknown while copying is interrupted, and it is 0 only if the source has just confirmed
+that. A stale lag of 0 would hide an interruption.
 
 Tests: tests/system/server/test_server_mirrors.py.
 """
 
 from __future__ import annotations
+
+import time
+
+# How long a response of the source supports a lag of 0. The source is polled every second.
+MAX_CONFIRMATION_AGE_NS = 5 * 10**9
 
 
 class MirrorProgress:
@@ -20,20 +25,21 @@ class MirrorProgress:
         state_ns: for partition 0, when this leader last copied the consumer state, or 0 if it has not yet.
     """
 
-    __slots__ = ("_goal", "complete_ns", "copying", "source_end", "state_ns")
+    __slots__ = ("_goal", "_seen_ns", "complete_ns", "copying", "source_end", "state_ns")
 
     def __init__(self, complete_ns: int) -> None:
         self.source_end = -1
         self.complete_ns = complete_ns
         self.copying = False
         self.state_ns = 0
+        self._seen_ns = 0  # when `source_end` was observed
         # An end offset of the source and the time when it was observed. Once the mirror has copied up to
         # that offset, `complete_ns` advances to that time.
         self._goal: tuple[int, int] | None = None
 
     def note(self, source_end: int, seen_ns: int, high_watermark: int) -> None:
         """Record the source's end offset as seen at `seen_ns`, and the mirror's current high watermark."""
-        self.copying, self.source_end = True, source_end
+        self.copying, self.source_end, self._seen_ns = True, source_end, seen_ns
         if source_end <= high_watermark + 1:
             self.complete_ns, self._goal = seen_ns, None
         elif self._goal is None:
@@ -43,4 +49,6 @@ class MirrorProgress:
 
     def lag(self, high_watermark: int) -> int | None:
         """Return the number of offsets that the source has committed and the mirror has not, if known."""
-        return max(0, self.source_end - high_watermark - 1) if self.copying else None
+        lag = max(0, self.source_end - high_watermark - 1)
+        is_recent = time.time_ns() - self._seen_ns <= MAX_CONFIRMATION_AGE_NS
+        return lag if self.copying and (lag or is_recent) else None
