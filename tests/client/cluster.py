@@ -19,10 +19,11 @@ STREAM = "s"
 
 
 class Node:
-    """A server of the cluster."""
+    """A server of the cluster. If `stale_leader` is set, its metadata names that leader."""
 
     def __init__(self, cluster: Cluster, name: str) -> None:
         self.name = name
+        self.stale_leader = ""
         self._cluster = cluster
         self._server = grpc.server(ThreadPoolExecutor(8))
         self.port = self._server.add_insecure_port("127.0.0.1:0")
@@ -51,7 +52,7 @@ class Node:
         cluster = self._cluster
         return api_pb2.PartitionMetadata(
             id=0,
-            leader=cluster.leader,
+            leader=self.stale_leader or cluster.leader,
             replicas=sorted(cluster.nodes),
             isr=cluster.in_sync,
             highWatermark=cluster.messages - 1,

@@ -383,7 +383,6 @@ def test_publish_that_times_out_while_connecting_raises_the_previous_error(refus
             tasks=SimpleNamespace(now=anyio.current_time),
             connection_if_open=lambda: None,
             any_connection=connect,
-            prefer_another=lambda: None,
         )
         limits = {"timeout": 0.1, "retry_timeout": 0.1, "pause": 0.001}
         with pytest.raises(expected):

@@ -33,13 +33,17 @@ class Options:
     """The timeout of one connection attempt, including the TLS handshake."""
     metadata_interval: float = 30.0
     """How often subscriptions poll for partitions that were added to their stream."""
-    keepalive_interval: float = 20.0
+    keepalive_interval: float = 5.0
     """How long a server may be silent while calls are open, before the client sends a PING.
 
-    The original Go server closes connections that ping often, so it is pinged at most every five minutes.
+    Behind an HTTP/2 proxy, it is the interval of the heartbeats that subscriptions ask for. The original Go
+    server closes connections that ping often, so it and such proxies are pinged at most every five minutes.
     """
     keepalive_timeout: float = 10.0
-    """How long the server may stay silent after a PING, before the client closes the connection."""
+    """How long the response to a PING or a heartbeat may be overdue, before the client tries another server.
+
+    Workers wait half as long for a response, as do metadata requests and new subscriptions behind a proxy.
+    """
     stream_window: int = 1 * MIB
     """The HTTP/2 flow control window of each call, which bounds the buffer of a slow subscription."""
     max_message_bytes: int = 72 * MIB

@@ -270,9 +270,9 @@ def test_refused_call_has_not_run(backend, code, error, ran):
     ("frame", "interval"),
     [
         (http2.settings({http2.SETTINGS_MAX_FRAME_SIZE: 16384}), 310),
-        (http2.settings({http2.SETTINGS_TAKES_PINGS: 1}), 20),
+        (http2.settings({http2.SETTINGS_TAKES_PINGS: 1}), 5),
         (http2.frame(http2.PING, 0, 0, b"whatever"), 310),
-        (http2.frame(http2.PING, 0, 0, http2.LIVE_PING), 20),
+        (http2.frame(http2.PING, 0, 0, http2.LIVE_PING), 5),
     ],
 )
 def test_frequent_pings_go_only_to_servers_that_accept_them(backend, frame, interval):

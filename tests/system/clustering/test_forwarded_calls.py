@@ -167,6 +167,15 @@ def test_cancellation_and_deadline_end_the_call_at_the_leader(shared):
     until(lambda: not readers(leader, name) and not metric(other, "grpc_forwarded_calls"))
 
 
+def test_heartbeats_of_the_leader_are_forwarded(shared):
+    name, _, other = stream_and_servers(shared)
+    asked = ("liftbridge-heartbeat", "100")
+    reading = other.api().Subscribe(api_pb2.SubscribeRequest(stream=name), timeout=TIMEOUT, metadata=[asked])
+    assert [next(reading).offset for _ in range(3)] == [0, -1, -1]
+    assert asked in reading.initial_metadata()
+    reading.cancel()
+
+
 def test_stalled_subscriber_stalls_the_leader_and_no_other_call(shared):
     name, leader, other = stream_and_servers(shared)
     count = 64

@@ -206,7 +206,13 @@ PUBLISHING = _area(
 
 SUBSCRIBING = _area(
     "Subscribing",
-    ("Subscribe and tail", "1.0", "handshake, old messages, then new ones"),
+    (
+        "Subscribe and tail",
+        "1.0",
+        "handshake, old messages, then new ones",
+        "",
+        "a client can ask for [heartbeats](../guides/other-languages.md#heartbeats); others never get any",
+    ),
     (
         "Start positions",
         "1.0",

@@ -21,6 +21,7 @@ from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, de
 from liftbridge.broker.api.open_subscriptions import SubscriptionRegistry
 from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.api.stream_admin import warn_about_overlap
+from liftbridge.broker.api.subscription_heartbeats import SubscriptionHeartbeats
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
@@ -70,6 +71,7 @@ class ApiServicer(PublishServicer):
     def __init__(
         self,
         services: ServiceRegistry,
+        tasks: trio.Nursery,
         cursors: CursorStore,
         groups: ConsumerGroupManager,
         group_starts: GroupStartPositionWriter,
@@ -84,6 +86,7 @@ class ApiServicer(PublishServicer):
         self._readiness = services[PartitionService].readiness
         self._pausing = services[PartitionService].pausing
         self._quotas = services[QuotaService]
+        self._tasks = tasks
         self._cursors = cursors
         self._groups = groups
         self._group_starts = group_starts
@@ -241,8 +244,11 @@ class ApiServicer(PublishServicer):
                 self._groups.fences.check(partition, consumer)
             report_gaps = any(name == GAPS for name, _ in request.context.metadata)
             wanted = await resolve(partition, input_message, report_gaps=report_gaps)
-            if wanted.scan is not None:
-                request.begin_response(wanted.scan.CONFIRMATION)
+            heartbeats = SubscriptionHeartbeats(request, self._tasks)
+            if confirmed := heartbeats.confirmation + (
+                () if wanted.scan is None else wanted.scan.CONFIRMATION
+            ):
+                request.begin_response(confirmed)
             reader = self._quotas.reader(request)
             batches = deliver(partition, wanted, self._frame_cache, reader or request.outlet)
             if reader is not None:
@@ -251,7 +257,7 @@ class ApiServicer(PublishServicer):
                 batches = self._groups.fences.hold(partition, consumer, batches)
             async with aclosing(batches):
                 try:
-                    with self._subscriptions.listed(partition, wanted, consumer, request.context):
+                    with heartbeats, self._subscriptions.listed(partition, wanted, consumer, request.context):
                         async for frames in batches:
                             await request.send(frames)
                 finally:

@@ -161,7 +161,14 @@ class ApiService(BaseServerService):
             self._services, self.tasks, self._callers, responses.servers_at
         )
         self._clients = ApiServicer(
-            self._services, cursors, self._groups, group_starts, self._subscriptions, responses, forwarder
+            self._services,
+            self.tasks,
+            cursors,
+            self._groups,
+            group_starts,
+            self._subscriptions,
+            responses,
+            forwarder,
         )
         self._queues = QueueManager(
             self._services, self.tasks, partial(self._erasing.copy_erasures, only_stored=True)

@@ -44,12 +44,12 @@ from liftbridge.util.file_watch import FileState, state_of
 # How often a mirror polls the source for its end offset.
 METADATA_POLL_INTERVAL = 1.0
 # The timeout for requests to a source. It is long because a response may queue behind messages on a slow
-# connection. HTTP/2 PINGs detect a dead connection much sooner.
+# connection. The client detects a silent server much sooner.
 RESPONSE_TIMEOUT = 120.0
 # How often an idle mirror asks a second source server for the current leader, and that request's timeout.
 LEADER_CHECK_INTERVAL = 10.0
 LEADER_CHECK_TIMEOUT = 2.0
-OPTIONS = Options(timeout=5.0, connect_timeout=3.0, keepalive_interval=5.0, stream_window=2 << 20)
+OPTIONS = Options(timeout=5.0, connect_timeout=3.0, stream_window=2 << 20)
 
 _logger = logging.getLogger("liftbridge.mirrors")
 

@@ -1,7 +1,7 @@
 """One HTTP/2 connection to a server and the gRPC calls on it, for Trio and asyncio.
 
-`transport.py` moves the bytes, and `liftbridge.protocol.http2` parses the frames. A keepalive task checks
-whether a silent server still responds. docs/internals/data-path.md explains why purerpc's client is not
+`transport.py` moves the bytes, and `liftbridge.protocol.http2` parses the frames. A keepalive task applies
+the rule of `silence.py`. docs/internals/data-path.md explains why purerpc's client is not
 suitable here.
 
 Invariants:
@@ -16,9 +16,11 @@ Invariants:
 
 from __future__ import annotations
 
+import math
+import socket
 import ssl
 import struct
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
 from types import MappingProxyType
 from typing import NoReturn
@@ -34,11 +36,13 @@ from liftbridge.client._connections.header_blocks import (
     status_error,
 )
 from liftbridge.client._connections.proxies import reset_error
+from liftbridge.client._connections.silence import BUSY_BYTES, MIN_UNANSWERED, SilenceTimer, response_limit
 from liftbridge.client._connections.socket_errors import ONLY_TLS, is_alert, is_tls, other_protocol, words
 from liftbridge.client._connections.transport import ByteTransport, SocketTransport, connect_socket
 from liftbridge.client._util.background import current_clock, protected
 from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
+    Reason,
     ResponseTooLargeError,
     RpcError,
     StatusCode,
@@ -52,14 +56,13 @@ from liftbridge.client.options import Options
 from liftbridge.protocol import http2
 from liftbridge.protocol.credentials import HEADER, is_loopback
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
+from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER, heartbeat_header, heartbeat_interval
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
 # grpc-go closes a connection after more than two PINGs that are less than five minutes apart.
 _GRPC_GO_PING_INTERVAL = 310.0
-_BLOCKED_LOOP_THRESHOLD = 0.5  # a timer that fires this many seconds late indicates a blocked event loop
-_MIN_SILENCE = 1.0  # minimum seconds without received data before `is_silent_since` returns True
 _MAX_FRAME_SIZE = 256 * 1024
 _CONNECTION_WINDOW = http2.MAX_WINDOW
 _MAX_HEADER_BLOCK = 64 * 1024
@@ -95,9 +98,11 @@ class GrpcClientCall:
         "id",
         "is_idle",
         "leading",
+        "max_silence",
         "method",
         "on_messages",
         "send_window",
+        "silence",
         "token",
         "token_is_new",
         "trailing",
@@ -123,6 +128,9 @@ class GrpcClientCall:
         may run outside a task, and returns False to leave the messages to `receive`."""
         self.is_idle: Callable[[], bool] | None = None
         """An optional callback that returns True while no response is expected, so no PING is needed."""
+        self.max_silence = math.inf
+        """Seconds without data for this call after which it fails with UNAVAILABLE."""
+        self.silence = SilenceTimer()
         self._arrived: anyio.Event | None = None
         self._needed = 0  # bytes that `receive` is waiting for, or 0 if it is not waiting
         self._finished = False
@@ -134,11 +142,11 @@ class GrpcClientCall:
     def __exit__(self, *_: object) -> None:
         self.cancel()
 
-    def cancel(self) -> None:
-        """Cancel the call and notify the server. Does nothing if the call has ended."""
+    def cancel(self, error: RpcError | None = None) -> None:
+        """Give the call up, with `error` or CANCELLED, and notify the server. Does nothing after its end."""
         if not self._finished:
-            self._connection.reset(self)
-            self.end(from_status(StatusCode.CANCELLED, "the call was cancelled"))
+            self._connection.abandon(self)
+            self.end(error or from_status(StatusCode.CANCELLED, "the call was cancelled"))
 
     # Sending.
 
@@ -199,6 +207,7 @@ class GrpcClientCall:
     def feed(self, data: http2.Buffer, padding: int) -> None:
         """Buffer the payload of a DATA frame for the reader of this call."""
         self._inbound += data
+        self.silence.heard = True
         if padding:
             self._replenish_window(padding)
         if not self._needed:
@@ -207,6 +216,11 @@ class GrpcClientCall:
             self._replenish_early()
         elif not self._deliver_inline():
             self._wake()
+
+    @property
+    def is_backlogged(self) -> bool:
+        """Whether the reader is so far behind that flow control may hold the server back."""
+        return (len(self._inbound) - self._precredited) * 2 > self._connection.options.stream_window
 
     def _wake(self) -> None:
         if self._arrived is not None:
@@ -233,13 +247,13 @@ class GrpcClientCall:
         self._finished = True
         self._error = error
         self.trailing = trailing or {}
-        self._connection.forget(self)
+        self._connection.forget(self, error)
         self._wake()
 
     async def receive(self) -> list[bytes]:
         """Return at least one message, or an empty list once the call has ended with OK.
 
-        Buffered messages are returned before the error that ended the call is raised.
+        Buffered messages are returned before the error that ended the call is raised. Heartbeats are dropped.
 
         Raises:
             RpcError: The call ended with another status, or the response is not valid gRPC.
@@ -248,6 +262,10 @@ class GrpcClientCall:
             messages, size, needed = self._whole_messages()
             if messages:
                 self._consume(size)
+                if self.method == "Subscribe" and HEARTBEAT in messages:
+                    messages = [each for each in messages if each != HEARTBEAT]
+                    if not messages:
+                        continue
                 return messages
             if not needed:
                 self._reject_next_message()
@@ -365,6 +383,8 @@ class GrpcClientConnection:
         server and release 0.1.0 do not send that setting either."""
         self.sending = ReusableEvent()
         """Wakes blocked senders when bytes were sent, a window has grown or a call has ended."""
+        self.on_failure: Callable[[], None] = lambda: None
+        """Reports that the server is silent, unavailable or not the leader, so that another is tried."""
         self._tls_failed = False
         self._transport = transport
         self._now = current_clock()
@@ -391,7 +411,8 @@ class GrpcClientConnection:
         self._slot_freed = ReusableEvent()
         self.last_received = self._now()
         """When data last arrived from the server, on the event loop's clock."""
-        self._last_idle = self.last_received  # when the keepalive last found all calls idle
+        self._received_in_tick = 0  # bytes since the last tick of the keepalive
+        self._unanswered_since = math.inf  # when the first request after `last_received` was sent
         self._scope = anyio.CancelScope()
         self._handlers: dict[int, Callable[[int, int, http2.Buffer], None]] = {
             http2.DATA: self._on_data,
@@ -451,14 +472,6 @@ class GrpcClientConnection:
         self.sending.wake()
         self._scope.cancel()
 
-    def is_silent_since(self, time: float) -> bool:
-        """Return whether no data has arrived since `time`, the send time of a request that timed out.
-
-        Firewalls and load balancers drop idle connections without notifying either end. The keepalive would
-        detect such a dead connection too late, after a publish has used up its retry timeout.
-        """
-        return self.last_received < min(time, anyio.current_time() - _MIN_SILENCE)
-
     def retire(self) -> None:
         """Stop accepting calls, and close the connection when the last open call ends."""
         self.draining = True
@@ -478,7 +491,8 @@ class GrpcClientConnection:
         self.close(reason)
 
     def _on_received(self, received: bytes) -> None:
-        self.last_received = self._now()
+        self.last_received, self._unanswered_since = self._now(), math.inf
+        self._received_in_tick += len(received)
         if not self._has_settings and is_alert(received):
             self._tls_failed = True
             self.close(ONLY_TLS)
@@ -502,27 +516,36 @@ class GrpcClientConnection:
         return interval if self._allows_pings else max(interval, _GRPC_GO_PING_INTERVAL)
 
     async def _keep_alive(self) -> None:
-        """Ping a silent server, and close the connection if it does not respond."""
-        options = self.options
+        """Ping a silent server, close the connection if it does not respond, and fail silent calls."""
+        options, silence = self.options, SilenceTimer()
+        pinged_after: float | None = None  # the seconds of silence after which the pending PING was sent
         await self._handshake_done.wait()
         while True:
-            due = max(self.last_received, self._last_idle) + self.ping_interval
-            now = anyio.current_time()
-            if now < due:
-                # Wake up periodically, because `ping_interval` can shrink.
-                await anyio.sleep_until(min(due, now + options.keepalive_interval))
-                continue
-            if all(call.is_idle is not None and call.is_idle() for call in self._calls.values()):
-                self._last_idle = anyio.current_time()
-                continue
-            pinged_at = anyio.current_time()
-            self.write(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
-            await anyio.sleep_until(pinged_at + options.keepalive_timeout)
-            if anyio.current_time() > pinged_at + options.keepalive_timeout + _BLOCKED_LOOP_THRESHOLD:
-                continue  # the event loop was blocked, so the PING's ack may still be unread
-            if self.last_received < pinged_at:
+            # The limits of calls are shorter than that of the connection, so they need finer ticks.
+            limited = self.maybe_proxied or any(each.max_silence < math.inf for each in self._calls.values())
+            tick = min(options.keepalive_interval / 2, options.keepalive_timeout / (16 if limited else 4))
+            await anyio.sleep(tick)
+            received, self._received_in_tick = self._received_in_tick, 0
+            self._fail_silent_calls(tick, busy=received >= BUSY_BYTES)
+            idle = all(call.is_idle is not None and call.is_idle() for call in self._calls.values())
+            seconds = silence.advance(tick, excused=received > 0 or (idle and pinged_after is None))
+            if not seconds:
+                pinged_after = None
+            elif pinged_after is None:
+                if seconds + tick >= self.ping_interval:  # the tick in which data arrived was not counted
+                    pinged_after = seconds
+                    self.write(http2.frame(http2.PING, 0, 0, http2.LIVE_PING))
+            elif seconds >= pinged_after + options.keepalive_timeout:
                 self.close("the server does not answer any more")
                 return
+
+    def _fail_silent_calls(self, tick: float, *, busy: bool) -> None:
+        for call in [each for each in self._calls.values() if each.max_silence < math.inf]:
+            # A proxy routes each call separately, so other traffic must not excuse a long-lived one.
+            queued = busy and not (self.maybe_proxied and call.id in self._long_lived)
+            if call.silence.advance(tick, excused=queued or call.is_backlogged) >= call.max_silence:
+                text = f"{call.method}: nothing has arrived from {self.address} for {call.max_silence:g} s"
+                call.cancel(UnavailableError(StatusCode.UNAVAILABLE, text, may_have_run=True))
 
     # Calls.
 
@@ -573,11 +596,15 @@ class GrpcClientConnection:
         block = self._head + method_headers(method, timeout) + self._metadata  # pseudo-headers come first
         if token:
             block += http2.literal(HEADER, f"Bearer {token}")
+        if self.maybe_proxied and method == "Subscribe":
+            metadata = {HEARTBEAT_HEADER: heartbeat_header(self.options.keepalive_interval), **metadata}
         block += b"".join(http2.literal(name, value) for name, value in metadata.items())
         call_id, self._next_id = self._next_id, self._next_id + 2
         self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, call_id, block))
         call = GrpcClientCall(self, call_id, method, self._peer_window)
         call.token, call.token_is_new = token, token_is_new
+        if self.maybe_proxied and method in ("Subscribe", "FetchMetadata"):
+            call.max_silence = response_limit(self.options)  # the proxy may have chosen a dead server
         self._calls[call.id] = call
         if method in _LONG_LIVED_METHODS:
             self._long_lived.add(call.id)
@@ -625,14 +652,28 @@ class GrpcClientConnection:
             )
         return messages[0]
 
-    def forget(self, call: GrpcClientCall) -> None:
-        """Release the slot of a call that has ended."""
+    def forget(self, call: GrpcClientCall, error: RpcError | None) -> None:
+        """Release the slot of a call that has ended, and report an error that calls for another server."""
         self._calls.pop(call.id, None)
         self._long_lived.discard(call.id)
         self.sending.wake()
         self._slot_freed.wake()
         if self.draining and not self._calls:
             self.close("the server has ended it")
+        if error is None or isinstance(error, TokenRefusedError):
+            return
+        if error.code is StatusCode.UNAVAILABLE or error.reason == Reason.NOT_LEADER:
+            self.on_failure()
+
+    def abandon(self, call: GrpcClientCall) -> None:
+        """Reset a call that the client gives up, and retire the connection if the call found it silent."""
+        self.reset(call)
+        is_subscribed = call.method == "Subscribe" and bool(call.leading)  # so it awaits no response
+        if not is_subscribed and self._now() >= self._unanswered_since + MIN_UNANSWERED:
+            self.retire()
+            self.on_failure()
+        elif self._now() >= self.last_received + call.max_silence:
+            self.retire()
 
     def reset(self, call: GrpcClientCall) -> None:
         """Send RST_STREAM to cancel a call on the server."""
@@ -647,6 +688,8 @@ class GrpcClientConnection:
 
     def write_data(self, call_id: int, data: memoryview, *, last: bool) -> None:
         """Queue DATA frames. The caller must have reserved the flow control window."""
+        if self._unanswered_since == math.inf:
+            self._unanswered_since = self._now()
         size, step = len(data), self._peer_frame_size
         for position in range(0, size or 1, step):  # END_STREAM may need an empty frame
             end = min(position + step, size)
@@ -719,6 +762,10 @@ class GrpcClientConnection:
             self._end(call, headers)
         else:
             call.leading = headers
+            if self.maybe_proxied and call.method == "Subscribe":
+                # Without a promise of heartbeats, a quiet partition is indistinguishable from a dead server.
+                interval = heartbeat_interval(headers.get(HEARTBEAT_HEADER)) or math.inf
+                call.max_silence = interval + self.options.keepalive_timeout
 
     def _end(self, call: GrpcClientCall, trailers: dict[str, str]) -> None:
         """Finish a call with the status in the server's trailers."""
@@ -815,10 +862,11 @@ async def open_connection(
     options: Options,
     credentials: AuthTokenProvider | None = None,
     metadata: Mapping[str, str] = NO_METADATA,
+    connect: Callable[[str, int], Awaitable[socket.socket]] = connect_socket,
 ) -> GrpcClientConnection:
     """Connect to "host:port". The caller must then run `GrpcClientConnection.run`.
 
-    Every call on the connection carries `credentials` and `metadata`.
+    Every call on the connection carries `credentials` and `metadata`. `connect` opens the socket.
 
     Raises:
         UnavailableError: The server cannot be reached.
@@ -829,7 +877,7 @@ async def open_connection(
     with ExitStack() as on_failure:
         try:
             with anyio.fail_after(options.connect_timeout):
-                transport = SocketTransport(await connect_socket(host, port))
+                transport = SocketTransport(await connect(host, port))
                 on_failure.callback(transport.close)
                 remote = transport.socket.getpeername()[0]
                 if tls is not None:

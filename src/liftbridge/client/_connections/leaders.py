@@ -69,6 +69,7 @@ class LeaderConnectionCache:
 
     def __init__(self, pool: ConnectionPool, options: Options, call: UnaryCall) -> None:
         fast_keepalive = replace(options, keepalive_interval=_PING_INTERVAL, keepalive_timeout=_PING_TIMEOUT)
+        # A separate pool, whose failures do not make the router leave the server that stands in.
         self._pool = ConnectionPool(pool.tasks, pool.tls, fast_keepalive, pool.credentials)
         self._options = options
         self._call = call

@@ -7,21 +7,24 @@ Behind a proxy such as HAProxy, a subscription that is not being read can block 
 Subscriptions and workers therefore get dedicated connections there, and share them only when
 `_MAX_RESERVED` are open.
 
-Concurrent requests for the same address wait for the same connection attempt.
+Concurrent requests for the same address wait for the same connection attempt, and share its failure. An
+attempt goes through the IP addresses of a name until a server responds.
 """
 
 from __future__ import annotations
 
 import ssl
 import weakref
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
+from functools import partial
 
 import anyio
 
+from liftbridge.client._connections.addresses import AddressRotation, HostDialer
 from liftbridge.client._connections.connection import NO_METADATA, GrpcClientConnection, open_connection
 from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._util.background import BackgroundTaskGroup
-from liftbridge.client.errors import ClientClosedError
+from liftbridge.client.errors import ClientClosedError, TlsError, UnavailableError
 from liftbridge.client.options import Options
 
 # Long-lived calls through a proxy each get a dedicated connection, up to this many per proxy address.
@@ -48,7 +51,17 @@ class ConnectionPool:
         # Opened for long-lived calls.
         self._reserved: weakref.WeakSet[GrpcClientConnection] = weakref.WeakSet()
         self._locks: dict[str, anyio.Lock] = {}
+        self._errors: dict[str, UnavailableError] = {}  # of the latest failed attempt, by address
+        self._hosts: dict[str, AddressRotation] = {}  # the IP addresses of each address
         self._closed = False
+        self.on_failure: Callable[[str, GrpcClientConnection | None], None] = lambda *_: None
+        """Called with an address that has failed, and the connection unless none could be opened."""
+
+    def with_metadata(self, metadata: Mapping[str, str]) -> ConnectionPool:
+        """Return a pool with connections of its own, which shares what this one learns of failures."""
+        pool = ConnectionPool(self.tasks, self.tls, self._options, self.credentials, metadata)
+        pool._hosts, pool.on_failure = self._hosts, self.on_failure
+        return pool
 
     def get_if_open(self, address: str, *, lasting: bool = False) -> GrpcClientConnection | None:
         """Return an open connection that has room for a call, or None."""
@@ -68,7 +81,10 @@ class ConnectionPool:
         connection = self.get_if_open(address, lasting=lasting)
         if connection is not None:
             return connection
+        earlier = self._errors.get(address)
         async with self._locks.setdefault(address, anyio.Lock()):
+            if (error := self._errors.get(address)) is not None and error is not earlier:
+                raise type(error)(error.code, error.message)
             return self._with_room(address, lasting=lasting) or await self._open(address, lasting=lasting)
 
     def _with_room(self, address: str, *, lasting: bool) -> GrpcClientConnection | None:
@@ -88,7 +104,33 @@ class ConnectionPool:
         return least_busy if not least_busy.lasting_calls or len(reserved) >= _MAX_RESERVED else None
 
     async def _open(self, address: str, *, lasting: bool) -> GrpcClientConnection:
-        connection = await open_connection(address, self.tls, self._options, self.credentials, self._metadata)
+        dialer = HostDialer(self._hosts.setdefault(address, AddressRotation()))
+        while True:
+            try:
+                connection = await self._handshake(address, dialer)
+                break
+            except BaseException as error:  # a cancellation too, because the caller's timeout may be shorter
+                self._note_failure(address, dialer.peer, None)
+                if not isinstance(error, UnavailableError):
+                    raise
+                if isinstance(error, TlsError) or not dialer.untried:
+                    self._errors[address] = error
+                    raise
+        connection.on_failure = partial(self._note_failure, address, dialer.peer, connection)
+        if lasting:
+            self._reserved.add(connection)
+        others = self._connections.get(address, ())
+        self._connections[address] = [*(each for each in others if each.lost is None), connection]
+        return connection
+
+    def _note_failure(self, address: str, peer: str, connection: GrpcClientConnection | None) -> None:
+        self._hosts[address].avoid(peer)
+        self.on_failure(address, connection)
+
+    async def _handshake(self, address: str, dialer: HostDialer) -> GrpcClientConnection:
+        connection = await open_connection(
+            address, self.tls, self._options, self.credentials, self._metadata, dialer.connect
+        )
         # A background task owns the connection from here on, so cancelling this wait leaks nothing.
         try:
             self.tasks.start_soon(connection.run)
@@ -107,10 +149,6 @@ class ConnectionPool:
                 connection.close("it sends no HTTP/2 settings")
         if not ready:
             await connection.ready()  # raises the reason for the failure
-        if lasting:
-            self._reserved.add(connection)
-        others = self._connections.get(address, ())
-        self._connections[address] = [*(each for each in others if each.lost is None), connection]
         return connection
 
     def close(self) -> None:

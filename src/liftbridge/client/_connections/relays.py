@@ -21,7 +21,6 @@ import anyio
 from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.pool import ConnectionPool
 from liftbridge.client.errors import LiftbridgeError
-from liftbridge.client.options import Options
 
 UNREACHABLE = "liftbridge-unreachable"
 """The request header with the id of the server that the client cannot reach."""
@@ -40,9 +39,8 @@ class _ConnectAttempt:
 class RelayConnectionManager:
     """Direct connection attempts to advertised addresses, and the relay connections used when they fail."""
 
-    def __init__(self, pool: ConnectionPool, options: Options) -> None:
+    def __init__(self, pool: ConnectionPool) -> None:
         self._pool = pool
-        self._options = options
         self._attempts: dict[str, _ConnectAttempt] = {}  # running attempts by address
         self._silent: set[str] = set()  # addresses for which a call has already timed out
         self._relays: dict[str, ConnectionPool] = {}  # by the id of the unreachable server
@@ -84,10 +82,7 @@ class RelayConnectionManager:
     async def through(self, address: str, server: str, *, lasting: bool) -> GrpcClientConnection:
         """Return a connection to `address` whose calls are forwarded to `server`. Raises RpcError."""
         if server not in self._relays:
-            pool = self._pool
-            self._relays[server] = ConnectionPool(
-                pool.tasks, pool.tls, self._options, pool.credentials, {UNREACHABLE: server}
-            )
+            self._relays[server] = self._pool.with_metadata({UNREACHABLE: server})
         return await self._relays[server].get(address, lasting=lasting)
 
     def close(self) -> None:

@@ -4,6 +4,9 @@ A call goes to any server, to the leader of a partition, or to a server with a g
 cluster metadata until a call shows that it is stale. Calls for a server whose advertised address is
 unreachable are relayed through another server (`relays.py`).
 
+Connections report their failures here, so callers only have to retry. After any failure the client also
+fetches its metadata from another server, because one that is cut off from its cluster names the old leaders.
+
 Invariants:
 - A call is retried only after UNAVAILABLE or, if it is for a leader, FAILED_PRECONDITION.
 - Every call has a deadline that covers all its attempts. If all fail, the last attempt's error is raised.
@@ -20,13 +23,14 @@ from typing import TypeVar
 
 import anyio
 
+from liftbridge.client._connections.addresses import AddressRotation
 from liftbridge.client._connections.connection import NO_METADATA, GrpcClientConnection, split_address
 from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._connections.leaders import LeaderConnectionCache
 from liftbridge.client._connections.pool import ConnectionPool
 from liftbridge.client._connections.relays import RelayConnectionManager
 from liftbridge.client._connections.retries import RetryBudget
-from liftbridge.client._util.background import BackgroundTaskGroup, protected
+from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import (
     DeadlineExceededError,
     LiftbridgeError,
@@ -47,7 +51,7 @@ CURSORS = "__cursors"
 
 _T = TypeVar("_T")
 _NUMBERS_RECHECK_INTERVAL = 1.0
-_BOOTSTRAP_DELAY = 0.25  # seconds before a bootstrap address is tried in parallel to an advertised one
+_BOOTSTRAP_DELAY = 0.25  # seconds before a bootstrap address is tried instead of an advertised one
 
 
 class NoLeaderError(UnavailableError):
@@ -68,11 +72,12 @@ class RpcRouter:
         self._pool = pool
         self._options = options
         self._known = Metadata({}, {})
-        self._addresses = list(bootstrap)
-        self._next = 0
+        self._addresses = AddressRotation(bootstrap)
+        self._metadata_source: GrpcClientConnection | None = None  # where the latest metadata came from
+        pool.on_failure = self._avoid
         self._takes_numbers = False
         self._forwards = False  # whether the last server that responded can relay calls
-        self.relays = RelayConnectionManager(pool, options)
+        self.relays = RelayConnectionManager(pool)
         self._numbers_checked_at = -math.inf  # when `_takes_numbers` was last fetched
         self.leaders = LeaderConnectionCache(pool, options, self.call)
         """Direct connections to partition leaders, for publishing."""
@@ -84,12 +89,10 @@ class RpcRouter:
 
     def another(self) -> AbstractAsyncContextManager[RpcRouter]:
         """Open a separate router to the same servers, for use in another event loop."""
-        first = self._next % len(self._addresses)
-        addresses = self._addresses[first:] + self._addresses[:first]
         credentials = self._pool.credentials
         if credentials is not None:
             credentials = credentials.for_another_loop()
-        return open_router(addresses, self._pool.tls, credentials, self._options)
+        return open_router(self._addresses.ordered, self._pool.tls, credentials, self._options)
 
     @property
     def renews_token(self) -> bool:
@@ -108,33 +111,57 @@ class RpcRouter:
 
         async def attempt(left: float) -> bytes:
             connection = await self.any_connection()
-            return await connection.unary(method, request, left)
+            response = await connection.unary(method, request, left)
+            if method == "FetchMetadata":
+                self._metadata_source = connection
+            return response
 
         return await self._retry(attempt, timeout, (StatusCode.UNAVAILABLE,))
 
     def _current_address(self) -> str:
         """Return the address currently used for calls that any server can handle."""
-        return self._addresses[self._next % len(self._addresses)]
+        return self._addresses.ordered[0]
 
     def prefer_another(self) -> None:
-        """Use the next address for calls that any server can handle, because the current one has failed."""
-        self._next += 1
+        """Use the next address for calls that any server can handle."""
+        self._addresses.avoid(self._current_address())
+
+    def _avoid(self, address: str, connection: GrpcClientConnection | None) -> None:
+        """Try all other servers before one that has failed. `connection` is None if none could be opened."""
+        if connection is not None:
+            self._distrust_metadata()
+            self._leave(connection)
+        self._addresses.avoid(address)
+
+    def _distrust_metadata(self) -> None:
+        """Turn away from the server that supplied the latest metadata, which has led to a failure."""
+        source, self._metadata_source = self._metadata_source, None
+        if source is not None:
+            source.on_failure()
+
+    def _leave(self, connection: GrpcClientConnection) -> None:
+        """Retire a connection if a new one may reach another server, as with a DNS name or a TCP balancer."""
+        advertised = [broker.address for broker in self._known.brokers.values()]
+        if (
+            len(advertised) != 1
+            and advertised.count(connection.address) != 1
+            and not connection.maybe_proxied
+        ):
+            connection.retire()
 
     def leader_failed(self, connection: GrpcClientConnection) -> None:
         """Avoid a partition leader for a while, because a publish on `connection` got no ack."""
         self.leaders.failed(connection.address)
-        if connection.address == self._current_address():
-            self.prefer_another()
+        self._addresses.avoid(connection.address)
 
     async def find_first(self) -> None:
         """Select the first reachable address, trying each once. Raises the last UnavailableError."""
-        for attempts_left in reversed(range(len(self._addresses))):
+        for attempts_left in reversed(range(len(self._addresses.ordered))):
             try:
                 await self.any_connection()
             except UnavailableError:
                 if not attempts_left:
                     raise
-                self.prefer_another()
             else:
                 return
 
@@ -145,7 +172,7 @@ class RpcRouter:
     async def any_connection(self) -> GrpcClientConnection:
         """Return a connection for calls that any server can handle.
 
-        Raises UnavailableError. Call `prefer_another` before retrying.
+        Raises UnavailableError, after which the next attempt uses another address.
         """
         address = self._current_address()
         if address not in self._bootstrap and self._pool.get_if_open(address) is None:
@@ -153,36 +180,19 @@ class RpcRouter:
         return await self._pool.get(address)
 
     async def _first_connection(self, advertised: str) -> GrpcClientConnection:
-        """Connect to an advertised address, or to a bootstrap address if that responds sooner.
+        """Connect to an advertised address, or to a bootstrap address if the first is slow or fails.
 
         A client behind a proxy may get no response at all from the advertised addresses. It must not wait for
-        each of them to time out whenever the proxy closes a connection.
+        each of them to time out whenever the proxy closes a connection. The attempt continues in the
+        background, so a distant server is ready when its turn comes again.
         """
-        outcomes: list[GrpcClientConnection | LiftbridgeError] = []
-        refusals: list[TlsError] = []
-
-        async def attempt(address: str, delay: float) -> None:
-            await anyio.sleep(delay)
-            try:
-                outcomes.append(await self._pool.get(address))
-            except LiftbridgeError as error:
-                if address != advertised:
-                    return
-                if isinstance(error, TlsError):  # the client's certificates may be meant for the proxy only
-                    refusals.append(error)
-                    return
-                outcomes.append(error)
-            tasks.cancel_scope.cancel()
-
-        async with anyio.create_task_group() as tasks:
-            for index, address in enumerate([advertised, *self._bootstrap]):
-                tasks.start_soon(protected(attempt), address, index * _BOOTSTRAP_DELAY)
-        first = (outcomes or refusals)[0]
-        if isinstance(first, LiftbridgeError):
-            raise first
-        if first.address in self._addresses:
-            self._next = self._addresses.index(first.address)
-        return first
+        with anyio.move_on_after(_BOOTSTRAP_DELAY):
+            if (direct := await self.relays.direct(advertised, lasting=False)) is not None:
+                return direct
+        address = next(each for each in self._addresses.ordered if each in self._bootstrap)
+        connection = await self._pool.get(address)
+        self._addresses.prefer(address)
+        return connection
 
     async def _retry(
         self, attempt: Callable[[float], Awaitable[_T]], timeout: float, codes: Sequence[StatusCode]
@@ -209,7 +219,6 @@ class RpcRouter:
                     text = f"no server answered in {timeout:g} s"
                     last = DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, text)
                 raise last from None
-            self.prefer_another()
             if not await retries.wait():
                 raise last
 
@@ -261,11 +270,7 @@ class RpcRouter:
             # The cluster's only server has just responded at the current address, so ignore the address that
             # it advertises.
             return
-        addresses = [broker.address for broker in found.brokers.values()]
-        current = self._current_address()
-        self._addresses = [*self._bootstrap, *(a for a in addresses if a not in self._bootstrap)]
-        if current in self._addresses:
-            self._next = self._addresses.index(current)
+        self._addresses.update([*self._bootstrap, *(broker.address for broker in found.brokers.values())])
 
     def forget(self, stream: str) -> None:
         """Drop the cached metadata of a stream, because it is stale."""
@@ -310,6 +315,7 @@ class RpcRouter:
         """
         broker = self._known.brokers.get(server)
         if broker is None:
+            self._distrust_metadata()
             raise UnavailableError(StatusCode.UNAVAILABLE, f"server {server!r} is not known")
         address = self._current_address() if len(self._known.brokers) == 1 else broker.address
         if self._can_relay(address):
@@ -321,6 +327,7 @@ class RpcRouter:
         except TlsError:
             raise
         except UnavailableError as error:
+            self._distrust_metadata()
             if address in self._bootstrap:
                 raise
             raise UnreachableServerError(
@@ -358,6 +365,7 @@ class RpcRouter:
                     return direct
                 server = info.leader
         if not server:
+            self._distrust_metadata()
             raise NoLeaderError(
                 StatusCode.UNAVAILABLE,
                 f"partition {partition} of stream {stream!r} has no leader: start the servers that have its "

@@ -14,7 +14,7 @@ from __future__ import annotations
 import os
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from contextlib import suppress
 from ipaddress import ip_address
 from typing import Protocol
@@ -173,15 +173,24 @@ class SocketTransport:
             self._end(error)
 
 
+async def resolve(host: str, port: int) -> list[str]:
+    """Return the IP addresses of a host. Raises OSError."""
+    try:
+        return [str(ip_address(host))]
+    except ValueError:
+        return [each[4][0] for each in await anyio.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
+
+
 async def connect_socket(host: str, port: int) -> socket.socket:
     """Connect to the first address of a host that accepts. If none does, raise the first OSError."""
-    try:
-        addresses = [str(ip_address(host))]
-    except ValueError:
-        addresses = [each[4][0] for each in await anyio.getaddrinfo(host, port, type=socket.SOCK_STREAM)]
+    return (await connect_first(await resolve(host, port), port))[1]
+
+
+async def connect_first(addresses: Sequence[str], port: int) -> tuple[str, socket.socket]:
+    """Return the first IP address that accepts, and its socket. If none does, raise the first OSError."""
     opened: list[socket.socket] = []
     errors: list[OSError] = []
-    connected: socket.socket | None = None
+    connected: tuple[str, socket.socket] | None = None
 
     async def attempt(address: str, failed: anyio.Event) -> None:
         nonlocal connected
@@ -192,7 +201,7 @@ async def connect_socket(host: str, port: int) -> socket.socket:
             errors.append(error)
             failed.set()
         else:
-            connected = candidate
+            connected = address, candidate
             tasks.cancel_scope.cancel()
 
     try:
@@ -203,7 +212,7 @@ async def connect_socket(host: str, port: int) -> socket.socket:
                     await failed.wait()
         if connected is None:
             raise errors[0]
-        opened.remove(connected)
+        opened.remove(connected[1])
         return connected
     finally:
         for other in opened:

@@ -364,7 +364,6 @@ class Publisher:
                     outage = None
                 if outage is None:
                     outage = RetryBudget(self._options.retry_timeout, self._options.retry_pause)
-                self._router.prefer_another()
                 if not await outage.wait():
                     self._fail_all(error)
                     outage = None
@@ -391,13 +390,10 @@ class Publisher:
         with call:
             async with anyio.create_task_group() as tasks:
                 self._leaders.begin(tasks)
-                for work in (
-                    self._send,
-                    self._receive,
-                    partial(self._watch_timeouts, connection),
-                    self._resend,
-                ):
+                for work in (self._send, self._receive, self._watch_timeouts, self._resend):
                     tasks.start_soon(protected(self._until_lost), work, call, lost, tasks.cancel_scope)
+        if not self._ending:
+            connection.on_failure()
         if connection.maybe_proxied and self._policy is not AckPolicy.NONE:
             self._broken_calls += 1
             if self._broken_calls == _BROKEN_CALLS_BEFORE_WARNING:
@@ -738,7 +734,7 @@ class Publisher:
         self._work.set()
         self._settled.wake()  # `_send_alone` may be waiting until nothing is in flight
 
-    async def _watch_timeouts(self, connection: GrpcClientConnection, call: GrpcClientCall) -> None:
+    async def _watch_timeouts(self, call: GrpcClientCall) -> None:
         """Fail or resend messages whose acks time out."""
         while True:
             now = anyio.current_time()
@@ -746,18 +742,17 @@ class Publisher:
             if due > now:
                 await anyio.sleep(min(due - now, self._ack_timeout / 4))
             else:
-                self._on_overdue(connection, now)
+                self._on_overdue(now)
                 self._settled.wake()
             # If the token has expired, the main call may now be ready to end: the last outstanding response
             # may have arrived on a call to a partition leader.
             self._end_for_renewal(call)
 
-    def _on_overdue(self, connection: GrpcClientConnection, now: float) -> None:
-        """Handle the messages whose acks are overdue. Raises RpcError to end the call on `connection`."""
+    def _on_overdue(self, now: float) -> None:
+        """Handle the messages whose acks are overdue. Raises RpcError to end the main call."""
         text = f"no ack came in {self._ack_timeout:g} s"
         may_resend = self._at_least_once or self._numbered
         late: set[GrpcClientConnection | None] = set()
-        stalled = False
         for future in [future for future in self._in_flight.values() if future.deadline <= now]:
             leader = self._queues[future.partition].leader if self._numbered else None
             late.add(leader)
@@ -765,16 +760,12 @@ class Publisher:
                 error = AckTimeoutError(StatusCode.DEADLINE_EXCEEDED, text, may_have_run=True)
                 self._settle(future, None, error)
             elif leader is None:
-                stalled = now > self._responded_at + self._ack_timeout
                 self._schedule_resend(future)
         for leader in late:
             if leader is not None:
                 self._router.leader_failed(leader)
                 self._leaders.end(leader)
-            elif may_resend and connection.is_silent_since(now - self._ack_timeout):
-                connection.retire()
-                stalled = True
-        if stalled:
+        if may_resend and None in late and now > self._responded_at + self._ack_timeout:
             raise RpcError(StatusCode.UNAVAILABLE, text, may_have_run=True)
 
     def _schedule_resend(self, future: PublishFuture) -> None:

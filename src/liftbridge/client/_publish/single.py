@@ -15,7 +15,6 @@ from collections.abc import Callable
 
 import anyio
 
-from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.partitioners import Partitioner
@@ -125,28 +124,14 @@ async def publish_one(
             if failure is None:
                 failure = DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "no server answered in time")
         retry = _may_resend(failure, sent=sent, at_least_once=at_least_once, numbered=fields is not None)
-        silent = _retire_if_silent(connection, failure, began)
         if leader is not None and retry:
             router.leader_failed(leader)
-        elif silent or failure.code is StatusCode.UNAVAILABLE:
-            router.prefer_another()
+        elif connection is not None and retry:
+            connection.on_failure()
         leader = None
         if not retry or not await retries.wait():
             raise _publish_error(failure, sent=sent) from failure
         began, left = anyio.current_time(), retries.left
-
-
-def _retire_if_silent(connection: GrpcClientConnection | None, failure: RpcError, began: float) -> bool:
-    """Stop using a connection if the attempt timed out and nothing at all was received on it.
-
-    Return whether the connection was retired.
-    """
-    if connection is None or failure.code is not StatusCode.DEADLINE_EXCEEDED:
-        return False
-    silent = connection.is_silent_since(began)
-    if silent:
-        connection.retire()
-    return silent
 
 
 def _acknowledged(response: api_pb2.PublishResponse, policy: AckPolicy, partition: int) -> Ack | None:

@@ -10,6 +10,7 @@ from __future__ import annotations
 import logging
 import math
 from collections.abc import Callable
+from functools import partial
 from time import monotonic
 
 import anyio
@@ -17,6 +18,7 @@ import anyio
 from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client._connections.retries import TOKEN_RENEWAL_TIMEOUT, TRANSIENT, RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._connections.silence import response_limit
 from liftbridge.client._queues.holdings import PartitionJobTracker
 from liftbridge.client._util.background import protected
 from liftbridge.client._util.wakeups import ReusableEvent
@@ -55,8 +57,6 @@ class ReconnectingWorkerCall:
 
     Attributes:
         live: Whether the leader has responded on the current call.
-        leader: The id of the partition leader, or empty while it is being looked up.
-        unanswered: Seconds that the event loop has run since the last response.
         fault: The error that ended the last call.
     """
 
@@ -77,14 +77,11 @@ class ReconnectingWorkerCall:
         self.opening = opening
         self.holdings = PartitionJobTracker(info.name, opening.partition)
         self.live = False
-        self.leader = ""
-        self.unanswered = 0.0
         self.fault: RpcError | None = None
         self._served_at: float | None = None  # when the last established call ended
         self._warned = False
         self._leaving = False
         self._attempt = anyio.CancelScope()
-        self._connection: GrpcClientConnection | None = None
         self._calls = 0  # the number of calls that have ended
         self._written = 0  # sequence number of the last request written to the socket
         self._progress = ReusableEvent()
@@ -112,7 +109,7 @@ class ReconnectingWorkerCall:
         """Make `run` return once the leader has stored all results."""
         self._leaving = True
         self.holdings.mark_dirty()
-        if not self.holdings.started and (not self.live or self.silent):
+        if not self.holdings.started and not self.live:
             self._attempt.cancel()
 
     async def written(self) -> bool:
@@ -123,43 +120,27 @@ class ReconnectingWorkerCall:
             await self._progress.wait()
         return self._calls == calls
 
-    @property
-    def silent(self) -> bool:
-        """Whether a response from the leader is overdue."""
-        return self.unanswered > self.holdings.reserve_seconds / 2
-
-    def tick(self, seconds: float, now: float) -> None:
-        """Account for `seconds` of event loop time: extend the lease if due, and drop a dead connection."""
-        self.unanswered += seconds
+    def extend_if_due(self, now: float) -> None:
+        """Extend the lease at regular intervals. The responses also show that the leader is alive."""
         if self.live and now > self._extended_at + self.holdings.reserve_seconds / 4:
             self._extended_at = now
             self.holdings.extend()
-        if self._connection is not None and self.unanswered > self._options.timeout:
-            self._connection.retire()
-            self.restart()
-
-    def restart(self) -> None:
-        """Cancel and reopen the call, because the leader has changed or is not responding."""
-        self.unanswered = 0.0
-        self._attempt.cancel()
 
     async def _call(self) -> None:
         holdings = self.holdings
-        self.leader = ""
         info = await self._router.stream(holdings.stream)
         if info.creation_timestamp != self._created:
             raise StreamDeletedError(StatusCode.NOT_FOUND, f"stream {holdings.stream!r} was deleted")
-        self.leader = (await self._router.partition(holdings.stream, holdings.partition)).leader
         connection = await self._router.leader(holdings.stream, holdings.partition, lasting=True)
         with await connection.call(f"{SERVICE}Work") as call:
-            self._connection, self.unanswered = connection, 0.0
-            call.on_messages = self._on_messages
+            call.max_silence = self._options.timeout  # the leader may have to load the queue first
+            call.on_messages = partial(self._on_messages, call)
             fault = None
             async with anyio.create_task_group() as tasks:
                 tasks.start_soon(protected(self._send), connection, call)
                 try:
                     while messages := await call.receive():
-                        self._on_messages(messages)
+                        self._on_messages(call, messages)
                 except RpcError as error:
                     fault = error  # raised below, because the task group would wrap it in an exception group
                 tasks.cancel_scope.cancel()
@@ -188,11 +169,11 @@ class ReconnectingWorkerCall:
             self._before_request()
             request = holdings.request(monotonic())
 
-    def _on_messages(self, messages: list[bytes]) -> bool:
-        self.unanswered = 0.0
+    def _on_messages(self, call: GrpcClientCall, messages: list[bytes]) -> bool:
         for raw in messages:
             response = queue_pb2.WorkResponse.FromString(raw)
             if not self.live:
+                call.max_silence = response_limit(self._options)
                 self._note_opened(response)
             if response.limit:
                 logger.warning("the queue of %s takes no further jobs: %s", self.holdings, response.limit)
@@ -210,7 +191,7 @@ class ReconnectingWorkerCall:
 
     def _end_call(self) -> bool:
         """Reset the state of the ended call, and return whether it had been established."""
-        was_live, self.live, self._connection = self.live, False, None
+        was_live, self.live = self.live, False
         if was_live:
             self._served_at = monotonic()
         self._calls += 1

@@ -36,7 +36,6 @@ from liftbridge.client.errors import (
     ClientClosedError,
     JobLostError,
     LiftbridgeError,
-    RpcError,
     StatusCode,
     UnavailableError,
 )
@@ -50,7 +49,6 @@ logger = logging.getLogger("liftbridge.client")
 _SHORT_JOB_SECONDS = 0.0005
 # The longest that the start notifications of short jobs are held back for batching.
 _NOTICE_BATCH_SECONDS = 0.002
-_LEADER_POLL_INTERVAL = 0.5  # seconds between polls for a new leader while the current one is silent
 _STARTUP_WAIT = 1.0  # seconds to wait for the other leaders once one has responded
 _LEFT_WITHOUT_RESULT = "the worker left its `queue` block without giving the job a result"
 
@@ -313,7 +311,6 @@ class WorkerJobFetcher:
             async with anyio.create_task_group() as self._tasks:
                 self._add_partitions(info)
                 self.opening.new_only = False  # partitions that are added later are read from their start
-                self._tasks.start_soon(protected(self._poll_leaders))
                 await self._tick()
         finally:
             self._closed = True
@@ -359,29 +356,8 @@ class WorkerJobFetcher:
             await anyio.sleep(pause)
             now = monotonic()
             for call in self._calls.values():
-                # Pass the poll interval instead of the elapsed time. A blocked event loop cannot read
-                # responses, so that time must not count as silence of the leader.
-                call.tick(pause, now)
+                call.extend_if_due(now)
             self._rebalance_credit()
-
-    async def _poll_leaders(self) -> None:
-        """Poll for a new leader while a response is overdue, since a frozen server keeps its calls open."""
-        stream, timeout = self.opening.stream, 2 * _LEADER_POLL_INTERVAL
-        while True:
-            await anyio.sleep(_LEADER_POLL_INTERVAL)
-            if not any(call.silent for call in self._calls.values()):
-                timeout = 2 * _LEADER_POLL_INTERVAL
-                continue
-            try:
-                info = (await self._router.metadata([stream], timeout=timeout)).streams.get(stream)
-            except RpcError:
-                self._router.prefer_another()
-                timeout = min(timeout * 1.25, self._options.timeout)
-                continue
-            for number, call in self._calls.items():
-                partition = info and info.partitions.get(number)
-                if call.silent and partition and partition.leader != call.leader:
-                    call.restart()
 
     async def _wait_for_leaders(self) -> None:
         """Wait until the partition leaders have accepted the worker. After a timeout, one is enough."""

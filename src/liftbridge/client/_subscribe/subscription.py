@@ -560,6 +560,7 @@ class Subscription:
             self.close()
             raise error
         self.faults += 1
+        self._router.forget(wanted.stream)
         self._call = None
         self._lost = error
         self._skip_backoff = self._retries is None or anyio.current_time() - self._live_since > _STABLE_UPTIME

@@ -84,6 +84,8 @@ cdef class PartitionScanCursor:
                 continue
             if not (message_read(body, &m) if self.notice_follows else message_read_place(body, &m)):
                 return -2
+            if m.offset < 0:  # a heartbeat
+                continue
             if self.notice_follows:
                 self.notice_follows = False
                 if m.skipped:

@@ -1,0 +1,234 @@
+"""The client leaves a server that is silent or cut off, and stays with one that is only quiet."""
+
+from __future__ import annotations
+
+import contextlib
+import socket
+import time
+from types import SimpleNamespace
+
+import anyio
+import grpc
+import pytest
+import released
+from calls import TIMEOUT, create, publish, publish_many, refused
+from client_support import both_backends, in_thread, on_asyncio, on_trio, run, take
+from cluster import STREAM, Cluster
+from harness import Server
+from ports import free_port
+from proxies import NGINX, documented, running
+from relay import Relay
+
+import liftbridge.client as lc
+from liftbridge.client._connections.addresses import AddressRotation
+from liftbridge.client._connections.routing import open_router
+from liftbridge.proto import api_pb2
+from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER
+
+IMPATIENT = lc.Options(keepalive_interval=0.1, keepalive_timeout=1.0, timeout=TIMEOUT)
+LONGER_THAN_THE_LIMIT = 1.5  # seconds for which a test keeps quiet
+
+
+@pytest.fixture(name="server", scope="module")
+def _server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("silence"), {"cursors.stream.partitions": 1}) as server:
+        yield server
+
+
+@contextlib.contextmanager
+def nginx_before(address, directory):
+    backend = SimpleNamespace(address=address, config={"http.listen": ""})
+    with running(documented(NGINX)[0], free_port(), [backend], directory) as proxy:
+        yield proxy
+
+
+@pytest.fixture(name="proxied")
+def _proxied(server, tmp_path):
+    """nginx, and the relay between it and the server. After `forget`, the server's machine seems dead."""
+    with Relay(server.address) as relay, nginx_before(relay.address, tmp_path) as address:
+        yield SimpleNamespace(address=address, relay=relay)
+
+
+@pytest.fixture(name="resolves")
+def _resolves(monkeypatch):
+    """Sets the IP addresses of every name."""
+
+    def set_addresses(*addresses):
+        async def resolve(host, port, **_):
+            return [(0, 0, 0, "", (address, port)) for address in addresses]
+
+        monkeypatch.setattr(anyio, "getaddrinfo", resolve)
+
+    return set_addresses
+
+
+def test_only_a_subscription_that_asks_gets_heartbeats(server):
+    api = server.api()
+    request = api_pb2.SubscribeRequest(stream=create(api))
+    plain = api.Subscribe(request, timeout=TIMEOUT)
+    asking = api.Subscribe(request, timeout=TIMEOUT, metadata=[(HEARTBEAT_HEADER, "1")])
+    assert next(plain) == next(asking) == api_pb2.Message()
+    assert (HEARTBEAT_HEADER, "100") in asking.initial_metadata()
+    assert next(asking) == next(asking) == api_pb2.Message(offset=-1) == api_pb2.Message.FromString(HEARTBEAT)
+    publish(api, request.stream, b"first")
+    assert next(plain).value == b"first"
+    plain.cancel()
+    asking.cancel()
+    with refused(grpc.StatusCode.INVALID_ARGUMENT, "milliseconds"):
+        next(api.Subscribe(request, timeout=TIMEOUT, metadata=[(HEARTBEAT_HEADER, "5s")]))
+
+
+@on_asyncio
+def test_subscriptions_leave_a_dead_machine_behind_a_proxy(server, proxied, backend):
+    stream = create(server.api())
+
+    async def scenario():
+        async with (
+            lc.connect(proxied.address, options=IMPATIENT) as client,
+            contextlib.AsyncExitStack() as stack,
+        ):
+            readers = [
+                await stack.enter_async_context(client.subscribe(stream, **how))
+                for how in ({}, {"keys": [b"key"]}, {"start": "earliest"})
+            ]
+            proxied.relay.forget()
+            await in_thread(publish, server.api(), stream, b"after", key=b"key")
+            for reader in readers:
+                assert [each.value for each in await take(reader, 1)] == [b"after"]
+                assert reader.faults
+
+    run(backend, scenario)
+
+
+@on_trio
+def test_worker_leaves_a_dead_machine_behind_a_proxy(server, proxied, backend):
+    stream = create(server.api())
+    options = lc.Options(keepalive_timeout=2.0, timeout=3.0)
+
+    async def scenario():
+        async with lc.connect(proxied.address, options=options) as client:
+            async with client.queue(stream, group="workers", lease=1) as jobs:
+                proxied.relay.forget()
+                await in_thread(publish, server.api(), stream, b"after")
+                job = await anext(jobs)
+                assert job.value == b"after"
+                await job.done()
+
+    run(backend, scenario)
+
+
+@on_trio
+def test_call_after_a_timeout_does_not_use_the_forgotten_connection_to_a_proxy(server, proxied, backend):
+    stream = create(server.api())
+    publish(server.api(), stream)
+
+    async def scenario():
+        async with lc.connect(gateway.address) as client:
+            await client.partition(stream)
+            gateway.forget()
+            with pytest.raises(lc.DeadlineExceededError):
+                await client.partition(stream, timeout=1.2)
+            assert (await client.partition(stream)).newest_offset == 0
+
+    with Relay(proxied.address) as gateway:
+        run(backend, scenario)
+
+
+@both_backends
+def test_blocked_event_loop_and_slow_reader_raise_no_alarm(server, proxied, backend):
+    stream, values = create(server.api()), [bytes([number]) * 50_000 for number in range(20)]
+    options = lc.Options(**vars(IMPATIENT) | {"stream_window": 65536})
+
+    async def scenario():
+        async with lc.connect(proxied.address, options=options) as client, client.subscribe(stream) as reader:
+            time.sleep(LONGER_THAN_THE_LIMIT)
+            await in_thread(publish_many, server.api(), stream, values)
+            await anyio.sleep(LONGER_THAN_THE_LIMIT)
+            assert [each.value for each in await take(reader, len(values))] == values
+            assert not reader.faults
+
+    run(backend, scenario)
+
+
+@pytest.mark.parametrize("version", ["current", "0.3.0"])
+def test_quiet_partition_raises_no_alarm(server, tmp_path, version):
+    async def scenario():
+        async with lc.connect(address, options=IMPATIENT) as client, client.subscribe(stream) as reader:
+            with anyio.move_on_after(LONGER_THAN_THE_LIMIT):
+                pytest.fail(f"{await anext(reader)} was never published")
+            await client.publish(stream, b"late")
+            assert ((await anext(reader)).value, reader.faults) == (b"late", 0)
+
+    with contextlib.ExitStack() as stack:
+        if version != "current":
+            server = Server(tmp_path / "server")
+            server.environment |= released.environment(released.RELEASES[version])
+            stack.enter_context(server)
+        stream, address = create(server.api()), stack.enter_context(nginx_before(server.address, tmp_path))
+        run("trio", scenario)
+
+
+@on_asyncio
+def test_frozen_server_at_the_first_address_of_a_name_is_passed_over(server, resolves, backend):
+    port = int(server.address.rpartition(":")[2])
+    resolves("127.0.0.2", "127.0.0.1")
+
+    async def scenario():
+        async with lc.connect(f"logs.test:{port}", options=lc.Options(connect_timeout=1.0)) as client:
+            assert list((await client.metadata()).brokers) == [server.server_id]
+
+    with socket.create_server(("127.0.0.2", port)):  # its kernel accepts connections, and nothing answers
+        run(backend, scenario)
+
+
+def test_calls_that_wait_for_a_connection_share_its_failure():
+    errors = []
+
+    async def call(router):
+        with pytest.raises(lc.UnavailableError, match="no HTTP/2 settings") as raised:
+            await router.any_connection()
+        errors.append(raised.value)
+
+    async def scenario():
+        async with open_router([address], None, None, lc.Options(connect_timeout=0.3)) as router:
+            async with anyio.create_task_group() as tasks:
+                for _ in range(5):
+                    tasks.start_soon(call, router)
+
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        address = f"127.0.0.1:{frozen.getsockname()[1]}"
+        run("trio", scenario)
+        frozen.setblocking(False)
+        frozen.accept()[0].close()
+        with pytest.raises(BlockingIOError):
+            frozen.accept()
+    assert len(errors) == 5
+
+
+@pytest.mark.parametrize("alias", [False, True])
+@pytest.mark.parametrize("method", ["Subscribe", "FetchPartitionMetadata"])
+def test_cut_off_server_that_names_itself_as_leader_is_not_asked_again(resolves, method, alias):
+    resolves("127.0.0.1")
+
+    async def scenario():
+        first = cluster.nodes["a"]
+        async with lc.connect(f"logs.test:{first.port}" if alias else first.address) as client:
+            first.stale_leader, cluster.leader = "a", "b"
+            cluster.refusals["a", method] = grpc.StatusCode.UNAVAILABLE
+            if method == "Subscribe":
+                async with client.subscribe(STREAM, start=9, stop=9) as messages:
+                    assert [each.offset async for each in messages] == [9]
+            else:
+                await client.partition(STREAM)
+            assert cluster.calls[-1] == ("b", method)
+
+    with Cluster() as cluster:
+        run("trio", scenario)
+
+
+def test_failures_that_are_reported_together_do_not_lead_back_to_the_same_server():
+    rotation = AddressRotation(["a", "b", "c"])
+    for _ in range(3):
+        rotation.avoid("a")
+    rotation.update(["a", "c", "b", "d"])
+    assert rotation.ordered == ["b", "c", "a", "d"]
