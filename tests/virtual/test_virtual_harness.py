@@ -12,7 +12,7 @@ from virtual_cluster.disk import JOURNAL, LOGS
 from virtual_cluster.network import PORTS, as_stream
 from virtual_cluster.runs import Run
 from virtual_cluster.scenarios import RunServer, run_server, scenario
-from virtual_cluster.steps import STREAM, prepare, publish, within
+from virtual_cluster.steps import STREAM, numbers, prepare, publish, read_all, within
 from virtual_cluster.world import CURRENT, Process, world
 
 from liftbridge.client import LiftbridgeError
@@ -127,3 +127,16 @@ async def test_paused_server_responds_only_after_it_resumes(cluster):
     assert waiting.cancelled_caught
     cluster.resume("s1")
     assert await cluster.health("s1") == "SERVING"
+
+
+@pytest.mark.parametrize(("policy", "fault"), [("always", "power"), ("never", "kill"), ("never", "power")])
+@scenario
+async def test_power_loss_drops_only_what_was_not_synced(cluster, policy, fault):
+    await cluster.form(size=1)
+    await prepare(cluster, "s1", sync_policy=policy)
+    cluster.kill("s1", power_lost=fault == "power")
+    cluster.start("s1")
+    await cluster.wait_serving("s1")
+    async with cluster.client() as client:
+        await publish(client, [11])
+    assert await read_all(cluster) == numbers(11 if (policy, fault) == ("never", "power") else 1, 11)

@@ -3,7 +3,7 @@
 Invariants:
 - Servers have the default settings, apart from addresses, busy polling and what the scenario sets.
 - A killed server affects nothing any more: its connections are closed, and the next start uses a copy of the
-  data directory as it was at the kill. Everything that was written survives, as after kill -9.
+  data directory as it was at the kill.
 - A server that ends with an exception fails the run, unless its syncs fail.
 """
 
@@ -12,7 +12,6 @@ from __future__ import annotations
 import contextvars
 import itertools
 import json
-import shutil
 import socket
 import traceback
 from contextlib import AbstractAsyncContextManager, suppress
@@ -30,7 +29,8 @@ from liftbridge.client import Client, Options, connect
 from liftbridge.proto.health_pb2 import HealthCheckResponse
 from virtual_cluster import raw_rpc
 from virtual_cluster.disk import Disk
-from virtual_cluster.network import HOST, NATS, PORTS
+from virtual_cluster.nats import Nats
+from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.world import CURRENT, Process, world
 
 
@@ -56,10 +56,13 @@ class Cluster:
 
     Attributes:
         tasks: a nursery for background tasks, which are cancelled when the scenario ends.
+        nats: the name of the cluster's NATS server in the network.
     """
 
-    def __init__(self, servers: trio.Nursery, tasks: trio.Nursery) -> None:
+    def __init__(self, servers: trio.Nursery, tasks: trio.Nursery, prefix: str = "s") -> None:
         self.tasks = tasks
+        self.nats = f"nats-{prefix}"
+        self._prefix = prefix
         self.network = world.network
         self.names: tuple[str, ...] = ()
         self.disks: dict[str, Disk] = {}
@@ -68,10 +71,15 @@ class Cluster:
         self._servers = servers
         self._lives: dict[str, _Life] = {}
         self._copies = itertools.count(1)
+        servers.start_soon(Nats(self.nats).run)
+
+    def another(self) -> Cluster:
+        """Return a second cluster in the same network, with the servers m1, m2 and so on and its own NATS."""
+        return Cluster(self._servers, self.tasks, "m")
 
     async def form(self, settings: dict[str, object] | None = None, *, size: int = 3) -> None:
         """Start a new cluster, and wait until all servers serve clients."""
-        self.names = tuple(f"s{number + 1}" for number in range(size))
+        self.names = tuple(f"{self._prefix}{number + 1}" for number in range(size))
         self._settings = {"clustering.raft.bootstrap.peers": self.names, "busy.polling": False}
         self._settings |= settings or {}
         for name in self.names:
@@ -96,7 +104,7 @@ class Cluster:
             "listen": f"{HOST}:{PORTS[name]}",
             "data.dir": self.directories[name],
             "clustering.server.id": name,
-            "nats.servers": [f"nats://{HOST}:{PORTS[NATS]}"],
+            "nats.servers": [f"nats://{HOST}:{PORTS[self.nats]}"],
         }
         server = LiftbridgeServer(load(None, self._settings | own | (settings or {}), {}))
         life = _Life(Process(name, self.disks[name]), server, trio.CancelScope(), trio.Event())
@@ -132,13 +140,13 @@ class Cluster:
         world.log(f"stop {name}")
         self._in_process(name, self._lives[name].server.stop)
 
-    def kill(self, *names: str) -> None:
-        """Act like kill -9."""
+    def kill(self, *names: str, power_lost: bool = False) -> None:
+        """Act like kill -9. With `power_lost`, the disk also loses what was not synced."""
         for name in names:
-            world.log(f"kill {name}")
+            world.log(f"kill {name}{' and drop what it has not synced' if power_lost else ''}")
             old, self.directories[name] = self.directories[name], Path(f"{name}-{next(self._copies)}")
             if old.exists():
-                shutil.copytree(old, self.directories[name])
+                self.disks[name].copy(old, self.directories[name], power_lost=power_lost)
             self._end(self._lives[name])
 
     def pause(self, name: str) -> None:
@@ -163,11 +171,11 @@ class Cluster:
 
     def cut_off(self, name: str, *, keep_nats: bool = False) -> None:
         """Cut a server from everything but its clients."""
-        self.network.cut(name, *self.others(name), *(() if keep_nats else (NATS,)))
+        self.network.cut(name, *self.others(name), *(() if keep_nats else (self.nats,)))
 
     def lose_nats(self, name: str, how: str = "refused") -> None:
         """Take NATS from a server, whose connections are then "refused" or stay "silent"."""
-        {"refused": self.network.refuse, "silent": self.network.cut}[how](name, NATS)
+        {"refused": self.network.refuse, "silent": self.network.cut}[how](name, self.nats)
 
     # Health.
 

@@ -17,7 +17,7 @@ from urllib.parse import urlsplit
 
 import trio
 
-from virtual_cluster.network import HOST, NATS, PORTS
+from virtual_cluster.network import HOST, PORTS
 from virtual_cluster.world import CURRENT, Process, world
 
 
@@ -52,12 +52,13 @@ class Nats:
     }
     NO_RESPONDERS = b"NATS/1.0 503\r\n\r\n"
 
-    def __init__(self) -> None:
+    def __init__(self, name: str) -> None:
+        self._name = name
         self._clients: list[NatsClient] = []
 
     async def run(self) -> None:
-        CURRENT.set(Process(NATS))
-        await trio.serve_listeners(self._serve, [world.network.listen(PORTS[NATS])])
+        CURRENT.set(Process(self._name))
+        await trio.serve_listeners(self._serve, [world.network.listen(PORTS[self._name])])
 
     async def _serve(self, stream: trio.SocketStream) -> None:
         output, queued = trio.open_memory_channel(math.inf)

@@ -24,8 +24,9 @@ import trio
 from virtual_cluster.world import CURRENT, Changes, Process, world
 
 HOST = "127.0.0.1"  # only a name in the virtual network
-NATS = "nats"
-PORTS = {NATS: 4222} | {f"s{number}": 9000 + number for number in range(1, 10)}
+PORTS = {"nats-s": 4222, "nats-m": 4223}
+PORTS |= {f"s{number}": 9000 + number for number in range(1, 10)}
+PORTS |= {f"m{number}": 9100 + number for number in range(1, 10)}
 NETWORK_DELAY = (0.0001, 0.001)  # seconds, in one direction
 
 

@@ -43,9 +43,9 @@ def install() -> None:
     _replace_clocks()
     _replace_randomness()
     _replace_threads()
-    _replace_disk()
     _keep_tasks_in_their_process()
     _replace_network()
+    _replace_disk()
     _merge_logs()
 
 
@@ -108,6 +108,10 @@ def _replace_disk() -> None:
 
     os.fsync = os.fdatasync = sync
     os.statvfs = lambda path: HALF_EMPTY_DISK
+
+    from liftbridge.broker.datadir import boot_marker
+
+    _replace(boot_marker, "boot_id", lambda: f"boot-{CURRENT.get().disk.boots}")
 
 
 def _keep_tasks_in_their_process() -> None:

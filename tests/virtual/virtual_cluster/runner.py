@@ -25,7 +25,6 @@ from typing import Any, NoReturn
 import trio
 
 from virtual_cluster import patches
-from virtual_cluster.nats import Nats
 from virtual_cluster.network import Network
 from virtual_cluster.runs import Result, Run
 from virtual_cluster.world import CURRENT, Process, world
@@ -94,13 +93,12 @@ def _run_and_exit(scenario: Callable[..., Awaitable[None]], seed: int, output: i
 
 
 async def _simulate(scenario: Callable[..., Awaitable[None]], finish: Callable[..., NoReturn]) -> None:
-    """Run the scenario beside NATS. The process exits from here, so the servers need not unwind."""
+    """Run the scenario. The process exits from here, so the servers need not unwind."""
     from virtual_cluster.cluster import Cluster  # imports the product, so it must follow the patches
 
     patches.enable_pauses()
     async with trio.open_nursery() as background:
         world.network = Network(background)
-        background.start_soon(Nats().run)
         CURRENT.set(Process("client"))
         try:
             with trio.fail_after(VIRTUAL_LIMIT):
