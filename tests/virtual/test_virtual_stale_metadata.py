@@ -1,0 +1,160 @@
+"""A server that starts from a snapshot or wakes from a pause destroys nothing because of old metadata."""
+
+from datetime import timedelta
+
+import pytest
+import trio
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.steps import (
+    FREQUENT_SNAPSHOTS,
+    STREAM,
+    move,
+    numbers,
+    prepare,
+    publish,
+    read_all,
+    read_replica,
+    snapshots,
+    take_snapshot,
+    wait_healthy,
+)
+
+# Delays the election of a controller, which would bring the current metadata.
+SLOW_ELECTION = {"clustering.session.timeout": "12s"}
+AGE_LIMIT = 10  # seconds after which the outdated setting removes a message
+OUTDATED = {
+    "retention": {"retention_max_age": timedelta(seconds=AGE_LIMIT)},
+    "compaction": {"compact_enabled": True},
+}
+CURRENT = {"retention": {"retention_max_age": timedelta(days=1)}, "compaction": {"compact_enabled": False}}
+
+
+async def assert_all_replicas_have(cluster, expected):
+    await wait_healthy(cluster)
+    for name in cluster.names:
+        found = await read_replica(name)
+        assert found == expected, f"{name} lacks {sorted(set(expected) - set(found))} and has {found}"
+
+
+@scenario
+async def test_restarted_server_does_not_follow_deposed_leader(cluster):
+    await cluster.form(FREQUENT_SNAPSHOTS)
+    await prepare(cluster, "s3")
+    async with cluster.client("s1") as client:
+        await take_snapshot(cluster, client, "s1")
+    cluster.pause("s3")
+    await trio.sleep(5)
+    async with cluster.client("s1") as client:
+        await publish(client, numbers(11, 30))
+
+    cluster.kill("s1", "s2")
+    cluster.resume("s3")
+    cluster.start("s1")
+    await cluster.wait_serving("s1")
+    await trio.sleep(5)
+    cluster.start("s2")
+
+    await assert_all_replicas_have(cluster, numbers(1, 30))
+
+
+async def change_setting_behind(cluster, setting, leader):
+    """Pause s3 while the setting is about to remove the messages, and change it on the others in time.
+
+    The newest snapshot of s1 has the outdated setting, too.
+    """
+    await cluster.form(FREQUENT_SNAPSHOTS | {"streams.compact.min.lag": f"{AGE_LIMIT}s"})
+    await prepare(
+        cluster, leader, segment_max_bytes=256, cleaner_interval=timedelta(seconds=1), **OUTDATED[setting]
+    )
+    async with cluster.client("s1") as client:
+        await take_snapshot(cluster, client, "s1")
+    cluster.pause("s3")
+    await trio.sleep(5)
+    async with cluster.client("s1") as client:
+        await client.cluster.edit_stream(STREAM, **CURRENT[setting])
+    cluster.kill("s1", "s2")
+    await trio.sleep(AGE_LIMIT)
+
+
+@pytest.mark.parametrize("setting", OUTDATED)
+@scenario
+async def test_current_setting_removes_messages(cluster, setting):
+    """The settings of the tests below do remove the messages if nobody changes them."""
+    await cluster.form({"streams.compact.min.lag": f"{AGE_LIMIT}s"}, size=1)
+    await prepare(
+        cluster, "s1", segment_max_bytes=256, cleaner_interval=timedelta(seconds=1), **OUTDATED[setting]
+    )
+    await trio.sleep(AGE_LIMIT + 3)
+    assert 1 not in await read_replica("s1")
+
+
+@pytest.mark.parametrize(
+    ("setting", "role"), [("retention", "leader"), ("compaction", "leader"), ("compaction", "follower")]
+)
+@scenario
+async def test_woken_server_does_not_apply_outdated_setting(cluster, setting, role):
+    await change_setting_behind(cluster, setting, leader="s3" if role == "leader" else "s2")
+    cluster.resume("s3")
+    await trio.sleep(5)
+    cluster.start("s1")
+    cluster.start("s2")
+    await assert_all_replicas_have(cluster, numbers(1, 10))
+
+
+@pytest.mark.parametrize("setting", OUTDATED)
+@scenario
+async def test_restarted_server_does_not_apply_outdated_setting(cluster, setting):
+    await change_setting_behind(cluster, setting, leader="s3")
+    cluster.start("s1", SLOW_ELECTION)
+    await trio.sleep(3)  # alone
+    cluster.resume("s3")
+    await trio.sleep(5)  # beside a leader that has the outdated setting, too
+    cluster.start("s2")
+    await assert_all_replicas_have(cluster, numbers(1, 10))
+
+
+async def restart_alone_and_then_all(cluster, name):
+    cluster.kill(*cluster.names)
+    cluster.start(name)
+    await trio.sleep(5)
+    for other in cluster.others(name):
+        cluster.start(other)
+    await wait_healthy(cluster)
+
+
+@pytest.mark.parametrize("snapshot", ["before-it-left", "while-it-was-away"])
+@scenario
+async def test_restarted_server_keeps_replica_that_has_returned(cluster, snapshot):
+    await cluster.form(FREQUENT_SNAPSHOTS)
+    await prepare(cluster, "s3", min_isr=1)
+    async with cluster.client() as client:
+        await move(client, "s3")
+        if snapshot == "while-it-was-away":
+            await move(client, "s2")
+        await take_snapshot(cluster, client, "s3")
+        outdated = snapshots(cluster, "s3")
+        if snapshot == "before-it-left":
+            await move(client, "s2")
+        await move(client, "s3")
+        await publish(client, numbers(11, 20))
+    assert snapshots(cluster, "s3") == outdated
+
+    await restart_alone_and_then_all(cluster, "s3")
+    assert await read_all(cluster) == numbers(1, 20)
+
+
+@scenario
+async def test_restarted_server_keeps_stream_that_was_created_again(cluster):
+    await cluster.form(FREQUENT_SNAPSHOTS)
+    await prepare(cluster, "s3")
+    async with cluster.client() as client:
+        await take_snapshot(cluster, client, "s3")
+        outdated = snapshots(cluster, "s3")
+        await client.delete_stream(STREAM)
+        await client.create_stream(STREAM, replication_factor=3)
+        await move(client, "s3")
+        await publish(client, numbers(11, 20))
+    assert snapshots(cluster, "s3") == outdated
+
+    await restart_alone_and_then_all(cluster, "s3")
+    assert await read_all(cluster) == numbers(11, 20)
