@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-fast test-rest test-long mutants torture sim chaos chaos-mirrors model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-fast test-rest test-long mutants torture sim chaos chaos-mirrors busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -26,6 +26,7 @@ help:
 	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
 	@echo "make sim     simulate SEEDS=10000 clusters under faults; KIND=consensus runs only Raft"
 	@echo "make chaos   run real servers under faults for MINUTES=5, and check the clients' history"
+	@echo "make busy-machine  check that no leader changes in MINUTES=20 of overloaded processors and disk"
 	@echo "make model   compare real servers with a model over MINUTES=60 of random steps"
 	@echo "make disk-faults  inject FAULTS=1000 file corruptions; SYSTEM=jetstream tests JetStream instead"
 	@echo "make sim-bugs  break protocol rules, and check that the simulation detects each one"
@@ -120,10 +121,16 @@ MINUTES ?= 5
 SERVERS ?= 3
 PROFILE ?= everything
 chaos: $(VENV)/.test
-	$(BIN)/python tests/system/chaos/chaos.py --minutes $(MINUTES) --servers $(SERVERS) --profile $(PROFILE) $(if $(TLS),--tls)
+	$(BIN)/python tests/system/chaos/chaos.py --minutes $(MINUTES) --servers $(SERVERS) --profile $(PROFILE) \
+	  $(if $(TLS),--tls) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
+	  $(if $(SERVER_SOURCE),--server-source $(SERVER_SOURCE))
 
 chaos-mirrors: $(VENV)/.test
 	$(BIN)/python tests/system/chaos/mirrors.py --minutes $(MINUTES)
+
+busy-machine: MINUTES = 20
+busy-machine: $(VENV)/.test
+	$(BIN)/python tests/system/chaos/busy_machine.py --minutes $(MINUTES)
 
 model: MINUTES = 60
 model: $(VENV)/.test

@@ -8,18 +8,23 @@ Then what clients have seen is compared with what every replica holds. Before ea
 start for the first time, as seeds, and have to form one cluster. The seed decides which fault comes
 when; what the machine makes of it is another story each time.
 
+Rounds alternate between overlapping random faults (`faults.py`) and timed faults, which come one at a time
+(`timed_faults.py`). The clients of one stream (`probes.py`) must work again within the limits of
+`progress.py` during each timed fault, and after the faults of either kind have ended.
+
 Two more streams have publishers that resend their messages, and a work queue whose workers are killed and
 frozen too (`queues.py`). `--no-queue` leaves the queue out.
 
-It ends at the first round with findings, and leaves data and logs. SIGTERM or Ctrl-C end it after a last
-check. The summary says what was done, what was checked and what was found, as text and with `--summary` as
-JSON.
+It ends at the first round with findings, and leaves the data, the logs of servers and clients, `timeline.log`
+and `findings.txt`. SIGTERM or Ctrl-C end it after a last check. The summary says what was done, what was
+checked and what was found, as text and with `--summary` as JSON.
 """
 
 from __future__ import annotations
 
 import argparse
 import json
+import logging
 import math
 import random
 import shutil
@@ -57,8 +62,11 @@ from chaos.first_starts import start_seeds
 from chaos.history import Held
 from chaos.network import Network
 from chaos.plain import check, publishing
+from chaos.probes import LIMITS, probes
 from chaos.queue_worker import GROUP
 from chaos.queues import Workers, check_jobs, produce_jobs
+from chaos.timed_faults import NAMES, TimedFaults
+from chaos.timeline import Timeline
 from liftbridge.client import LiftbridgeError
 from liftbridge.proto import api_pb2
 
@@ -66,7 +74,11 @@ ROUND_SECONDS = 120.0
 HEAL_SECONDS = 60.0
 FIRST_STARTS = 2  # before each round
 REPLICAS = 3
+PROBED = 3  # the index of the scene whose progress is checked
 DEDUP_WINDOW_MS = 3_600_000  # longer than a round plus the largest difference between two clocks
+TIMED = "timed"  # the profile that has only timed faults
+# Servers often restart from a snapshot, or are sent one.
+SNAPSHOTS = {"clustering.raft.snapshot.threshold": 40, "clustering.raft.cache.size": 20}
 
 
 class Chaos:
@@ -74,14 +86,23 @@ class Chaos:
 
     Attributes:
         findings: what cannot be.
-        trouble: its faults.
+        trouble: its random faults.
+        timed: its timed faults, which are those with the names `timed_faults`.
+        keep_going: whether it continues after a round with findings.
         patience: seconds after which all has to be well again.
         first_starts: how many new clusters start before each round.
         counts: what was done and checked.
     """
 
     def __init__(
-        self, network: Network, seed: int, profile: str, *, pause: float = 0.01, queue: bool = True
+        self,
+        network: Network,
+        seed: int,
+        profile: str,
+        *,
+        pause: float = 0.01,
+        queue: bool = True,
+        timed_faults: Sequence[str] = NAMES,
     ) -> None:
         self.findings: list[str] = []
         self.counts: Counter[str] = Counter()
@@ -93,8 +114,11 @@ class Chaos:
         self._pause = pause
         self._profile = profile
         self._queue = queue
-        self.trouble = Trouble(network, random.Random(seed), profile)
-        self._begun = time.monotonic()
+        self.keep_going = False
+        self._timeline = Timeline(network.directory)
+        self._say = self._timeline.note
+        self.trouble = Trouble(network, random.Random(seed), "everything" if profile == TIMED else profile)
+        self.timed = TimedFaults(network, random.Random(f"{seed} timed"), self._say, timed_faults)
 
     def end(self) -> None:
         """No more faults; the round that goes on is the last."""
@@ -103,7 +127,7 @@ class Chaos:
     def run(self, seconds: float) -> None:
         """Rounds, for about so long, or until something is found."""
         end = time.monotonic() + seconds
-        while not self.findings and not self.trouble.over.is_set():
+        while (self.keep_going or not self.findings) and not self.trouble.over.is_set():
             left = end - time.monotonic()
             if self.counts["rounds"] and left < ROUND_SECONDS / 2:
                 return
@@ -122,10 +146,19 @@ class Chaos:
     def _round(self, seconds: float) -> None:
         self.counts["rounds"] += 1
         number = self.counts["rounds"]
-        clients = {"chaos": PRODUCERS_AND_READERS, "ordered": WITH_EXPECTED_OFFSETS, "resent": WITH_RESENDS}
+        timed = self._profile == TIMED or (self._profile == "everything" and number % 2 == 0)
+        for machine in self._network.machines.values():
+            machine.clock(0)  # so that the logs match the timeline
+        clients = {
+            "chaos": PRODUCERS_AND_READERS,
+            "ordered": WITH_EXPECTED_OFFSETS,
+            "resent": WITH_RESENDS,
+            "probed": probes(self._network.all),
+        }
+        # The server would create these with fewer replicas during a fault, and then `wipe` would never run.
+        until(lambda: self.create(f"probed{number}.dead"))
         if self._queue:
             clients["jobs"] = (produce_jobs,)
-            # The server would create it with fewer replicas during a fault, and then `wipe` would never run.
             until(lambda: self.create(f"jobs{number}.dead"))
         scenes = [
             Scene(self._network, f"{kind}{number}", self._seed + number, self._pause) for kind in clients
@@ -138,18 +171,15 @@ class Chaos:
                 for scene, its_clients in zip(scenes, clients.values(), strict=True):
                     stack.enter_context(at_work(scene, its_clients))
                 self._wait_for_clients(scenes)
-                if self._profile == "lame-duck":
-                    self._run_with_plain_messages(f"plain{number}", scenes[0].stream, seconds)
-                else:
-                    self.trouble.run(scenes[0].stream, seconds, self._say)
-                self.findings += self.trouble.findings
-                healed = self.heal(scenes)
+                healed = (self._run_timed_faults if timed else self._run_random_faults)(scenes, seconds)
             if healed and self._queue:
                 self._drain_queue(scenes[-1], workers)
         self.counts += workers.counts
         for scene in scenes:
             if healed:
                 self._compare(scene)
+            else:
+                self.findings += [f"{scene.stream}: {each}" for each in scene.history.findings]
             for objects in (scene.cursors, scene.names):
                 self.counts += objects.counts
                 self.findings += objects.check()
@@ -167,11 +197,46 @@ class Chaos:
         ]
         self._say(f"round {number}: {len(self.findings)} findings")
 
+    def _run_random_faults(self, scenes: Sequence[Scene], seconds: float) -> bool:
+        """Inject overlapping faults, and return whether the cluster has healed afterwards."""
+        if self._profile == "lame-duck":
+            self._run_with_plain_messages(f"plain{self.counts['rounds']}", scenes[0].stream, seconds)
+        else:
+            self.trouble.run(scenes[0].stream, seconds, self._say)
+        return self._recover("random faults", scenes)
+
+    def _run_timed_faults(self, scenes: Sequence[Scene], seconds: float) -> bool:
+        """Inject one fault at a time, and return whether the cluster has healed after each."""
+        end = time.monotonic() + seconds
+        healed = self.heal(scenes)
+        for name in self.timed.of_round() if healed else ():
+            self._report(self.timed.inject(name, scenes[PROBED]))
+            healed = self._recover(name, scenes)
+            if not healed or time.monotonic() > end or self.trouble.over.is_set():
+                break
+        return healed
+
+    def _recover(self, fault: str, scenes: Sequence[Scene]) -> bool:
+        """Check that servers and clients recover from a fault that has just ended, and return `heal`."""
+        begin = time.monotonic()
+        self.trouble.restart_exited()
+        self._report(self.trouble.findings)
+        self.trouble.findings.clear()
+        healed = self.heal(scenes)
+        self._report(self.timed.check_recovery(fault, scenes[PROBED], begin))
+        return healed
+
+    def _report(self, findings: Sequence[str]) -> None:
+        for finding in findings:
+            self._say(f"finding: {finding}")
+        self.findings += findings
+
     def _wait_for_clients(self, scenes: Sequence[Scene]) -> None:
         """Wait until each kind of client has succeeded, so that the faults hit running work."""
         main, _, resent, *_ = scenes
         conditions: dict[str, Callable[[], Any]] = {
             "acks in every stream": lambda: all(scene.history.acked for scene in scenes),
+            "successes of every program": lambda: scenes[PROBED].progress.all_succeeded_since(LIMITS, 0),
             "reads": lambda: main.history.read,
             "operations on cursors": lambda: main.cursors.counts,
             "operations on streams": lambda: main.names.counts,
@@ -282,7 +347,7 @@ class Chaos:
         end = begin + self.patience
         failed = next((what for what, condition in conditions if not _comes_true(condition, end)), None)
         if failed is not None:
-            self.findings.append(f"{failed} {self.patience:g} seconds after the last fault")
+            self._report([f"{failed} {self.patience:g} seconds after the last fault"])
             return False
         seconds = time.monotonic() - begin
         self.longest_healing = max(self.longest_healing, seconds)
@@ -334,12 +399,14 @@ class Chaos:
             for name in found.replicas
         }
         history = scene.history
-        self.findings += history.check(replicas, leader.server_id)
+        self.findings += [f"{scene.stream}: {each}" for each in history.check(replicas, leader.server_id)]
         self.counts += Counter(
             {
                 "acked ALL": len(history.acked),
                 "acked LEADER": len(history.acked_by_leader),
                 "lost after an ack LEADER": history.lost,
+                "refused": len(history.refused),
+                "results of latest": history.latest_answers,
                 "read": len(history.read),
                 "compared": sum(map(len, replicas.values())),
             }
@@ -377,16 +444,13 @@ class Chaos:
             if verified.status != 0:
                 self.findings.append(f"{server.data_dir}: {verified.out}{verified.err}")
 
-    def _say(self, text: str) -> None:
-        print(f"{time.monotonic() - self._begun:7.1f} {text}", flush=True)
-
     def summary(self) -> dict[str, Any]:
         """What was done, checked and found."""
         return {
             "seed": self._seed,
             "servers": len(self._network.all),
-            "seconds": round(time.monotonic() - self._begun),
-            "faults": dict(sorted(self.trouble.done.items())),
+            "seconds": round(self._timeline.seconds),
+            "faults": dict(sorted((self.trouble.done + self.timed.done).items())),
             "counts": dict(self.counts),
             "longest healing in seconds": round(self.longest_healing, 1),
             "findings": self.findings,
@@ -401,15 +465,23 @@ def _comes_true(condition: Callable[[], Any], end: float) -> bool:
     return True
 
 
-def main() -> int:
-    """Run as the command line says; the exit status says whether anything was found."""
+def _parse_arguments() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--seed", type=int, default=random.randrange(1 << 30))
     parser.add_argument("--minutes", type=float, default=5)
     parser.add_argument("--servers", type=int, default=3)
-    parser.add_argument("--profile", choices=PROFILES, default="everything")
+    parser.add_argument("--profile", choices=[*PROFILES, TIMED], default="everything")
+    parser.add_argument(
+        "--only",
+        nargs="+",
+        choices=NAMES,
+        metavar="FAULT",
+        help=f"only these timed faults: {', '.join(NAMES)}",
+    )
+    parser.add_argument("--server-source", type=Path, help="run the servers from this built checkout")
+    parser.add_argument("--keep-going", action="store_true", help="continue after a round with findings")
     parser.add_argument("--sync", choices=("never", "interval", "always"), default="always")
     parser.add_argument("--tls", action="store_true", help="TLS to clients, between servers and to NATS")
     parser.add_argument("--no-queue", action="store_true", help="leave out the work queue and its workers")
@@ -420,14 +492,41 @@ def main() -> int:
     )
     parser.add_argument("--summary", type=Path, help="where the summary goes as JSON")
     options = parser.parse_args()
+    if options.server_source and not (options.server_source / "src" / "liftbridge").is_dir():
+        parser.error(f"{options.server_source} is not a checkout of Liftbridge")
+    return options
+
+
+def _log_clients(file: Path) -> None:
+    """Write what the clients log to a file, with the same timestamps as the timeline."""
+    logging.Formatter.converter = time.gmtime
+    layout = "%(asctime)s.%(msecs)03dZ %(levelname)s %(name)s: %(message)s"
+    logging.basicConfig(filename=file, level=logging.INFO, format=layout, datefmt="%Y-%m-%dT%H:%M:%S")
+
+
+def main() -> int:
+    """Run as the command line says; the exit status says whether anything was found."""
+    options = _parse_arguments()
     harness.START_SECONDS = max(harness.START_SECONDS, options.patience)
     directory = Path(tempfile.mkdtemp(prefix="liftbridge-chaos-"))
     print(f"seed {options.seed}, {options.servers} servers in {directory}", flush=True)
-    network = Network(directory, options.servers, {"streams.sync.policy": options.sync}, tls=options.tls)
+    _log_clients(directory / "clients.log")
+    config = {"streams.sync.policy": options.sync, **SNAPSHOTS}
+    network = Network(directory, options.servers, config, tls=options.tls)
+    for server in network.all if options.server_source else ():
+        server.environment["PYTHONPATH"] = str(options.server_source.resolve() / "src")
     signal.signal(signal.SIGTERM, signal.default_int_handler)  # until servers run there is nothing to check
     with network:
-        chaos = Chaos(network, options.seed, options.profile, pause=options.pause, queue=not options.no_queue)
+        chaos = Chaos(
+            network,
+            options.seed,
+            TIMED if options.only else options.profile,
+            pause=options.pause,
+            queue=not options.no_queue,
+            timed_faults=options.only or NAMES,
+        )
         chaos.patience, chaos.trouble.calm = options.patience, options.calm
+        chaos.keep_going = options.keep_going
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda *_: chaos.end())
         try:
@@ -436,11 +535,14 @@ def main() -> int:
         finally:
             for server in network.all:
                 (directory / f"{server.server_id}.log").write_text(server.log)
+            (directory / "findings.txt").write_text("".join(f"{each}\n" for each in chaos.findings))
         summary = chaos.summary()
-    text = json.dumps({**summary, "findings": summary["findings"][:20]}, indent=2)
-    print(text)
+    summary["findings"] = summary["findings"][:20]
+    print(json.dumps(summary, indent=2))
+    print(f"The longest time without progress, by fault:\n\n{chaos.timed.times.table()}\n")
     if options.summary:
-        options.summary.write_text(text + "\n")
+        summary["outages"] = chaos.timed.times.summary()
+        options.summary.write_text(json.dumps(summary, indent=2) + "\n")
     if not chaos.findings:
         shutil.rmtree(directory)
         print("nothing found")

@@ -28,6 +28,8 @@ from liftbridge.proto import api_pb2
 
 from .history import Assignments, History
 from .objects import Objects, cursor, name
+from .progress import Progress
+from .refusals import ack_refuses, error_refuses, status_refuses
 
 ATTEMPT_SECONDS = 1.0
 AGAIN_SECONDS = 0.05
@@ -50,6 +52,7 @@ class Scene:
         pause: seconds between two messages of a producer.
         size: bytes that a value of `produce_all` has at least.
         history: of the stream.
+        progress: when the clients of `probes.py` have succeeded.
         cursors, names: what was done to cursors, and to streams that come and go.
         assignments: which member of a group has read the stream.
         copies: how many messages that leaders had stored directly were seen on NATS.
@@ -64,6 +67,7 @@ class Scene:
     pause: float
     size: int = 0
     history: History = field(default_factory=History)
+    progress: Progress = field(default_factory=Progress)
     cursors: Objects = field(default_factory=lambda: Objects("cursor", -1, cursor))
     names: Objects = field(default_factory=lambda: Objects("name", False, name))
     assignments: Assignments = field(default_factory=Assignments)
@@ -72,6 +76,7 @@ class Scene:
     copies: int = 0
     shared: int = 0
     stuck: int = 0
+    _calls: set[grpc.Call] = field(default_factory=set)
 
     @property
     def again(self) -> float:
@@ -87,8 +92,42 @@ class Scene:
         """Dice of one's own."""
         return random.Random(f"{self.seed} {who}")
 
+    @contextlib.contextmanager
+    def cancelling(self, call: grpc.Call) -> Iterator[None]:
+        """Have `end` cancel a call without a deadline, which the block waits for."""
+        self._calls.add(call)
+        if self.over.is_set():
+            call.cancel()
+        try:
+            yield
+        finally:
+            self._calls.discard(call)
+
+    def end(self) -> None:
+        """Tell the clients to end."""
+        self.over.set()
+        for call in self._calls.copy():
+            call.cancel()
+
 
 Client = Callable[[Scene, str], None]
+
+
+def note_refusal(scene: Scene, value: bytes, call: grpc.Call) -> None:
+    """Record a failed `Publish` call if it has promised that the message is not stored."""
+    trailers = dict(call.trailing_metadata() or ())
+    if status_refuses(call.code().name, trailers):
+        scene.history.refuses(value, f"{call.code().name} {trailers}: {call.details()}")
+
+
+def _publish(scene: Scene, api: Api, request: Any) -> Any:
+    """Publish a message and return its ack. Raises grpc.RpcError."""
+    scene.history.sends(request.value)
+    try:
+        return api.Publish(request, timeout=ATTEMPT_SECONDS).ack
+    except grpc.RpcError as error:
+        note_refusal(scene, request.value, error)
+        raise
 
 
 def produce_all(scene: Scene, who: str) -> None:
@@ -111,12 +150,11 @@ def _produce(scene: Scene, who: str, policy: int) -> None:
             while not scene.over.wait(scene.pause) and chance.random() > 0.01:
                 count += 1
                 value = scene.value(who, count)
-                scene.history.sends(value)
                 # With a key of its own, compaction keeps each message.
                 request = api_pb2.PublishRequest(
                     stream=scene.stream, key=f"{who}-{count}".encode(), value=value, ackPolicy=policy
                 )
-                ack = api.Publish(request, timeout=ATTEMPT_SECONDS).ack
+                ack = _publish(scene, api, request)
                 scene.history.acks(value, ack.offset, by_all=policy == api_pb2.ALL)
 
 
@@ -148,6 +186,8 @@ def produce_nats(scene: Scene, who: str) -> None:
                     sent.discard(ack.correlationId.encode())
                     if ack.ackError == api_pb2.Ack.OK:
                         scene.history.acks(ack.correlationId.encode(), ack.offset)
+                    elif ack_refuses(ack):
+                        scene.history.refuses(ack.correlationId.encode(), f"{ack.reasonCode}: {ack.reason}")
 
 
 def produce_numbered(scene: Scene, who: str, suffix: Callable[[int], bytes] = lambda _: b"") -> None:
@@ -171,8 +211,11 @@ def produce_numbered(scene: Scene, who: str, suffix: Callable[[int], bytes] = la
                     futures[value] = publisher.send(value)
                     time.sleep(chance.uniform(0, scene.pause))
                 for value, future in futures.items():
-                    with contextlib.suppress(LiftbridgeError):
+                    try:
                         acks.append((value, future.result().offset))
+                    except LiftbridgeError as error:  # noqa: PERF203
+                        if error_refuses(error):
+                            scene.history.refuses(value, repr(error))
                 scene.history.acks_in_order(acks)
                 scene.counts["acked with numbers"] += len(acks)
                 scene.counts["failed with numbers"] += len(futures) - len(acks)
@@ -280,11 +323,10 @@ def produce_expected(scene: Scene, who: str) -> None:
             while not scene.over.wait(scene.pause):
                 count += 1
                 value = f"{who}-{count}".encode()
-                scene.history.sends(value)
                 request = api_pb2.PublishRequest(
                     stream=scene.stream, value=value, ackPolicy=api_pb2.ALL, expectedOffset=offset
                 )
-                ack = api.Publish(request, timeout=ATTEMPT_SECONDS).ack
+                ack = _publish(scene, api, request)
                 scene.history.acks(value, ack.offset, expected=offset)
                 offset += 1
 
@@ -409,6 +451,9 @@ def take_part(scene: Scene, who: str) -> None:
             found = api.FetchMetadata(
                 api_pb2.FetchMetadataRequest(groups=[group]), timeout=ATTEMPT_SECONDS
             ).groupMetadata[0]
+            if found.coordinator and chance.random() < 0.05:
+                api.LeaveConsumerGroup(api_pb2.LeaveConsumerGroupRequest(**member), timeout=ATTEMPT_SECONDS)
+                continue
             if not found.coordinator or chance.random() < 0.2:
                 # Who is a member already is refused; who was silent for too long is none any more.
                 request = api_pb2.JoinConsumerGroupRequest(**member, streams=[scene.stream])
@@ -462,7 +507,7 @@ def at_work(scene: Scene, clients: Sequence[Client]) -> Iterator[None]:
     deadline: the thread that waits for it would hold up the run for ever.
     """
     threads = [
-        threading.Thread(target=client, args=(scene, f"{client.__name__}{number}"), daemon=True)
+        threading.Thread(target=client, args=(scene, f"{client.__name__.lstrip('_')}{number}"), daemon=True)
         for number, client in enumerate(clients)
     ]
     for thread in threads:
@@ -470,7 +515,7 @@ def at_work(scene: Scene, clients: Sequence[Client]) -> Iterator[None]:
     try:
         yield
     finally:
-        scene.over.set()
+        scene.end()
         latest = time.monotonic() + STUCK_SECONDS
         for thread in threads:
             thread.join(max(0.0, latest - time.monotonic()))

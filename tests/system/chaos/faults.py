@@ -12,6 +12,7 @@ are there are over at once.
 from __future__ import annotations
 
 import contextlib
+import functools
 import os
 import random
 import signal
@@ -25,6 +26,8 @@ import grpc
 from harness import Server, freeze
 from servers import described, metadata
 
+from . import impairments
+from .impairments import Impairment
 from .network import CLIENT, NATS, Network
 from .plain import pass_between
 
@@ -49,12 +52,14 @@ class Place:
     Attributes:
         stream: whose leader is worth aiming at.
         longest: seconds that a fault lasts at most.
+        note: adds an event to the timeline.
     """
 
     network: Network
     chance: random.Random
     stream: str
     longest: float
+    note: Callable[[str], None]
 
     def seconds(self) -> float:
         """How long a fault lasts: mostly short, now and then longer than any session."""
@@ -80,6 +85,9 @@ class Place:
         return []
 
 
+Fault = Callable[[Place], Steps]
+
+
 @contextlib.contextmanager
 def _held(place: Place, *names: str) -> Iterator[bool]:
     """Whether all of these are free; then nobody else touches them in the block."""
@@ -95,6 +103,22 @@ def _held(place: Place, *names: str) -> Iterator[bool]:
 
 def _ids(servers: Sequence[Server]) -> list[str]:
     return [server.server_id for server in servers]
+
+
+def _impaired(impairment: Impairment, *resources: str) -> Fault:
+    """Return the fault that impairs the leader or any other server, and also holds `resources`."""
+
+    @functools.wraps(impairment)
+    def fault(place: Place) -> Steps:
+        victims = place.leader() if place.chance.random() < 0.5 else place.servers(1)
+        if not victims or (impairment in impairments.OF_DISKS and not place.network.machines):
+            return
+        with _held(place, *_ids(victims), *resources) as free:
+            if free:
+                with impairment(place.network, victims[0]):
+                    yield min(place.longest, place.chance.choice([1, 3, 5, 8, 15, 25]))
+
+    return fault
 
 
 # -- processes
@@ -260,7 +284,9 @@ def clock_jumps(place: Place) -> Steps:
     machines = place.network.machines
     victims = place.servers(1)
     if machines and victims:
-        machines[victims[0].server_id].clock(place.chance.choice(CLOCK_ERRORS))
+        error = place.chance.choice(CLOCK_ERRORS)
+        machines[victims[0].server_id].clock(error)
+        place.note(f"the clock of {victims[0].server_id}, and so its log, is off by {error:+} s")
         yield 0
 
 
@@ -288,19 +314,6 @@ def restart_on_full_disk(place: Place) -> Steps:
             machine.well()
 
 
-def disk_broken(place: Place) -> Steps:
-    """A server's disk takes nothing, until it is replaced and the server restarted."""
-    victims = place.servers(1) if place.network.machines else []
-    with _held(place, *_ids(victims)) as free:
-        if free:
-            machine = place.network.machines[victims[0].server_id]
-            machine.broken()
-            yield place.seconds()
-            machine.well()
-            victims[0].kill()  # it may have given up by itself
-            victims[0].spawn()
-
-
 # -- links
 
 
@@ -312,6 +325,7 @@ def _cut(place: Place, resource: str, ways: Sequence[tuple[str, str]]) -> Steps:
             change = place.chance.choice([proxies.cut, proxies.swallow])
             for way in ways:
                 change(*way)
+            place.note(f"{change.__name__}: {', '.join(f'{source} to {target}' for source, target in ways)}")
             yield place.seconds()
             for way in ways:
                 proxies.heal(*way)
@@ -453,8 +467,6 @@ def permission_revoked(place: Place) -> Steps:
                 network.deny_subscriptions()
 
 
-Fault = Callable[[Place], Steps]
-
 PROCESSES: dict[Fault, int] = {
     kill: 3,
     kill_leader: 3,
@@ -468,7 +480,13 @@ PROCESSES: dict[Fault, int] = {
     freeze_one: 3,
     wipe: 1,
 }
-MACHINES: dict[Fault, int] = {clock_jumps: 2, disk_full: 2, restart_on_full_disk: 1, disk_broken: 1}
+MACHINES: dict[Fault, int] = {
+    clock_jumps: 2,
+    disk_full: 2,
+    restart_on_full_disk: 1,
+    _impaired(impairments.syncs_fail): 2,
+    _impaired(impairments.syncs_hang): 3,
+}
 NETWORK: dict[Fault, int] = {
     partition: 3,
     isolate_leader: 3,
@@ -476,6 +494,10 @@ NETWORK: dict[Fault, int] = {
     one_way: 3,
     cut_from_nats: 2,
     cut_off: 2,
+    _impaired(impairments.only_clients, LINKS, NATS): 2,
+    _impaired(impairments.nats_refused, NATS): 2,
+    _impaired(impairments.server_connections_stop, LINKS, NATS): 1,
+    _impaired(impairments.client_connections_stop, CLIENT): 1,
     slow: 2,
     lossy: 2,
     kill_nats: 1,
@@ -516,7 +538,7 @@ class Trouble:
 
     def run(self, stream: str, seconds: float, note: Callable[[str], None]) -> None:
         """Faults for so long; when this returns all are over. `note` is told of each."""
-        place = Place(self._network, self._chance, stream, longest=seconds / 2)
+        place = Place(self._network, self._chance, stream, longest=seconds / 2, note=note)
         end = time.monotonic() + seconds
         begin = 0.0
         while (now := time.monotonic()) < end or self._active:
@@ -526,30 +548,34 @@ class Trouble:
                 # Close together, and now and then with time for all to be well in between.
                 begin = now + self.calm * self._chance.choice([0.2, 1, 2, 4, 12])
                 (fault,) = self._chance.choices(list(self._faults), list(self._faults.values()))
-                self._step(fault.__name__, fault(place), note)
+                self._step(fault.__name__, fault(place), note, first=True)
             due = [each for each in self._active if each[0] <= now or now >= end]
             self._active = [each for each in self._active if each not in due]
             for _, name, steps in due:
-                self._step(name, steps)
-            self._look()
+                self._step(name, steps, note)
+            self.restart_exited()
             time.sleep(LOOK_SECONDS)
-        self._look()
+        self.restart_exited()
 
-    def _step(self, name: str, steps: Steps, note: Callable[[str], None] | None = None) -> None:
-        """Have a fault go on, to where it waits again; with `note` it has just begun."""
+    def _step(self, name: str, steps: Steps, note: Callable[[str], None], *, first: bool = False) -> None:
+        """Have a fault go on, to where it waits again."""
+        before = set(self._network.held)
         try:
             wait = next(steps)
         except StopIteration:
+            if not first:
+                note(f"{name} ends")
             return
         except StopError as error:
             self.findings.append(str(error))
             return
-        if note is not None:
-            self.done[name] += 1
-            note(f"{name}: {', '.join(sorted(self._network.held))}")
+        self.done[name] += first
+        if (taken := self._network.held - before) or first:
+            note(f"{name}: {', '.join(sorted(taken))}")
         self._active.append((time.monotonic() + wait, name, steps))
 
-    def _look(self) -> None:
+    def restart_exited(self) -> None:
+        """Report and restart the servers that have exited without a fault."""
         for server in self._network.ended():
             self.findings.append(f"{server.server_id} has ended by itself")
             server.spawn()

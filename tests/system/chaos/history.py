@@ -10,7 +10,9 @@ Invariants (docs/internals/replication.md has all):
 * readers get every offset, one after the other, and all of them the same;
 * what is sent after an ack `ALL` has come lies behind what that is for;
 * the acked messages of a pipelined publisher are stored in the order in which it sent them;
-* all replicas hold the same.
+* all replicas hold the same;
+* a message that was definitely refused is not stored;
+* `latest` returns nothing older than an `ALL` ack, or another result of `latest`, from before the call.
 """
 
 from __future__ import annotations
@@ -50,6 +52,8 @@ class History:
         acked: offsets by value, of messages that were acked `ALL`.
         acked_by_leader: the same of policy `LEADER`.
         read: what readers got, by offset.
+        refused: the errors of messages that were definitely refused, by value.
+        latest_answers: how many results of `latest` were checked.
         lost: after `check`, how many messages were lost that only their leader had acked.
     """
 
@@ -57,10 +61,13 @@ class History:
         self.acked: dict[bytes, int] = {}
         self.acked_by_leader: dict[bytes, int] = {}
         self.read: dict[int, Held] = {}
+        self.refused: dict[bytes, str] = {}
+        self.latest_answers = 0
         self.findings: list[str] = []
         self.lost = 0
         self._behind: dict[bytes, int] = {}  # by value that was sent: the newest offset acked before
         self._newest = -1
+        self._latest = -1
         self._lock = threading.Lock()
 
     def sends(self, value: bytes) -> None:
@@ -85,6 +92,27 @@ class History:
         for (earlier, first), (later, second) in pairwise(acks):
             if second <= first:
                 self.fails(f"{later!r} was acked at {second}, and was sent after {earlier!r} at {first}")
+
+    def refuses(self, value: bytes, error: str) -> None:
+        """Record that the publisher of a message was told that it is not stored."""
+        with self._lock:
+            self.refused[value] = error
+
+    @property
+    def latest_floor(self) -> int:
+        """The oldest offset that a call of `latest` may return if it begins now."""
+        return max(self._newest, self._latest)
+
+    def answers_latest(self, floor: int, message: Any | None, source: str) -> None:
+        """Record the result of `latest`. `floor` is the `latest_floor` from before the call."""
+        offset = -1 if message is None else message.offset
+        if message is not None:
+            self.reads(offset, message)
+        with self._lock:
+            self.latest_answers += 1
+            self._latest = max(self._latest, offset)
+            if offset < floor:
+                self.findings.append(f"latest went back from offset {floor} to {offset} ({source})")
 
     def reads(self, expected: int, message: Any) -> None:
         """A reader that was to get an offset next got this message."""
@@ -147,6 +175,8 @@ class History:
             if count > 1:
                 yield f"{value!r} was sent once, and is there {count} times"
         for offset, held in final.items():
+            if held.value in self.refused:
+                yield f"{held.value!r} is stored at {offset}, but was refused: {self.refused[held.value]}"
             behind = self._behind.get(held.value)
             if behind is None:
                 yield f"{held.value!r} was never sent"

@@ -87,6 +87,7 @@ WRAP(write_error, int, fallocate, (int fd, int mode, off_t at, off_t size), (fd,
 WRAP(write_error, int, fallocate64, (int fd, int mode, off64_t at, off64_t size), (fd, mode, at, size))
 WRAP(sync_error, int, fsync, (int fd), (fd))
 WRAP(sync_error, int, fdatasync, (int fd), (fd))
+WRAP(sync_error, int, syncfs, (int fd), (fd))
 
 int clock_gettime(clockid_t clock, struct timespec *now)
 {

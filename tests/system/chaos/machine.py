@@ -65,7 +65,7 @@ class Machine:
     def clock(self, seconds: float) -> None:
         """The time of day is wrong by so much from now on."""
         self.clock_error = seconds
-        self.well()
+        self._set(*_MOODS.unpack(self._moods)[1:])
 
     def full(self) -> None:
         """Nothing more fits on the disk."""

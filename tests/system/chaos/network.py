@@ -22,7 +22,7 @@ from harness import Api, Nats, Server
 from ports import free_port
 from servers import Servers, constants
 
-from liftbridge.client import sync, tls_context
+from liftbridge.client import Client, connect, sync, tls_context
 
 from .machine import Machine, build
 from .proxy import Address, Proxies
@@ -30,8 +30,6 @@ from .proxy import Address, Proxies
 NATS = "nats"
 CLIENT = "client"
 JOINED = "# cluster"  # begins a part of the configuration of NATS
-# A member of a group that was silent for so long is none any more.
-GROUPS = {"groups.consumer.timeout": "3s"}
 CURSORS = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 3}
 # In a NATS cluster, a seed waits for other seeds. There are none here; `first_starts.py` has them.
 ONLY_SEED = "\n" + constants("broker.cluster.seed_election", NATS_CLUSTER_SECONDS=0.1)
@@ -62,7 +60,7 @@ class Network(Servers):
         tls: bool = False,
         machines: bool = True,
     ) -> None:
-        super().__init__(directory, count, {**GROUPS, **(config or {})})
+        super().__init__(directory, count, config)
         self.directory = directory
         ports = [free_port(), free_port()]
         self.nats_servers = [self.nats, Nats(directory / "nats2")]
@@ -119,6 +117,10 @@ class Network(Servers):
     def connect(self) -> contextlib.AbstractContextManager[sync.Client]:
         """Connect the Python client through the proxies."""
         return sync.connect(*self.addresses, tls=tls_context(ca=self.ca_file) if self.ca_file else None)
+
+    def connect_async(self) -> contextlib.AbstractAsyncContextManager[Client]:
+        """Like `connect`, for the asynchronous client."""
+        return connect(*self.addresses, tls=tls_context(ca=self.ca_file) if self.ca_file else None)
 
     @property
     def addresses(self) -> list[str]:

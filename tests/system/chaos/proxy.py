@@ -7,6 +7,7 @@ by the owner of the socket, in /proc, as all come from one address; so this need
 
 A proxy is not a network: a cut holds bytes back as lost packets do, and gives them out when it is over, as
 TCP would send them again. A way that swallows loses them for good, so its connections are reset at the end.
+A silenced connection loses everything in both directions, even its closing, while new connections work.
 """
 
 from __future__ import annotations
@@ -35,6 +36,7 @@ class Way:
     Attributes:
         open: whether they pass at all now.
         swallows: they are taken, and never arrive.
+        refuses: new connections are reset.
         delay: seconds that they take.
         rate: bytes that pass in a second, 0 for as many as come.
         passed: bytes that have arrived.
@@ -45,6 +47,7 @@ class Way:
         self.open = asyncio.Event()
         self.open.set()
         self.swallows = False
+        self.refuses = False
         self.delay = 0.0
         self.rate = 0
         self.passed = 0
@@ -57,6 +60,8 @@ class _Connection:
     def __init__(self, source: str, target: str, writer: asyncio.StreamWriter) -> None:
         self.ends = {source, target}
         self.broken = False  # bytes of it were swallowed
+        self.silent = False
+        self.was_reset = asyncio.Event()
         self._writers = [writer]
 
     def add(self, writer: asyncio.StreamWriter) -> None:
@@ -64,6 +69,7 @@ class _Connection:
 
     def reset(self) -> None:
         """End it as a machine does that knows nothing of it: with RST."""
+        self.was_reset.set()
         for writer in self._writers:
             sock = writer.get_extra_info("socket")
             if sock is not None and sock.fileno() != -1:
@@ -124,6 +130,19 @@ class Proxies:
             way.swallows = True
 
         self._call(self._change(source, target, change))
+
+    def refuse(self, source: str, target: str) -> None:
+        """Reset the connections between two, and each new one that `source` opens."""
+
+        def change(way: Way) -> None:
+            way.refuses = True
+
+        self._call(self._change(source, target, change))
+        self.reset(source, target)
+
+    def silence(self, one: str, other: str) -> None:
+        """Make the open connections between two lose everything, until `heal` resets them."""
+        self._call(self._silence({one, other}))
 
     def reset(self, one: str, other: str) -> int:
         """Reset the connections between two; returns how many there were."""
@@ -188,7 +207,7 @@ class Proxies:
             await there.open.wait()
             await back.open.wait()
             address = upstream()
-            if address is None:
+            if address is None or there.refuses:
                 raise ConnectionRefusedError
             upstream_reader, upstream_writer = await asyncio.open_connection(*address)
             connection.add(upstream_writer)
@@ -197,7 +216,10 @@ class Proxies:
                 asyncio.ensure_future(_pump(upstream_reader, writer, back, connection)),
             ]
             try:
-                await asyncio.gather(*pumps)
+                with contextlib.suppress(OSError):
+                    await asyncio.gather(*pumps)
+                if connection.silent:  # the other end must not learn that this one has closed
+                    await connection.was_reset.wait()
             finally:
                 for pump in pumps:  # one that broke leaves the other one behind
                     pump.cancel()
@@ -221,9 +243,14 @@ class Proxies:
             connection.reset()
         return len(found)
 
+    async def _silence(self, ends: set[str]) -> None:
+        for connection in self._connections:
+            if connection.ends == ends:
+                connection.silent = connection.broken = True
+
     async def _heal(self, source: str, target: str) -> None:
         way = self._way(source, target)
-        way.swallows, way.delay, way.rate = False, 0.0, 0
+        way.swallows, way.refuses, way.delay, way.rate = False, False, 0.0, 0
         for connection in [each for each in self._connections if each.ends == {source, target}]:
             if connection.broken:
                 connection.reset()
@@ -278,9 +305,11 @@ async def _deliver(
         if way.rate:
             await asyncio.sleep(len(data) / way.rate)
         await way.open.wait()
-        if way.swallows:
+        if way.swallows or connection.silent:
             connection.broken = True
             way.lost += len(data)
+            if not data:
+                return
             continue
         if not data:
             with contextlib.suppress(OSError):

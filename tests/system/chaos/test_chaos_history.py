@@ -107,3 +107,33 @@ def test_partition_assigned_twice_in_an_epoch_is_found():
     assert made.findings == []
     made.serves(7, 0, "b")
     assert made.findings == ["a and b both read partition 0 in epoch 7"]
+
+
+def test_refused_message_that_is_stored_is_found():
+    made = history()
+    made.refuses(b"c", "the disk is full")
+    assert check(made, log(b"a", b"b")) == []
+    assert check(made, log(*VALUES)) == ["b'c' is stored at 2, but was refused: the disk is full"]
+
+
+def test_latest_that_misses_an_earlier_ack_is_found():
+    made = history()
+    made.answers_latest(made.latest_floor, None, "s1")
+    assert check(made, log(*VALUES)) == ["latest went back from offset 0 to -1 (s1)"]
+
+
+def test_latest_may_go_back_only_between_overlapping_calls():
+    made = history()
+    overlapping = made.latest_floor
+    made.answers_latest(made.latest_floor, message(2, b"c"), "s0")
+    made.answers_latest(overlapping, message(1, b"b"), "s1")
+    assert check(made, log(*VALUES)) == []
+    made.answers_latest(made.latest_floor, message(1, b"b"), "s1")
+    assert check(made, log(*VALUES)) == ["latest went back from offset 2 to 1 (s1)"]
+
+
+def test_latest_that_returns_an_uncommitted_message_is_found():
+    made = history()
+    made.answers_latest(made.latest_floor, message(2, b"c"), "s0")
+    (found,) = check(made, log(b"a", b"b"))
+    assert "was read at 2, where None is" in found

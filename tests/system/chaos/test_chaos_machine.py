@@ -50,6 +50,8 @@ def test_machine_simulates_full_and_broken_disks(tmp_path, library):
         assert ask(inside)[:2] == [0, 5]
         assert ask(elsewhere)[:2] == [0, 0]
         machine.clock(100_000)
+        assert ask(inside)[:2] == [0, 5]
+        machine.well()
         assert ask(inside)[:2] == [0, 0]
         assert ask(inside)[2] >= now + 100_000
 

@@ -11,7 +11,7 @@ import threading
 import pytest
 from waiting import until
 
-from chaos.proxy import Proxies
+from chaos.proxy import RESET, Proxies
 
 TIMEOUT = 20.0
 
@@ -154,3 +154,42 @@ def test_connection_without_target_is_closed(proxies):
     port = proxies.listen("it", lambda: None)
     with pytest.raises(ConnectionResetError), connect(port) as connection:  # the reset may come first
         connection.recv(1)
+
+
+def test_silenced_connection_carries_nothing_while_new_ones_work(proxies, echo):
+    port = proxies.listen("it", lambda: echo)
+    with connect(port) as old:
+        ask(old)
+        proxies.silence("it", "me")
+        old.sendall(b"lost")
+        until(lambda: proxies.lost("me", "it") == 4)
+        with connect(port) as new:
+            ask(new)
+            assert silent(old)
+            proxies.heal("me", "it")
+            with pytest.raises(ConnectionResetError):
+                old.recv(1)
+            ask(new)
+
+
+def test_silenced_connection_hides_that_the_other_end_was_reset(proxies):
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        with connect(proxies.listen("it", listener.getsockname)) as connection:
+            with listener.accept()[0] as accepted:
+                proxies.silence("it", "me")
+                accepted.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, RESET)
+            assert silent(connection)
+
+
+def test_refusal_resets_open_and_new_connections(proxies, echo):
+    port = proxies.listen("it", lambda: echo)
+    with connect(port) as connection:
+        ask(connection)
+        proxies.refuse("me", "it")
+        with pytest.raises(ConnectionResetError):
+            connection.recv(1)
+    with pytest.raises(ConnectionResetError), connect(port) as connection:
+        connection.recv(1)
+    proxies.heal("me", "it")
+    with connect(port) as connection:
+        ask(connection)

@@ -1,4 +1,4 @@
-"""A short run of `make chaos` with real servers and all kinds of faults."""
+"""Short runs of `make chaos` with real servers and all kinds of faults."""
 
 from __future__ import annotations
 
@@ -7,18 +7,22 @@ import sys
 import pytest
 from rounds import soak
 
-from chaos.chaos import Chaos
+from chaos.chaos import SNAPSHOTS, Chaos
 from chaos.network import Network
 
 SECONDS = soak(6.0, 45.0)
+CONFIG = {"streams.sync.policy": "always", **SNAPSHOTS}
+
+pytestmark = [
+    pytest.mark.skipif(sys.platform != "linux", reason="the proxies look into /proc"),
+    pytest.mark.timeout(300),
+    pytest.mark.long,
+]
 
 
-@pytest.mark.skipif(sys.platform != "linux", reason="the proxies look into /proc")
-@pytest.mark.timeout(300)
 @pytest.mark.soak
-@pytest.mark.long
 def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
-    network = Network(tmp_path, 3, {"streams.sync.policy": "always"})
+    network = Network(tmp_path, 3, CONFIG)
     with network:
         chaos = Chaos(network, seed=1, profile="everything", pause=soak(0.05, 0.01))
         chaos.first_starts, chaos.trouble.calm = soak(0, 2), soak(0.5, 1)
@@ -30,5 +34,5 @@ def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
     assert summary["faults"]
     for what in ("acked ALL", "read", "compared", "cursor: operations", "name: operations"):
         assert summary["counts"][what], what
-    for what in ("acked with ids", "acked with numbers", "jobs: finished"):
+    for what in ("acked with ids", "acked with numbers", "jobs: finished", "results of latest"):
         assert summary["counts"][what], what

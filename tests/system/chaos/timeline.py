@@ -1,0 +1,28 @@
+"""The timeline of a run, with the same timestamps as the servers' logs."""
+
+from __future__ import annotations
+
+import time
+from datetime import datetime, timezone
+from pathlib import Path
+
+
+class Timeline:
+    """Prints events, and appends them to `timeline.log` in a directory."""
+
+    def __init__(self, directory: Path) -> None:
+        self._file = directory / "timeline.log"
+        self._begun = time.monotonic()
+
+    @property
+    def seconds(self) -> float:
+        """The time since the run began."""
+        return time.monotonic() - self._begun
+
+    def note(self, text: str) -> None:
+        """Record an event that happens now."""
+        now = datetime.now(timezone.utc).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+        line = f"{now} {self.seconds:7.1f} {text}"
+        print(line, flush=True)
+        with self._file.open("a") as file:
+            print(line, file=file)
