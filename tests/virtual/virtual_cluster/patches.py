@@ -129,11 +129,11 @@ def _keep_tasks_in_their_process() -> None:
 
 
 def _replace_network() -> None:
-    async def connect_socket(host: str, port: int) -> AddressedSocket:
-        return await world.network.connect(port)
+    async def connect_first(addresses: list[str], port: int) -> tuple[str, AddressedSocket]:
+        return addresses[0], await world.network.connect(port)
 
     async def open_tcp_stream(host: str, port: int) -> trio.SocketStream:
-        return as_stream(await connect_socket(host, port))
+        return as_stream(await world.network.connect(port))
 
     async def open_tcp_listeners(port: int, **_: Any) -> list[Listener]:
         return [world.network.listen(port)]
@@ -144,10 +144,12 @@ def _replace_network() -> None:
     trio.open_tcp_stream, trio.open_tcp_listeners = open_tcp_stream, open_tcp_listeners
     socket.socket.connect = socket.socket.connect_ex = socket.socket.bind = refuse
 
-    from liftbridge.client._connections import connection
+    from liftbridge.client._connections import transport as client_transport
+
+    _replace(client_transport, "connect_first", connect_first)  # before other modules import the function
+
     from liftbridge.net.nats import asyncio_bridge, transport
 
-    _replace(connection, "connect_socket", connect_socket)
     _replace(transport, "_open_one", nats_handshake)
     # Only the handshake uses the bridge, and opening this kind does nothing.
     _replace(asyncio_bridge, "BRIDGE", asyncio_bridge.ThreadedAsyncioBridge())
