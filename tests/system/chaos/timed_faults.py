@@ -40,7 +40,7 @@ MIN_SECONDS = 12.0
 # It ends after so long even if a client is still stuck, which is well beyond every limit.
 MAX_SECONDS = 45.0
 # A client works if it has succeeded this recently.
-WORKING_SECONDS = 1.0
+WORKING_SECONDS = 2.0
 POLL_INTERVAL = 0.1
 
 
@@ -126,19 +126,19 @@ class TimedFaults:
         self._note(f"{name}: {victim.server_id}")
         begin = time.monotonic()
         with fault.impairment(self._network, victim):
-            _wait_until_working(scene, limits, begin, MIN_SECONDS)
+            working = _wait_until_working(scene, limits, begin, MIN_SECONDS)
             outages = scene.progress.outages(limits, begin, time.monotonic())
             self._note(f"{name} ends; outages: {_listed(outages)}")
         self.times.add(name, {client: outages[client] for client in LIMITS})
-        return check_outages(outages, limits, f"during {name} of {victim.server_id}")
+        return _findings(outages, limits, f"during {name} of {victim.server_id}", working=working)
 
     def check_recovery(self, name: str, scene: Scene, begin: float) -> list[str]:
         """Wait until all clients work after a fault that ended at `begin`, and return the late ones."""
-        _wait_until_working(scene, LIMITS, begin, WORKING_SECONDS)
+        working = _wait_until_working(scene, LIMITS, begin, WORKING_SECONDS)
         outages = scene.progress.outages(LIMITS, begin, time.monotonic())
         self._note(f"outages after {name}: {_listed(outages)}")
         self.times.add("after a timed fault" if name in FAULTS else f"after {name}", outages)
-        return check_outages(outages, LIMITS, f"after {name}")
+        return _findings(outages, LIMITS, f"after {name}", working=working)
 
     def _arrange(self, stream: str, role: str) -> Server | None:
         """Return a server in a role, or None after a step towards having one."""
@@ -159,11 +159,22 @@ class TimedFaults:
             return self._network.named(controller if role == CONTROLLER else partition.leader)
 
 
-def _wait_until_working(scene: Scene, clients: Mapping[str, float], begin: float, at_least: float) -> None:
+def _wait_until_working(scene: Scene, clients: Mapping[str, float], begin: float, at_least: float) -> bool:
+    """Wait until all clients work at the same time, and return whether they do within `MAX_SECONDS`."""
     while (now := time.monotonic()) < begin + MAX_SECONDS:
         if now > begin + at_least and scene.progress.all_succeeded_since(clients, now - WORKING_SECONDS):
-            return
+            return True
         time.sleep(POLL_INTERVAL)
+    return False
+
+
+def _findings(
+    outages: Mapping[str, float], limits: Mapping[str, float], when: str, *, working: bool
+) -> list[str]:
+    found = check_outages(outages, limits, when)
+    if not found and not working:  # occasional successes keep each outage short
+        found.append(f"{when}: some clients still work only intermittently after {MAX_SECONDS:g} s")
+    return found
 
 
 def _listed(outages: Mapping[str, float]) -> str:
