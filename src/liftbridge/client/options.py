@@ -42,7 +42,7 @@ class Options:
     keepalive_timeout: float = 10.0
     """How long the response to a PING or a heartbeat may be overdue, before the client tries another server.
 
-    Workers wait half as long for a response, as do metadata requests and new subscriptions behind a proxy.
+    Workers wait half as long for a response. Behind a proxy, so do lookups and new subscriptions at most.
     """
     stream_window: int = 1 * MIB
     """The HTTP/2 flow control window of each call, which bounds the buffer of a slow subscription."""

@@ -123,7 +123,7 @@ def test_call_after_a_timeout_does_not_use_the_forgotten_connection_to_a_proxy(s
     publish(server.api(), stream)
 
     async def scenario():
-        async with lc.connect(gateway.address) as client:
+        async with lc.connect(gateway.address, options=lc.Options(keepalive_timeout=10 * TIMEOUT)) as client:
             await client.partition(stream)
             gateway.forget()
             with pytest.raises(lc.DeadlineExceededError):
@@ -132,6 +132,19 @@ def test_call_after_a_timeout_does_not_use_the_forgotten_connection_to_a_proxy(s
 
     with Relay(proxied.address) as gateway:
         run(backend, scenario)
+
+
+@on_trio
+def test_lookup_that_a_proxy_sends_to_a_dead_machine_is_repeated(server, proxied, backend):
+    stream = create(server.api())
+
+    async def scenario():
+        async with lc.connect(proxied.address, options=IMPATIENT) as client:
+            await client.set_cursor("page", stream, 0, 7)
+            proxied.relay.forget()  # nginx keeps its idle connections to the server
+            assert await client.fetch_cursor("page", stream, 0) == 7
+
+    run(backend, scenario)
 
 
 @both_backends

@@ -563,7 +563,12 @@ class GrpcClientConnection:
         return len(self._long_lived) < self._max_calls - (lasting and self._max_calls > 1)
 
     async def call(
-        self, method: str, timeout: float | None = None, metadata: Mapping[str, str] = NO_METADATA
+        self,
+        method: str,
+        timeout: float | None = None,
+        metadata: Mapping[str, str] = NO_METADATA,
+        *,
+        retries: int | None = None,
     ) -> GrpcClientCall:
         """Open a call, waiting while the connection is at the server's limit of concurrent calls.
 
@@ -571,6 +576,7 @@ class GrpcClientConnection:
             method: A method of `proto.API`, such as "Publish", or a full path that starts with a slash.
             timeout: Seconds to send as `grpc-timeout`. The caller must enforce the timeout itself.
             metadata: Additional request headers, with lower-case names.
+            retries: The number of earlier attempts, if the caller repeats a call that fails.
 
         Raises:
             UnavailableError: The connection no longer accepts calls. Nothing was sent.
@@ -603,8 +609,8 @@ class GrpcClientConnection:
         self.write(http2.frame(http2.HEADERS, http2.END_HEADERS, call_id, block))
         call = GrpcClientCall(self, call_id, method, self._peer_window)
         call.token, call.token_is_new = token, token_is_new
-        if self.maybe_proxied and method in ("Subscribe", "FetchMetadata"):
-            call.max_silence = response_limit(self.options)  # the proxy may have chosen a dead server
+        if self.maybe_proxied and method.startswith(("Subscribe", "Fetch")):  # these calls only read
+            call.max_silence = response_limit(self.options, retries)
         self._calls[call.id] = call
         if method in _LONG_LIVED_METHODS:
             self._long_lived.add(call.id)
@@ -618,6 +624,7 @@ class GrpcClientConnection:
         metadata: Mapping[str, str] = NO_METADATA,
         *,
         margin: float = 0.0,
+        retries: int | None = None,
     ) -> bytes:
         """Make a call with one serialized request and return its serialized response. Raises RpcError.
 
@@ -627,9 +634,9 @@ class GrpcClientConnection:
         server_timeout = timeout - margin
         with anyio.move_on_after(timeout):
             try:
-                return await self._unary_attempt(method, request, server_timeout, metadata)
+                return await self._unary_attempt(method, request, server_timeout, metadata, retries)
             except TokenRefusedError:
-                return await self._unary_attempt(method, request, server_timeout, metadata)
+                return await self._unary_attempt(method, request, server_timeout, metadata, retries)
         text = f"{method}: no answer from {self.address} in {timeout:g} s"
         if len(self._calls) >= self._max_calls:
             text += (
@@ -639,9 +646,9 @@ class GrpcClientConnection:
         raise from_status(StatusCode.DEADLINE_EXCEEDED, text)
 
     async def _unary_attempt(
-        self, method: str, request: bytes, timeout: float, metadata: Mapping[str, str]
+        self, method: str, request: bytes, timeout: float, metadata: Mapping[str, str], retries: int | None
     ) -> bytes:
-        with await self.call(method, timeout, metadata) as call:
+        with await self.call(method, timeout, metadata, retries=retries) as call:
             await call.send(message_frame(request), last=True)
             messages: list[bytes] = []
             while more := await call.receive():

@@ -23,6 +23,8 @@ class RetryBudget:
     def __init__(self, timeout: float, first_delay: float, began: float | None = None) -> None:
         self._deadline = (anyio.current_time() if began is None else began) + timeout
         self._backoff = ExponentialBackoff(first_delay, _MAX_RETRY_DELAY)
+        self.count = 0
+        """The number of retries so far."""
 
     @property
     def left(self) -> float:
@@ -35,4 +37,5 @@ class RetryBudget:
         if anyio.current_time() + delay >= self._deadline:
             return False
         await anyio.sleep(delay)
+        self.count += 1
         return True

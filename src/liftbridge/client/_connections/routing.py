@@ -109,9 +109,9 @@ class RpcRouter:
     async def call(self, method: str, request: bytes, timeout: float) -> bytes:
         """Send a call to any server, retrying on another one after UNAVAILABLE. Raises RpcError."""
 
-        async def attempt(left: float) -> bytes:
+        async def attempt(left: float, retries: int) -> bytes:
             connection = await self.any_connection()
-            response = await connection.unary(method, request, left)
+            response = await connection.unary(method, request, left, retries=retries)
             if method == "FetchMetadata":
                 self._metadata_source = connection
             return response
@@ -195,7 +195,7 @@ class RpcRouter:
         return connection
 
     async def _retry(
-        self, attempt: Callable[[float], Awaitable[_T]], timeout: float, codes: Sequence[StatusCode]
+        self, attempt: Callable[[float, int], Awaitable[_T]], timeout: float, codes: Sequence[StatusCode]
     ) -> _T:
         retries = RetryBudget(timeout, self._options.retry_pause)
         cut_off = False
@@ -203,7 +203,7 @@ class RpcRouter:
         while True:
             try:
                 with anyio.fail_after(retries.left):
-                    return await attempt(retries.left)
+                    return await attempt(retries.left, retries.count)
             except TlsError:
                 raise
             except RpcError as error:
@@ -387,10 +387,10 @@ class RpcRouter:
         Raises NotFoundError for an unknown partition, and otherwise the RpcError of the last attempt.
         """
 
-        async def attempt(left: float) -> bytes:
+        async def attempt(left: float, retries: int) -> bytes:
             try:
                 connection = await self.leader(stream, partition)
-                return await connection.unary(method, request, left, metadata)
+                return await connection.unary(method, request, left, metadata, retries=retries)
             except LiftbridgeError:
                 self.forget(stream)
                 raise

@@ -28,6 +28,7 @@ MIN_UNANSWERED = 1.0
 """Seconds for which a request must be unanswered before a call that is given up retires its connection."""
 BUSY_BYTES = 1024
 """A connection that receives this much in one tick is busy, so a response may be queued behind other data."""
+_STEPS = 5  # attempts until `response_limit` reaches its maximum
 
 
 class SilenceTimer:
@@ -46,9 +47,11 @@ class SilenceTimer:
         return self.seconds
 
 
-def response_limit(options: Options) -> float:
+def response_limit(options: Options, retries: int | None = None) -> float:
     """Return the `max_silence` of a call that servers answer at once, and that is safe to repeat.
 
-    It is short, so that the call can be tried on several servers within its timeout.
+    A proxy may send every third call to a frozen server, so the first attempts are given up early. The limit
+    grows with the number of `retries`, so that a slow server gets its time.
     """
-    return options.keepalive_timeout / 2
+    longest = options.keepalive_timeout / 2
+    return longest if retries is None else longest * min(retries + 1, _STEPS) / _STEPS

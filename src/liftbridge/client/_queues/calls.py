@@ -94,7 +94,7 @@ class ReconnectingWorkerCall:
             began = monotonic()
             try:
                 with anyio.CancelScope() as self._attempt:
-                    await self._call()
+                    await self._call(retries.count)
             except RpcError as error:
                 self.fault = error
                 await self._raise_if_permanent(error, was_live=self._end_call())
@@ -126,7 +126,7 @@ class ReconnectingWorkerCall:
             self._extended_at = now
             self.holdings.extend()
 
-    async def _call(self) -> None:
+    async def _call(self, retries: int) -> None:
         holdings = self.holdings
         info = await self._router.stream(holdings.stream)
         if info.creation_timestamp != self._created:
@@ -134,6 +134,8 @@ class ReconnectingWorkerCall:
         connection = await self._router.leader(holdings.stream, holdings.partition, lasting=True)
         with await connection.call(f"{SERVICE}Work") as call:
             call.max_silence = self._options.timeout  # the leader may have to load the queue first
+            if connection.maybe_proxied:  # the proxy may have chosen a dead server
+                call.max_silence = min(call.max_silence, (retries + 1) * response_limit(self._options, 0))
             call.on_messages = partial(self._on_messages, call)
             fault = None
             async with anyio.create_task_group() as tasks:

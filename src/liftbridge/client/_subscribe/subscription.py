@@ -501,7 +501,7 @@ class Subscription:
                 connection = await self._router.leader(
                     wanted.stream, wanted.partition, replica=wanted.read_replica, lasting=True
                 )
-                call = await connection.call("Subscribe", metadata=REPORT_GAPS)
+                call = await connection.call("Subscribe", metadata=REPORT_GAPS, retries=retries.count)
                 await call.send(message_frame(self._request.SerializeToString()), last=True)
                 first = await call.receive()
             _check_handshake(first)
