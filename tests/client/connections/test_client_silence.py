@@ -239,6 +239,21 @@ def test_cut_off_server_that_names_itself_as_leader_is_not_asked_again(resolves,
         run("trio", scenario)
 
 
+def test_connection_through_a_balancer_to_a_cut_off_server_is_replaced():
+    async def scenario():
+        async with lc.connect(balancer.address) as client:
+            cluster.nodes["a"].stale_leader, cluster.leader = "a", "b"
+            cluster.refusals["a", "Subscribe"] = grpc.StatusCode.UNAVAILABLE
+            balancer.server = cluster.nodes["b"].address
+            async with client.subscribe(STREAM, start=9, stop=9) as messages:
+                assert [each.offset async for each in messages] == [9]
+
+    with Cluster() as cluster, Relay(cluster.nodes["a"].address) as balancer:
+        for node in cluster.nodes.values():
+            node.port = int(balancer.address.rpartition(":")[2])  # the port that it advertises
+        run("trio", scenario)
+
+
 def test_failures_that_are_reported_together_do_not_lead_back_to_the_same_server():
     rotation = AddressRotation(["a", "b", "c"])
     for _ in range(3):

@@ -140,13 +140,9 @@ class RpcRouter:
             source.on_failure()
 
     def _leave(self, connection: GrpcClientConnection) -> None:
-        """Retire a connection if a new one may reach another server, as with a DNS name or a TCP balancer."""
+        """Retire a connection if a new one may reach another server, as with a DNS name or a balancer."""
         advertised = [broker.address for broker in self._known.brokers.values()]
-        if (
-            len(advertised) != 1
-            and advertised.count(connection.address) != 1
-            and not connection.maybe_proxied
-        ):
+        if len(advertised) != 1 and advertised.count(connection.address) != 1:
             connection.retire()
 
     def leader_failed(self, connection: GrpcClientConnection) -> None:
