@@ -29,6 +29,8 @@ import trio
 from liftbridge.broker.api.service import ApiService
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.cluster import ClusterMembershipManager
+from liftbridge.broker.cluster.failover import FailoverService
+from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.health import ClusterHealthService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config import ServerConfig
@@ -50,6 +52,8 @@ SERVICES = (
     MetadataService,
     ClusterHealthService,
     StorageService,
+    FitnessService,
+    FailoverService,
     ReplicationService,
     PartitionService,
     MirrorService,
@@ -144,6 +148,7 @@ class LiftbridgeServer:
                     await running.enter_async_context(services.running(create))
                 self._starting = None  # from here on, a shutdown is graceful
                 services.serving = True
+                services[ConnectionService].health.notify()
                 metadata = services[MetadataService]
                 metadata.tasks.start_soon(self._end_when_removed, metadata.cluster)
                 host, port = services[ConnectionService].bound

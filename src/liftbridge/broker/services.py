@@ -50,7 +50,7 @@ class ServerProblem:
         cause: a machine-readable name.
         reason: a human-readable description.
         advice: the remedy. Empty if the problem ends by itself.
-        unready: whether clients should use another server.
+        unready: whether clients should use another server. Only `cluster/fitness.py` sets it.
     """
 
     cause: str

@@ -66,6 +66,16 @@ class FailureDetectionTimeouts:
         return min(self.session / 3, 3.0)  # well within the deadline of the client's call
 
     @property
+    def cut_off(self) -> float:
+        """A server counts as cut off after this time without a lease, which is longer than an election."""
+        return self.session * 4 / 3
+
+    @property
+    def stuck_disk(self) -> float:
+        """A disk counts as stuck when one write or sync has taken this long."""
+        return self.session * 2
+
+    @property
     def link_silence(self) -> float:
         """A link to another server is closed after this time without a message."""
         return self.session / 2

@@ -101,10 +101,14 @@ class GroupCommitFlusher:
             if due > -inf or not self._read_cycle.later(self._begin_due):
                 self._wake.set()
 
+    @property
+    def running_seconds(self) -> float:
+        """How long the running flush has taken so far; 0 if there is none."""
+        return time.perf_counter() - self._flush_began if self._running else 0.0
+
     def slow_sync(self) -> float:
         """Return the duration in seconds of a running or recent slow sync, or 0 if the disk is not slow."""
-        now = time.perf_counter()
-        running = now - self._flush_began if self._running else 0.0
+        now, running = time.perf_counter(), self.running_seconds
         ended, took = self._slow
         return max(
             running if running >= SLOW_SYNC_SECONDS else 0.0,

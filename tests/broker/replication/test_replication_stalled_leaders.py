@@ -5,8 +5,8 @@ from __future__ import annotations
 import trio
 from replication_cases import STREAM, data, follower, log_of
 
+from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.replication.stalled_leaders import StalledLeaderDetector
-from liftbridge.core.replication.leader_progress import LeaderStallTimer
 
 
 class Followed:
@@ -18,7 +18,8 @@ class Followed:
         self.asked = trio.current_time()
         self.again: list[float] = []
         self._began = self.asked
-        self._watch = LeaderStallTimer(self.asked)
+        self._answered_at = self.asked
+        self.link = object()
 
     def begin(self) -> None:
         self.asked = trio.current_time()
@@ -29,8 +30,7 @@ class Followed:
         """The leader answers the last fetch."""
         self.machine.receive(data(session=1 + len(self.again)))
 
-    def stalled_for(self, now: float) -> float:
-        return self._watch.observe(now, answers=self.machine.answered, waits=False, committed=-1)
+    is_served, stalled_for = ReplicaFetcher.is_served, ReplicaFetcher.stalled_for
 
 
 def watched(nursery: trio.Nursery, **times: float) -> tuple[Followed, StalledLeaderDetector]:

@@ -271,7 +271,7 @@ def health_method(client, name, kind):
 @pytest.mark.parametrize("service", ["", "proto.API"])
 @pytest.mark.parametrize(("serving", "status"), [(True, KNOWN.SERVING), (False, KNOWN.NOT_SERVING)])
 async def test_health_check_returns_the_serving_status(nursery, service, serving, status):
-    _, port = await serve(nursery, HealthServicer(serving=serving))
+    _, port = await serve(nursery, HealthServicer(lambda: serving))
     async with grpcio(port) as client:
         check = health_method(client, "Check", "unary_unary")
         response = await trio.to_thread.run_sync(check, health_pb2.HealthCheckRequest(service=service))
@@ -288,7 +288,8 @@ async def test_health_check_of_an_unknown_service_is_not_found(nursery):
 
 
 async def test_health_watch_reports_each_change(nursery):
-    health = HealthServicer()
+    statuses = [True]
+    health = HealthServicer(lambda: statuses[-1])
     _, port = await serve(nursery, health)
     async with grpcio(port) as client:
         watch = health_method(client, "Watch", "unary_stream")
@@ -296,7 +297,8 @@ async def test_health_watch_reports_each_change(nursery):
         seen = []
         for serving in (False, True, True):
             seen.append((await trio.to_thread.run_sync(next, known)).status)
-            health.set_serving(serving)
+            statuses.append(serving)
+            health.notify()
         known.cancel()
         unknown = watch(health_pb2.HealthCheckRequest(service="other"))
         answer = await trio.to_thread.run_sync(next, unknown)

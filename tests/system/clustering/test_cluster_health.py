@@ -7,7 +7,7 @@ import urllib.request
 from calls import TIMEOUT
 from operating import Operator
 from ports import free_port
-from servers import NO_FAILOVER, Servers, constants, until
+from servers import NO_FAILOVER, Servers, until
 
 
 def readiness(port: int) -> tuple[int, dict]:
@@ -24,8 +24,7 @@ def warnings(server, text: str) -> list[str]:
 
 
 def test_lost_server_and_lost_majority_are_reported_until_they_return(tmp_path):
-    often = constants("broker.cluster.health", POLL_INTERVAL=0.2)
-    servers, port = Servers(tmp_path, 3, NO_FAILOVER, prepare=often), free_port()
+    servers, port = Servers(tmp_path, 3), free_port()
     servers[0].config["http.listen"] = f"127.0.0.1:{port}"
     with servers:
         last = servers[0]

@@ -7,7 +7,7 @@ import sys
 import pytest
 from calls import create, publish
 from chaos.network import Network
-from servers import NO_FAILOVER, described, until, values
+from servers import described, until, values
 
 from liftbridge.proto import api_pb2
 
@@ -20,15 +20,6 @@ LEADER_TIMEOUT = {"clustering.replica.max.leader.timeout": "2s"}
 def network(tmp_path):
     # A follower notices a cut link after half of the session timeout.
     with Network(tmp_path, 3, LEADER_TIMEOUT | {"clustering.session.timeout": "6s"}, machines=False) as made:
-        yield made
-
-
-@pytest.fixture
-def with_disks(tmp_path):
-    # A follower blames its leader for missing commits only after the maximum lag time.
-    # It reports often, so that it stays in sync when it is starved for most of that time.
-    lag = {"clustering.replica.max.lag.time": "4s", "clustering.replica.max.idle.wait": "500ms"}
-    with Network(tmp_path, 3, LEADER_TIMEOUT | NO_FAILOVER | lag) as made:
         yield made
 
 
@@ -72,23 +63,3 @@ def test_follower_disconnected_only_from_its_leader_takes_over(network):
     # Under load the metadata may have got another controller than s0.
     reason = f"{leader} is alive, but its followers receive nothing from it"
     until(lambda: any(reason in server.log for server in network.all))
-
-
-def test_leader_with_a_hanging_disk_is_replaced(with_disks):
-    network = with_disks
-    number, leader, follower = between_two(network)
-    if not network.machines:
-        pytest.skip("needs a C compiler")
-    network.machines[leader].hangs()
-    try:
-        request = api_pb2.PublishRequest(stream="orders", partition=number, value=b"waits")
-        network[0].api().Publish(request)  # without a deadline it is not waited for
-        until(lambda: leader_at_s0(network, number) == follower)
-        acked(network, number, b"after")
-    finally:
-        network.machines[leader].well()
-    found = values(network.named(follower).api(), "orders", 3, number)
-    assert found == [b"before", b"waits", b"after"]
-    assert (
-        "did not respond in time about the held" not in network.named(follower).log
-    )  # nobody has asked the one that hangs

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from calls import create, publish
 from rounds import soak
-from servers import NO_FAILOVER, Servers, constants, described, until
+from servers import NO_FAILOVER, Servers, described, until
 
 from liftbridge.proto import api_pb2
 
@@ -16,8 +16,7 @@ FULL = {"streams.disk.min.free": "900TB"}
 @pytest.mark.soak
 @pytest.mark.parametrize("full", soak([(0, 1)], [(0,), (0, 1)]))
 def test_partitions_are_led_where_messages_can_be_stored(tmp_path, full):
-    often = constants("broker.cluster.storage_failover", PROBE_INTERVAL=0.3)
-    servers = Servers(tmp_path, 3, NO_FAILOVER, prepare=often)
+    servers = Servers(tmp_path, 3, NO_FAILOVER)
     for number in full:
         servers[number].config.update(FULL)
     with servers:

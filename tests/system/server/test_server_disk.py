@@ -12,7 +12,7 @@ from servers import constants
 from small_disk import DISK_BYTES, MIB, Disk
 
 from liftbridge.broker.datadir import reserve
-from liftbridge.broker.datadir.free_space import DiskSpaceMonitor, lack_of_room
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
 from liftbridge.proto import api_pb2
 
 REFUSED = "the partition leader could not store the message"
@@ -144,7 +144,6 @@ def test_failing_check_is_logged_once_and_keeps_the_last_result(tmp_path, caplog
 
     assert (space.free, space.low) == (free, False)
     assert caplog.text.count("cannot be determined") == 1
-    assert lack_of_room(directory, 0, lacked=False) == "its disk cannot be written: No such file or directory"
 
 
 def test_reserve_is_released_until_a_write_fits(disk):

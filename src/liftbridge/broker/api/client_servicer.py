@@ -22,6 +22,7 @@ from liftbridge.broker.api.open_subscriptions import SubscriptionRegistry
 from liftbridge.broker.api.publish_servicer import PublishServicer
 from liftbridge.broker.api.stream_admin import warn_about_overlap
 from liftbridge.broker.api.subscription_heartbeats import SubscriptionHeartbeats
+from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding import LEADER_OF
 from liftbridge.broker.forwarding.callers import metadata_value
@@ -35,6 +36,7 @@ from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import (
     GAPS,
+    confirm_leader,
     deliver,
     ended,
     led_elsewhere,
@@ -47,7 +49,7 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.groups import check_ids
 from liftbridge.core.metadata.model import PartitionRecord, settings_of_request, subjects_of_request
-from liftbridge.core.metadata.validation import shown
+from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     RpcRequest,
@@ -87,6 +89,7 @@ class ApiServicer(PublishServicer):
         self._pausing = services[PartitionService].pausing
         self._quotas = services[QuotaService]
         self._tasks = tasks
+        self._fitness = services[FitnessService]
         self._cursors = cursors
         self._groups = groups
         self._group_starts = group_starts
@@ -154,6 +157,7 @@ class ApiServicer(PublishServicer):
     async def FetchMetadata(
         self, input_message: api_pb2.FetchMetadataRequest, request: RpcRequest
     ) -> EncodedGrpcMessages:
+        await self._check_metadata(input_message)
         number = metadata_value(request.context, LEADER_OF)
         if number is None:
             return await self._metadata.of_cluster(input_message, request.context.authority)
@@ -162,6 +166,33 @@ class ApiServicer(PublishServicer):
             raise rpc_error(StatusCode.INVALID_ARGUMENT, text)
         local = partial(self._metadata_of_leader, input_message, int(number), request.context.authority)
         return await self.forwarder.unary(request, input_message, local)
+
+    async def _check_metadata(self, request: api_pb2.FetchMetadataRequest) -> None:
+        """Raise UNAVAILABLE if stale metadata could keep a client here, or deny that a stream exists.
+
+        Clients connect by asking about the cursors or about all streams. That is always answered, so that
+        operators can inspect a server without a majority.
+        """
+        names = [name for name in request.streams if name != CURSORS_STREAM]
+        if self._fitness.cut_off and (request.groups or not all(map(self._serves_stream, names))):
+            self._refuse_if_cut_off()
+        if any(name not in self._controller.state.streams for name in names):
+            await self._catch_up()
+
+    def _serves_stream(self, name: str) -> bool:
+        """Return whether this server has a replica of a stream that clients may use without a majority."""
+        return any(not each.cut_off for each in self._streams.of_stream(name))
+
+    def _refuse_if_cut_off(self) -> None:
+        if self._fitness.cut_off is not None:
+            raise rpc_error(StatusCode.UNAVAILABLE, str(self._fitness.cut_off))
+
+    async def _catch_up(self) -> None:
+        try:
+            await self._refresh.ask()
+        except MetadataError as error:
+            text = f"this server cannot tell whether the stream or partition exists: {error.text}"
+            raise rpc_error(StatusCode.UNAVAILABLE, text) from error
 
     async def _metadata_of_leader(
         self, input_message: api_pb2.FetchMetadataRequest, number: int, authority: str
@@ -185,6 +216,7 @@ class ApiServicer(PublishServicer):
         self, input_message: api_pb2.FetchPartitionMetadataRequest, request: RpcRequest
     ) -> api_pb2.FetchPartitionMetadataResponse:
         partition = self._find(input_message.stream, input_message.partition)
+        await confirm_leader(partition, established=True)
         if partition.state is not ReplicaState.LEADING:
             status = ended(partition)
             if partition.state not in (ReplicaState.FOLLOWING, ReplicaState.MOVED):
@@ -230,6 +262,7 @@ class ApiServicer(PublishServicer):
                 # The client may have published without waiting for acks. Let those messages arrive before
                 # checking the offset.
                 await self._streams.wait_received()
+            await confirm_leader(partition, established=input_message.reverse)
             if partition.state is ReplicaState.PAUSED and not (keeps_paused and partition.leads):
                 async for frames in refuse_paused(partition):
                     await request.send(frames)
@@ -279,8 +312,8 @@ class ApiServicer(PublishServicer):
         """
         with suppress(MetadataError):
             return self._controller.state.partition(stream, partition_id)
+        await self._catch_up()
         with suppress(MetadataError):
-            await self._refresh.ask()
             return self._controller.state.partition(stream, partition_id)
         return None
 
@@ -321,6 +354,7 @@ class ApiServicer(PublishServicer):
     async def FetchCursor(
         self, input_message: api_pb2.FetchCursorRequest, request: RpcRequest
     ) -> api_pb2.FetchCursorResponse:
+        self._refuse_if_cut_off()
         offset = await self._cursors.fetch(
             input_message.stream,
             input_message.partition,
@@ -365,6 +399,7 @@ class ApiServicer(PublishServicer):
     async def _assignments(
         self, input_message: api_pb2.FetchConsumerGroupAssignmentsRequest
     ) -> api_pb2.FetchConsumerGroupAssignmentsResponse:
+        self._refuse_if_cut_off()  # the group may have another coordinator
         await self._groups.learn_epoch(input_message.groupId, input_message.epoch)
         member = self._groups.assignments(
             input_message.groupId,

@@ -13,7 +13,7 @@ Tests: tests/cli/clusters/test_cli_health.py.
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Iterable
 
 import trio
 
@@ -25,6 +25,7 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, metadata_problem
+from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
 from liftbridge.broker.services import ServiceRegistry
@@ -52,6 +53,15 @@ def write_problem(entry: cluster_pb2.Problem, problem: PartitionHealthProblem) -
     entry.since = problem.since_ns
 
 
+def _add_silence(
+    response: cluster_pb2.DescribeStreamsResponse, stream: str, partition_id: int, reason: str, broker: str
+) -> None:
+    """Report that the offsets of a partition are unknown."""
+    if len(response.problems) < MAX_LISTED:
+        problem = cluster_pb2.Problem(cause=SILENT, reason=reason, broker=broker)
+        response.problems.add(stream=stream, partition=partition_id, problem=problem)
+
+
 class ClusterHealthCollector:
     """The collector of problems and partition descriptions from this server and all others."""
 
@@ -61,6 +71,7 @@ class ClusterHealthCollector:
         self._broker = services.data.server_id
         self._state = services[MetadataService].controller.state
         self._ask, self._linked = cluster.ask_broker, cluster.is_linked
+        self._confirmer = services[PartitionService].confirmer
         self._flusher = services[StorageService].flusher
         self._streams, self._scrubber = (
             services[PartitionService].streams,
@@ -121,7 +132,9 @@ class ClusterHealthCollector:
         self, request: cluster_pb2.DescribeStreamsRequest
     ) -> cluster_pb2.DescribeStreamsResponse:
         response = cluster_pb2.DescribeStreamsResponse()
-        for name in request.streams or list(self._state.streams):
+        names = request.streams or list(self._state.streams)
+        doubtful = await self._unconfirmed(names)
+        for name in names:
             stream = self._state.streams.get(name)
             if stream is None:
                 continue
@@ -129,6 +142,10 @@ class ClusterHealthCollector:
             async for model in in_slices(stream.partitions):
                 partition = self._streams.partition(name, model.id)
                 if model.leader != self._broker or partition is None:
+                    continue
+                if partition in doubtful:
+                    reason = f"{self._broker} cannot confirm that it still leads the partition"
+                    _add_silence(response, name, model.id, reason, self._broker)
                     continue
                 if not entry.partitions:
                     entry.settings.CopyFrom(settings_in_effect(stream, partition.settings))
@@ -140,6 +157,12 @@ class ClusterHealthCollector:
             if entry.partitions:
                 response.streams.append(entry)
         return response
+
+    async def _unconfirmed(self, names: Iterable[str]) -> set[PartitionReplica]:
+        """Return the partitions of some streams that this server leads, but that may have a successor."""
+        led = [each for name in names for each in self._streams.of_stream(name) if each.leads]
+        confirmed = set(await self._confirmer.confirm([each.data for each in led if not each.cut_off]))
+        return {each for each in led if each.data not in confirmed}
 
     # -- all servers
 
@@ -167,9 +190,7 @@ class ClusterHealthCollector:
                     self._add_problem(response.problems.add(), name, model.id, problem)
                 elif reason := silent.get(model.leader):
                     reason = f"its leader {model.leader} does not answer {self._broker}: {reason}"
-                    entry = response.problems.add(stream=name, partition=model.id)
-                    entry.problem.cause, entry.problem.reason = SILENT, reason
-                    entry.problem.broker = self._broker
+                    _add_silence(response, name, model.id, reason, self._broker)
         return response
 
     async def ask_others(

@@ -113,7 +113,6 @@ class ApiService(BaseServerService):
         await create_internal_streams(config, metadata.controller, partitions.streams, partitions.readiness)
         await self.tasks.start(self._groups.run)
         self._add_services(publisher)
-        self._connections.health.set_serving(True)
         self.tasks.start_soon(self._connections.warn_if_open)
         self.tasks.start_soon(
             self._services[AccessControlService].run, self._connections.rpc.use_tls, self._use_peer_tls
@@ -199,7 +198,7 @@ class ApiService(BaseServerService):
 
     async def stop(self) -> None:
         health = self._connections.health
-        health.set_serving(False)
+        health.notify()
         assert self._forwarder is not None, "only a started service is stopped"
         self._forwarder.go_subscriptions.before_leaving()
         if self._queues is not None:

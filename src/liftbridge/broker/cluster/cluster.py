@@ -50,7 +50,6 @@ from liftbridge.broker.cluster.sessions import (
     LocalPartitionCallbacks,
     Positions,
 )
-from liftbridge.broker.cluster.storage_failover import STORAGE, DiskFailoverMonitor
 from liftbridge.broker.config.partition_settings import stored_defaults
 from liftbridge.broker.connections.own_addresses import Address
 from liftbridge.broker.connections.service import ConnectionService
@@ -372,14 +371,6 @@ class ClusterMembershipManager:
             rebalance_leaders=self._config.clustering.leader_rebalance_enabled,
         )
         max_voters = self._config.clustering.raft_max_quorum_size
-        failover = DiskFailoverMonitor(
-            controller,
-            sessions,
-            self._data.path,
-            self._config.streams.disk_min_free,
-            self.ask_broker,
-            roles.change_leaders,
-        )
         membership = RaftMembershipManager(controller.consensus, controller.state, max_voters)
         self.answers |= {
             PROPOSE: controller.answer_propose,
@@ -388,7 +379,6 @@ class ClusterMembershipManager:
             HEARTBEAT: sessions.answer_heartbeat,
             FORCE: sessions.answer_force,
             REVISION: self._exchange.answer,
-            STORAGE: failover.answer,
         }
         async with trio.open_nursery() as nursery:
             await nursery.start(self.peers.run)
@@ -400,7 +390,7 @@ class ClusterMembershipManager:
             nursery.start_soon(self._keep_inventory)
             nursery.start_soon(self._exchange.run, stored)
             nursery.start_soon(self._note_refill)
-            for role in (self._duplicates, registration, sessions, membership, moving, failover):
+            for role in (self._duplicates, registration, sessions, membership, moving):
                 nursery.start_soon(role.run)
 
     async def _refuse_duplicate(self) -> None:

@@ -1,4 +1,4 @@
-"""The service that reports cluster problems: servers that are down, a lost majority, and clock skew.
+"""The service that reports cluster problems: servers that are down, and clock skew.
 
 Every server reports what it sees, so the warning is in whichever log an operator reads, and it does not
 depend on a controller. Each problem is logged once when it begins and once when it ends.
@@ -22,9 +22,6 @@ from liftbridge.broker.services import BaseServerService, ServerProblem, Service
 from liftbridge.core.metadata.brokers import BrokerState
 
 POLL_INTERVAL = 1.0
-# The controller is reported as lost after this many consecutive polls in which this server has no lease. That
-# is longer than an election, which takes about one second.
-CONTROLLER_POLLS = 4
 # A fenced server is reported as down after this many polls, because a starting server is briefly fenced too.
 DOWN_POLLS = 2
 
@@ -32,7 +29,7 @@ logger = logging.getLogger("liftbridge.cluster")
 
 
 class ClusterHealthService(BaseServerService):
-    """The service that polls the state of the controller and the other servers, and logs their failures."""
+    """The service that polls the state of the other servers, and logs their failures."""
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._services = services
@@ -40,7 +37,6 @@ class ClusterHealthService(BaseServerService):
         self._controller = services[MetadataService].controller
         self._clocks = ClockSkewMonitor(lambda: cluster.peers.linked, cluster.ask_broker)
         cluster.answers[CLOCK] = self._clocks.answer
-        self._polls_without_lease = 0
         self._polls_down: dict[str, int] = {}
         self._active_epochs: dict[str, int] = {}  # the broker epoch in which each server was last seen alive
 
@@ -49,52 +45,14 @@ class ClusterHealthService(BaseServerService):
         self.tasks.start_soon(self._run)
 
     def problems(self) -> Iterable[ServerProblem]:
-        if self._polls_without_lease >= CONTROLLER_POLLS:
-            yield self._no_controller()
         if self._clocks.problem is not None:
             yield self._clocks.problem
 
     async def _run(self) -> None:
         while not self._services.stopping:
-            if self._cluster.runs and not self._cluster.removal:
-                self._check_controller()
-                if self._services.serving:  # during startup, the metadata may be outdated
-                    self._check_servers()
+            if self._services.serving and not self._cluster.removal:  # during startup, the metadata is stale
+                self._check_servers()
             await trio.sleep(POLL_INTERVAL)
-
-    def _check_controller(self) -> None:
-        """Log a warning if the controller is lost, which shows as this server's lease no longer being
-        renewed."""
-        if self._controller.consensus.alone or self._cluster.lease.valid(trio.current_time()):
-            if self._polls_without_lease >= CONTROLLER_POLLS:
-                logger.info("this server can reach a controller again")
-            self._polls_without_lease = 0
-            return
-        voters = self._controller.consensus.core.members.voters
-        if not self._services.serving and 2 * (len(self._cluster.peers.linked) + 1) > len(voters):
-            return  # a majority is connected, and this server is just still starting up
-        self._polls_without_lease += 1
-        if self._polls_without_lease == CONTROLLER_POLLS:
-            logger.warning("%s", self._no_controller())
-
-    def _missing_voters(self) -> list[str]:
-        voters = self._controller.consensus.core.members.voters
-        return sorted(
-            broker.id
-            for broker in self._controller.state.brokers.values()
-            if broker.node_id in voters
-            and broker.id != self._controller.broker
-            and not self._cluster.is_linked(broker.id)
-        )
-
-    def _no_controller(self) -> ServerProblem:
-        reason = "this server cannot change metadata, because it can reach no controller with a majority"
-        advice = "start the servers that are down, or check the network between the servers"
-        if missing := self._missing_voters():
-            names = ", ".join(missing)
-            reason += f": there is no connection to {names}"
-            advice = f"start {names}, or check the network between the servers"
-        return ServerProblem("no_controller", reason, advice, unready=True)
 
     def _check_servers(self) -> None:
         before, self._polls_down = self._polls_down, {}

@@ -98,8 +98,6 @@ class MetadataService(BaseServerService):
         return f"waiting for the cluster: {hindrance}" if hindrance else ""
 
     def problems(self) -> Iterable[ServerProblem]:
-        if self._is_open and self.controller.failure:
-            yield ServerProblem("metadata_failed", self.controller.failure, unready=True)
         for reason in self._nats_paths.broken.values():
             text = f"{reason}, so messages that programs publish there are lost"
             yield ServerProblem("nats_path", text, "check the routes between the NATS servers")

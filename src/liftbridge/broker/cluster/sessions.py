@@ -30,6 +30,7 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any
@@ -102,8 +103,8 @@ class BrokerSessionManager:
     Attributes:
         leaving: whether this broker is stopping. Other brokers then lead its partitions.
         yielding: whether this broker is handing over its partitions in preparation for a shutdown.
-        declines: whether it refuses to lead partitions, because its disk is full or failing while other
-            brokers have working disks.
+        declines, silent: whether it refuses to lead partitions, and whether it sends no heartbeats, because
+            it is not fit (`failover.py`).
         hindrance: why the controller does not accept this broker yet. Empty when it does.
         unclean_elections: how many partitions got a leader that may lack committed messages, since the start.
     """
@@ -122,7 +123,7 @@ class BrokerSessionManager:
         self._timeouts = timeouts
         self._rebalance_leaders = rebalance_leaders
         self._lease = lease
-        self.leaving = self.yielding = self.declines = False
+        self.leaving = self.yielding = self.declines = self.silent = False
         self._roles = roles
         self.unclean_elections = 0
         self._controller = controller
@@ -163,25 +164,25 @@ class BrokerSessionManager:
     async def run(self) -> None:
         """Maintain this broker's session, and all sessions while it is the controller, until cancelled."""
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._keep_session)
+            nursery.start_soon(self._keep_session, nursery)
             nursery.start_soon(self._decide, nursery)
 
     # -- the session of this broker
 
-    async def _keep_session(self) -> None:
+    async def _keep_session(self, nursery: trio.Nursery) -> None:
         while True:
             self._beat_now = trio.Event()
             if self.active or self.leaving or self._roles.proven():
-                await self._beat()
+                await self._beat(nursery)
                 pause = self._timeouts.heartbeat_interval
             else:
                 pause = PROOF_POLL_INTERVAL
             with trio.move_on_at(next_check(pause)):
                 await self._beat_now.wait()
 
-    async def _beat(self) -> None:
+    async def _beat(self, nursery: trio.Nursery) -> None:
         epoch = self._registration.epoch
-        if epoch is None:
+        if epoch is None or self.silent:
             return
         self._lease.registered(epoch)
         sent = trio.current_time()
@@ -200,13 +201,22 @@ class BrokerSessionManager:
         answer = await self._ask(question)
         if answer is None or answer.not_controller:
             return
-        if answer.confirmed and self._controller.state.applied_index >= answer.applied:
-            self._lease.confirmed(epoch, sent)
+        if answer.confirmed:
+            # The controller's own disk may lag behind the commit index.
+            nursery.start_soon(
+                self._renew_lease, epoch, sent, max(answer.applied, self._consensus.core.commit)
+            )
         self.hindrance = answer.reason
         if answer.wanted:
             self._wanted = list(map(_decode_replica, answer.wanted))
             if self._roles.positions(self._wanted):
                 self._beat_now.set()
+
+    async def _renew_lease(self, epoch: int, sent: float, index: int) -> None:
+        """Renew the lease for a confirmed heartbeat, once this broker has applied the entry at `index`."""
+        with trio.move_on_at(sent + self._timeouts.lease), suppress(NotRaftLeaderError):
+            await self._consensus.wait_applied(index)
+            self._lease.confirmed(epoch, sent)
 
     async def _ask(self, question: bytes) -> internal_pb2.HeartbeatAnswer | None:
         leader = self._consensus.core.leader

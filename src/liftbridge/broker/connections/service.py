@@ -103,7 +103,7 @@ class ConnectionService(BaseServerService):
             connection.inboxes = f"{config.clustering.namespace}.ack"
         self.gaps = DeliveryGapTracker()
         self.streams.on_gap = self.gaps.add
-        self.health = HealthServicer(serving=False)
+        self.health = HealthServicer(lambda: not services.unready())
         self.rpc = RpcServer(
             [self.health],
             limits=limits_of(config),
@@ -188,18 +188,21 @@ class ConnectionService(BaseServerService):
                 return f"waiting for NATS at {servers}: {connection.last_error or 'connecting'}"
         return ""
 
-    def problems(self) -> Iterable[ServerProblem]:
+    def outages(self) -> Iterable[ServerProblem]:
+        """Return a problem for each connection to NATS that does not work."""
         for connection in self._to_nats:
             if not connection.ready:
                 reason = connection.last_error or "connecting"
                 text = f"the {connection.purpose} connection to NATS is down: {reason}"
-                yield ServerProblem("nats_down", text, unready=True)
+                yield ServerProblem("nats_down", text)
             elif connection.silent:
                 text = (
                     f"the NATS server {connection.server_name} does not answer on the {connection.purpose} "
                     "connection, and there is no other one"
                 )
-                yield ServerProblem("nats_down", text, "restart it", unready=True)
+                yield ServerProblem("nats_down", text, "restart it")
+
+    def problems(self) -> Iterable[ServerProblem]:
         # Refused subscriptions on the `streams` connection are reported by the affected partitions.
         for connection in (self.acks, self.publishes):
             for subject, reason in connection.missing.items():

@@ -29,6 +29,7 @@ import trio
 from liftbridge.broker.datadir.reserve import fill, is_short
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause
 from liftbridge.broker.periodic import next_check
+from liftbridge.util.durable_files import sync_file
 
 INTERVAL_SECONDS = 1.0
 # The size of a trial write. It is a little larger than a batch of messages.
@@ -58,7 +59,8 @@ class DiskSpaceMonitor:
         self._path = path
         self._logger = logging.getLogger("liftbridge.disk")
         status = os.statvfs(path)
-        min_free = _limit(status, min_free)
+        if min_free is None:
+            min_free = min(DEFAULT_FLOOR_BYTES, status.f_blocks * status.f_frsize // DEFAULT_FLOOR_PART)
         self.min_free = min_free
         self.free = _free(status)
         self.problem: PartitionHealthProblem | None = None
@@ -125,37 +127,16 @@ class DiskSpaceMonitor:
             self._logger.warning("%s has %d bytes free: messages are stored again", self._path, self.free)
 
 
-def _limit(status: os.statvfs_result, min_free: int | None) -> int:
-    """Return the minimum free space in bytes: `min_free`, or the default for this file system."""
-    default = min(DEFAULT_FLOOR_BYTES, status.f_blocks * status.f_frsize // DEFAULT_FLOOR_PART)
-    return default if min_free is None else min_free
-
-
-def lack_of_room(path: Path, min_free: int | None, lacked: bool) -> str:
-    """Return why the disk of a directory cannot store messages, or "". This blocks.
-
-    `lacked` is whether the previous call found a problem. If so, 10% more must be free, as in
-    `DiskSpaceMonitor`.
-    """
-    try:
-        status = os.statvfs(path)
-        limit = _limit(status, min_free)
-        if _free(status) < limit + (limit // 10 if lacked else 0):
-            return f"its disk has {_free(status)} bytes free, and streams.disk.min.free is {limit}"
-        write_trial(path)
-    except OSError as error:
-        return f"its disk cannot be written: {error.strerror or error}"
-    return ""
-
-
 def _free(status: os.statvfs_result) -> int:
     """Return the bytes that an unprivileged process may still use."""
     return status.f_bavail * status.f_frsize
 
 
-def write_trial(directory: Path) -> None:
+def write_trial(directory: Path, *, sync: bool = False) -> None:
     """Test whether the disk accepts a batch by writing a temporary file. Raises OSError."""
     with tempfile.TemporaryFile(dir=directory, suffix=".tmp", buffering=0) as file:
         written = 0
         while written < TRIAL_BYTES:
             written += file.write(bytes(TRIAL_BYTES - written))
+        if sync:
+            sync_file(file.fileno())

@@ -7,12 +7,13 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Iterable
+from functools import partial
 
 import trio
 
 from liftbridge.broker.datadir.boot_marker import BOOT_FILE, power_may_be_lost, remember_boot
 from liftbridge.broker.datadir.clock import ClockJumpDetector
-from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
+from liftbridge.broker.datadir.free_space import DiskSpaceMonitor, write_trial
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.log import GroupCommitFlusher
 from liftbridge.log.flusher import LATENCY_BOUNDS
@@ -31,6 +32,8 @@ class StorageService(BaseServerService):
         self._path = services.data.path
         self.flusher = GroupCommitFlusher(services.read_cycle)
         self.space = DiskSpaceMonitor(self._path, services.config.streams.disk_min_free)
+        self._trials_began: list[float] = []
+        self._write_error = ""
 
     async def start(self) -> None:
         self.clock = await trio.to_thread.run_sync(ClockJumpDetector.open, self._path)
@@ -47,11 +50,36 @@ class StorageService(BaseServerService):
             # The next start will assume that the machine has rebooted, which is safe.
             logger.warning("%s cannot be written: %s", self._path / BOOT_FILE, error)
 
-    def problems(self) -> Iterable[ServerProblem]:
+    async def try_to_write(self) -> None:
+        """Test whether the disk accepts writes. `failures` has the result until the next test."""
+        self._write_error = await self._trial(sync=False)
+
+    async def try_to_sync(self) -> str:
+        """Test whether the disk completes a sync, and return the problem or ""."""
+        return await self._trial(sync=True)
+
+    async def _trial(self, *, sync: bool) -> str:
+        self._trials_began.append(began := trio.current_time())
+        try:
+            await trio.to_thread.run_sync(partial(write_trial, self._path, sync=sync))
+        except OSError as error:
+            return f"its disk cannot be written: {error.strerror or error}"
+        finally:
+            self._trials_began.remove(began)
+        return ""
+
+    @property
+    def waiting_seconds(self) -> float:
+        """How long the oldest running sync of a log, or test of the disk, has taken so far."""
+        now = trio.current_time()
+        return max(self.flusher.running_seconds, now - min(self._trials_began, default=now))
+
+    def failures(self) -> Iterable[ServerProblem]:
+        """Return the reason why the disk takes no messages, if there is one."""
         if self.space.problem is not None:
-            yield ServerProblem(
-                "disk_full", self.space.problem.reason, self.space.problem.advice, unready=True
-            )
+            yield ServerProblem("disk_full", self.space.problem.reason, self.space.problem.advice)
+        elif self._write_error:
+            yield ServerProblem("disk_failed", self._write_error, "check the disk")
 
     def add_metrics(self, found: MetricFamilies) -> None:
         found.gauge("disk_free_bytes", "Bytes free on the disk of data.dir.", self.space.free)

@@ -47,6 +47,7 @@ from liftbridge.broker.internal_streams.cursor_positions import (
 )
 from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher, MessageNotStoredError
 from liftbridge.broker.partitions.partition import PartitionReplica
+from liftbridge.broker.partitions.subscriptions import ended
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.model import StreamRecord
@@ -59,6 +60,9 @@ from liftbridge.util.words import GROUP_CURSORS
 
 # The timeout of a call without a deadline.
 DEFAULT_TIMEOUT = 5.0
+# How long a call waits for the controller. It must fail with UNAVAILABLE before its own timeout, even if it
+# first waits for the request of another call, so that the client tries another server.
+REFRESH_TIMEOUT = 2.0
 # How many positions are stored concurrently, so that they share disk syncs.
 POSITIONS_AT_ONCE = 64
 # How long to wait for an ack before resending a position.
@@ -91,7 +95,8 @@ class CursorStore:
     """The store of named cursors, which serves the partitions of `__cursors` that this server leads.
 
     Arguments:
-        refresh: waits until `state` has all committed operations, or raises MetadataError.
+        refresh: waits up to the given seconds until `state` has all committed operations, or raises
+            MetadataError.
         max_bytes: the memory limit for all indexes together.
         directory: where the indexes keep the cursors that exceed that limit.
     """
@@ -99,14 +104,14 @@ class CursorStore:
     def __init__(
         self,
         state: ClusterState,
-        refresh: Callable[[], Awaitable[None]],
+        refresh: Callable[[float], Awaitable[None]],
         partitions: InternalPartitionAccessor,
         publisher: InternalStreamPublisher,
         max_bytes: int,
         directory: Path,
     ) -> None:
         self._state = state
-        self._refresh = CoalescedCall(refresh)
+        self._refresh = CoalescedCall(partial(refresh, REFRESH_TIMEOUT))
         self._partitions = partitions
         self._publisher = publisher
         self._max_bytes = max_bytes
@@ -297,11 +302,14 @@ class CursorStore:
 
     async def _leading(self, number: int) -> PartitionReplica:
         try:
-            return await self._partitions.leading(CURSORS_STREAM, number)
+            leader = await self._partitions.leading(CURSORS_STREAM, number)
         except LookupError as error:
             raise rpc_error(StatusCode.INTERNAL, str(error)) from error
         except NotPartitionLeaderError as error:
             raise not_leader(self._state.partition(CURSORS_STREAM, number).leader, str(error)) from error
+        if leader.cut_off:
+            raise ended(leader)
+        return leader
 
     def _index(self, partition: PartitionReplica) -> CursorIndex:
         """Return the index for the current log of a partition that this server leads."""

@@ -13,6 +13,8 @@ another costs almost nothing.
 
 Invariants:
 - Data is stored in the order that the core requires. `persisted` is called only when it is on disk.
+- Reads and the transfer of leadership do not wait for the disk, so a slow disk costs no server its lease, and
+  a leader with a stuck disk can step down.
 - An entry is on this server's disk before it is applied. One task applies entries in log order.
 - In a single-server cluster, an operation that reaches the journal is also applied, even if the caller is
   cancelled.
@@ -30,7 +32,7 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import trio
 
@@ -65,8 +67,10 @@ TRANSFER_TIMEOUT = 1.0
 # cost of metadata changes.
 REPLAY_SECONDS = 0.5
 REPLAY_TO_SNAPSHOT = 5
-# The maximum number of uncommitted proposals, and of unanswered reads.
+# The maximum number of uncommitted proposals, of unanswered reads, and of batches that wait for the disk.
 MAX_WAITING = 4096
+
+T = TypeVar("T")
 
 
 class NotRaftLeaderError(Exception):
@@ -153,6 +157,7 @@ class RaftNode:
         self._seen = RaftRole(0, None, leads=False)
         self._snapshot_refused = 0
         self._closed = False
+        self._write_began: float | None = None
         self._fatal_error: str | None = (
             None  # the disk error after which the core no longer matches the journal
         )
@@ -175,6 +180,11 @@ class RaftNode:
     def role(self) -> RaftRole:
         return RaftRole(self.core.term, self.core.leader, self.leads)
 
+    @property
+    def waiting_seconds(self) -> float:
+        """How long the running write to the journal has taken so far; 0 if there is none."""
+        return 0.0 if self._write_began is None else trio.current_time() - self._write_began
+
     async def wait_role_change(self, known: RaftRole) -> RaftRole:
         """Wait until the role differs from `known` and return it. Raises NotRaftLeaderError once closed."""
         while self.role == known:
@@ -195,12 +205,11 @@ class RaftNode:
         if len(self._pending_reads) >= MAX_WAITING:
             raise TooManyWaitersError(f"{MAX_WAITING} requests to the controller are waiting already")
         question = object()
-        if not self.core.read_index(question):
+        if self._fatal_error is not None or not self.core.read_index(question):
             raise NotRaftLeaderError
         waiter = self._pending_reads[question] = _RaftWaiter(self.core.term)
         try:
-            with trio.CancelScope(shield=True):
-                await self.drain()
+            self._advance()
             index = await waiter.wait()
         except (JournalError, NotRaftLeaderError) as error:
             raise NotRaftLeaderError from error  # a fresh error, since a read is always safe to retry
@@ -218,11 +227,9 @@ class RaftNode:
             with trio.move_on_after(TRANSFER_TIMEOUT):
                 while self.core.is_leader and self.core.transfer(node):
                     role = self.role
-                    try:
-                        await self.drain()
-                    except JournalError as error:
-                        logger.error("%s", error)  # noqa: TRY400 (a traceback would add nothing)
+                    if self._fatal_error is not None:
                         return  # the others will elect a leader
+                    self._advance()
                     await self.wait_role_change(role)
                 while self.core.leader in (None, self.core.node_id):
                     await self.wait_role_change(self.role)
@@ -272,10 +279,14 @@ class RaftNode:
 
     def deliver(self, message: RaftMessageBase) -> None:
         """Process a message from another node."""
-        if self._fatal_error is not None:
-            return
-        self.core.step(message)
+        if self._fatal_error is None and len(self._queue) < MAX_WAITING:
+            self.core.step(message)
+            self._advance()
+
+    def _advance(self) -> None:
+        """Do what the core has ready and needs no disk, and leave the rest to `run`."""
         self._pump()
+        self._note_role()
         self._wakeup.set()
 
     async def run(self, tick_seconds: float) -> None:
@@ -319,11 +330,17 @@ class RaftNode:
             self._note_role()
 
     def _pump(self) -> None:
-        """Take the pending work from the core, and send the messages that need not wait for the disk."""
+        """Take the pending work from the core, and do the part that need not wait for the disk."""
         while self.core.has_ready:
             ready = self.core.ready()
             for message in ready.messages:
                 self._send(message)
+            for question, index in ready.reads:
+                if question in self._pending_reads:
+                    self._pending_reads[question].finish(index, None)
+            for question in ready.unanswered:
+                if question in self._pending_reads:
+                    self._pending_reads[question].finish(None, NotRaftLeaderError())
             self._queue.append(ready)
 
     async def _finish(self, ready: RaftReadyBatch) -> None:
@@ -344,12 +361,6 @@ class RaftNode:
         for entry in ready.committed:
             self._apply(entry)
             await trio.lowlevel.cancel_shielded_checkpoint()
-        for question, index in ready.reads:
-            if question in self._pending_reads:
-                self._pending_reads[question].finish(index, None)
-        for question in ready.unanswered:
-            if question in self._pending_reads:
-                self._pending_reads[question].finish(None, NotRaftLeaderError())
 
     def _note_role(self) -> None:
         """Wake the tasks waiting for a role change. Log an error if the leader's snapshot is too large."""
@@ -387,10 +398,10 @@ class RaftNode:
                 await trio.sleep_until(next_check(tick_seconds * IDLE_TICK_FACTOR))
             else:
                 await trio.sleep(tick_seconds)
-            self.core.tick(secrets.randbits(31))
-            self._pump()
-            if self._queue or self._waiting or self.role != self._seen:
-                self._wakeup.set()
+            if len(self._queue) < MAX_WAITING:
+                self.core.tick(secrets.randbits(31))
+            if self.core.has_ready or self._waiting or self.role != self._seen:
+                self._advance()
 
     async def close(self) -> None:
         """Wait for the running operation and close the journal."""
@@ -420,7 +431,15 @@ class RaftNode:
                 if hard_state is not None or entries:
                     journal.save(hard_state, entries)
 
-        await trio.to_thread.run_sync(store)
+        await self._write(store)
+
+    async def _write(self, write: Callable[[], T]) -> T:
+        """Run a write to the journal in a worker thread, and time it for `waiting_seconds`."""
+        self._write_began = trio.current_time()
+        try:
+            return await trio.to_thread.run_sync(write)
+        finally:
+            self._write_began = None
 
     def _restore(self, snapshot: RaftStateSnapshot) -> None:
         self._machine.restore(snapshot)
@@ -472,7 +491,7 @@ class RaftNode:
             return snapshot
 
         try:
-            snapshot = await trio.to_thread.run_sync(take)
+            snapshot = await self._write(take)
         except JournalError as error:
             logger.error("%s", error)  # noqa: TRY400 (a traceback would add nothing)
             return

@@ -10,7 +10,9 @@ If a write fails and the log stays intact, as on a full disk, only that batch is
 negative acks with the reason, and subscribers continue to read. If the log itself has failed, the partition
 goes offline.
 
-Invariant: a leadership that has ended stores nothing and sends no positive acks.
+Invariants:
+- A leadership that has ended stores nothing and sends no positive acks.
+- A negative ack reports an unknown outcome unless no replica can ever have the message.
 
 Tests: tests/system/server/test_server_publish.py.
 """
@@ -19,8 +21,9 @@ from __future__ import annotations
 
 import errno
 import logging
+import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence, Set
 
 import trio
 
@@ -44,6 +47,8 @@ from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, P
 # MAY_BE_STORED makes them report an unknown outcome.
 PUBLISH_AGAIN = "; publish again"
 MAY_BE_STORED = "; the message may have been stored or not"
+# Negative acks cut off their reason after 1,024 bytes, which must leave room for these suffixes.
+MAX_REASON_BYTES = 960
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
 # Health problems from these sources are cleared when the leadership ends.
 _LEADER_PROBLEMS = (
@@ -117,6 +122,13 @@ class LeaderRole(ReplicaRole):
     def ended(self) -> bool:
         """Whether this leadership has stopped storing messages."""
         return self._committer.ended
+
+    def followed_at(self, rivals: Set[str]) -> float:
+        if self.followers is None:
+            return super().followed_at(rivals)
+        self.followers.note_followers()
+        machine = self.followers.machine
+        return min(machine.followed_at(rivals | machine.isr.successors), default=math.inf)
 
     # -- beginning and ending ----------------------------------------------------------------------------
 
@@ -351,7 +363,7 @@ class LeaderRole(ReplicaRole):
     def refuse_batch(self, problem: PartitionHealthProblem) -> None:
         """Send negative acks for the batch in the sink."""
         self._sink.reason = str(problem)
-        self._sink.refuse(self._clock())
+        self._discard_batch()
         self._replica.send_refusals(self._sink)
 
     def note_failed_append(self, error: Exception) -> None:
@@ -359,7 +371,7 @@ class LeaderRole(ReplicaRole):
         replica = self._replica
         if self._log.failed is not None:
             problem = log_problem(f"the log failed: {error}", error, PartitionProblemCause.WRITE_FAILED)
-            self.refuse_batch(problem)
+            self._report_unknown(str(problem), self._discard_batch)
             replica.take_offline(problem)
             return
         problem = log_problem(
@@ -393,11 +405,9 @@ class LeaderRole(ReplicaRole):
         If the acks are waiting for an fsync, the ingest connection stops reading. If they are waiting because
         the ISR is too small, which can last a long time, the messages get negative acks.
         """
-        replica, sink = self._replica, self._sink
         if not enough_in_sync:
-            sink.reason = str(replica.problems.get(PartitionProblemCategory.METADATA) or "")
-            sink.refuse_uncommitted(self._clock())
-            replica.send_refusals(sink)
+            reason = str(self._replica.problems.get(PartitionProblemCategory.METADATA) or "")
+            self._report_unknown(reason, lambda: self._sink.refuse_uncommitted(self._clock()))
         else:
             self._ingest.pause_reads(self)
 
@@ -460,19 +470,27 @@ class LeaderRole(ReplicaRole):
         self._committer.commit_stored()
 
     def _refuse_waiting(self, reason: str) -> None:
-        """Send negative acks for the messages that were accepted but not yet acked.
+        """Send negative acks for the messages that were accepted but not yet acked."""
+        self._report_unknown(reason, self._discard_batch)
+        self._report_unknown(reason, self._committer.refuse_waiting)
 
-        The next leader may still commit those that are in the log, so their negative acks report an unknown
-        outcome instead of asking for a resend.
+    def _discard_batch(self) -> None:
+        self._sink.refuse(self._clock())
+
+    def _report_unknown(self, reason: str, refuse: Callable[[], None]) -> None:
+        """Send the negative acks that `refuse` queues, and report an unknown outcome in them.
+
+        The next leader may have the messages from this log or from NATS, and even a failed disk may turn out
+        to have them.
         """
         sink = self._sink
-        sink.reason = reason
-        sink.refuse(self._clock())
-        if reason.endswith(PUBLISH_AGAIN):
-            sink.reason = reason.removesuffix(PUBLISH_AGAIN) + MAY_BE_STORED
-        self._committer.refuse_waiting()
-        sink.reason = reason
         self._replica.send_refusals(sink)
+        cause = reason.removesuffix(PUBLISH_AGAIN).encode()[:MAX_REASON_BYTES].decode(errors="ignore")
+        before, sink.reason = sink.reason, cause + MAY_BE_STORED
+        refuse()
+        sink.reason = before
+        if refusals := sink.refusals():
+            self._replica.services.acks.enqueue(refusals)
 
     # -- callbacks of the log ----------------------------------------------------------------------------
 

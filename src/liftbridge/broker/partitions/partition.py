@@ -86,6 +86,8 @@ class PartitionReplica:
         prefix: the encoded stream name and partition id, which are part of each message to subscribers.
         predecessor: the previous leader, if it may have buffered messages for this replica during a transfer.
         checked: whether the log has been opened once, and so has been verified after any power loss.
+        cut_off: why clients must use another server, because this one has lost its cluster and another
+            replica may lead. Empty while they may stay.
         closing, closed: whether `stop` was called, and whether the task has closed the log since.
     """
 
@@ -98,6 +100,7 @@ class PartitionReplica:
         "checked",
         "closed",
         "closing",
+        "cut_off",
         "data",
         "elected",
         "model",
@@ -151,6 +154,7 @@ class PartitionReplica:
         # A paused replica has no task and no log.
         self.closing = self.closed = self._state is ReplicaState.PAUSED
         self.checked = False
+        self.cut_off = ""
         self.elected = elected
         self.predecessor = ""
         self._sleeping: trio.lowlevel.Task | None = None
@@ -324,6 +328,13 @@ class PartitionReplica:
     def successors(self) -> set[str]:
         """The brokers that could lead instead of this one, according to the metadata."""
         return {*self.model.isr, *self.model.elr} - {self._broker}
+
+    def is_in_touch(self, since: float) -> bool:
+        """Return whether this replica has been in touch with all that could lead, at or after the time
+        `since`. It then needs no controller to know the leader."""
+        if (fetcher := self._fetcher) is not None:
+            return fetcher.is_served and self.data.rivals <= {fetcher.leader}
+        return self.data.followed_at >= since
 
     # -- problems ----------------------------------------------------------------------------------------
 

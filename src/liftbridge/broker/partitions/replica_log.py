@@ -13,6 +13,7 @@ Tests: tests/system/server/test_server_publish.py.
 from __future__ import annotations
 
 import json
+import math
 import time
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -26,6 +27,7 @@ from liftbridge.broker.config.partition_settings import PartitionSettings
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, log_problem
 from liftbridge.broker.partitions.commit_waiters import CommitWaiters
+from liftbridge.broker.partitions.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.direct_paths import DirectPublishRegistry
 from liftbridge.broker.partitions.ingest import IngestConnection
 from liftbridge.broker.partitions.nats_ack_streams import NatsAckSubjectLookup
@@ -70,6 +72,7 @@ class ReplicaDependencies(NamedTuple):
     held_messages: LeaderHandoverBuffer
     writable_subjects: WritableSubjects
     answering: NatsAckSubjectLookup
+    confirmer: LeaderConfirmer
     clock: Callable[[], int] = time.time_ns
 
 
@@ -103,6 +106,7 @@ class ReplicaLog(ReplicaProgress):
     __slots__ = (
         "_last_bounds",
         "_log",
+        "_refusals",
         "counts",
         "directory",
         "erasures_before",
@@ -155,6 +159,9 @@ class ReplicaLog(ReplicaProgress):
         self.on_segment_full: Callable[[], None] | None = None
         self._log: Log | None = None
         self._last_bounds: tuple[int, int] | None = None
+        self._refusals: list[tuple[int, bytes]] | None = (
+            None  # unsent negative acks, with their leader epochs
+        )
 
     def __str__(self) -> str:
         return f"{self.stream.name}/{self.model.id}"
@@ -223,6 +230,19 @@ class ReplicaLog(ReplicaProgress):
             return None
         damaged = sum(damage.next_offset - damage.first_offset for damage in log.damage)
         return LogEndPosition(log.last_epoch, log.next_offset, log.synced_offset, lost=False, damaged=damaged)
+
+    @property
+    def rivals(self) -> set[str]:
+        """The other replicas that could be elected, including by an unclean election."""
+        model = self.model
+        eligible = model.replicas if self.stream.guarantees.unclean_election else (*model.isr, *model.elr)
+        return {*eligible} - {self.services.replicator.broker}
+
+    @property
+    def followed_at(self) -> float:
+        """The latest time at which all rivals are known to have followed this replica; infinite if it has
+        none."""
+        return self.role.followed_at(self.rivals)
 
     async def open_log(self, keyring: MasterKeyring | None, *, power_lost: bool) -> None:
         """Open the log, in a thread. Raises the errors of `Log.open`."""
@@ -379,17 +399,33 @@ class ReplicaLog(ReplicaProgress):
         reception.set_subjects(subjects)
 
     def send_refusals(self, sink: PartitionSink) -> None:
-        """Send a sink's negative acks, unless this partition is read-only and another stream
-        stores the messages."""
+        """Send a sink's negative acks, unless another stream or a new leader may store the messages.
+
+        A leader that may have been deposed stays silent, so that publishers get the ack of its successor.
+        """
         refusals = sink.refusals()
-        if refusals and not (
-            self.model.readonly
-            and any(
-                each in self.services.writable_subjects
-                for each in self.stream.partition_subjects(self.model.id)
-            )
-        ):
+        if not refusals or (self.model.readonly and self._is_stored_by_another_stream()):
+            return
+        if self.followed_at == math.inf:
             self.services.acks.enqueue(refusals)
+            return
+        if self._refusals is None:
+            self._refusals = []
+            self.services.spawn(self._send_confirmed_refusals)
+        self._refusals.append((self.model.leader_epoch, refusals))
+
+    def _is_stored_by_another_stream(self) -> bool:
+        subjects = self.stream.partition_subjects(self.model.id)
+        return any(each in self.services.writable_subjects for each in subjects)
+
+    async def _send_confirmed_refusals(self) -> None:
+        while waiting := self._refusals:
+            self._refusals = []
+            if await self.services.confirmer.confirm([self]):
+                for epoch, refusals in waiting:
+                    if epoch == self.model.leader_epoch:
+                        self.services.acks.enqueue(refusals)
+        self._refusals = None
 
     def shrink_buffers(self) -> None:
         """Free buffers if no message has arrived since the last call. The cleaner calls this regularly."""

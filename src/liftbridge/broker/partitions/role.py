@@ -20,7 +20,8 @@ Invariants:
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable
+import math
+from collections.abc import Awaitable, Callable, Set
 
 import trio
 
@@ -70,6 +71,10 @@ class ReplicaRole:
 
     async def wait_subscribed(self) -> None:
         """Wait until NATS has processed the role's subscriptions. Only a leader has to wait."""
+
+    def followed_at(self, rivals: Set[str]) -> float:
+        """Return the latest time at which all of `rivals` are known to have followed this replica."""
+        return -math.inf if rivals else math.inf
 
     @property
     def acks_wait(self) -> bool:

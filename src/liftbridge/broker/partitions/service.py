@@ -16,6 +16,7 @@ from operator import attrgetter
 
 import trio
 
+from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.cluster.sessions import LocalPartitionCallbacks
 from liftbridge.broker.connections.service import ConnectionService
@@ -23,6 +24,7 @@ from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
+from liftbridge.broker.partitions.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.leadership_transfer import HOLD, MOVE, RESUME, LeadershipTransfer
 from liftbridge.broker.partitions.long_delays import RetentionMaxAgeCache
@@ -32,6 +34,7 @@ from liftbridge.broker.partitions.publisher import NatsPublisher
 from liftbridge.broker.partitions.readiness import READY, LeaderReadinessWaiter
 from liftbridge.broker.partitions.scrubber import LogScrubber
 from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.service import ReplicationService
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
@@ -78,10 +81,13 @@ class PartitionService(BaseServerService):
             connections.publishes, config.clustering.namespace, services.read_cycle
         )
         self.retentions = self.publisher.routes.retentions = RetentionMaxAgeCache(config, controller)
+        self._fitness, self._lease_seconds = services[FitnessService], cluster.timeouts.lease
+        self.confirmer = LeaderConfirmer(controller, cluster.timeouts.session)
         self.streams = ReplicaManager(
             config,
             services.data.path,
             controller,
+            confirmer=self.confirmer,
             connections=connections,
             storage=storage,
             replication=replication,
@@ -137,8 +143,24 @@ class PartitionService(BaseServerService):
         self.tasks.start_soon(self.eraser.run)
         await self.tasks.start(self.streams.run)
         self.tasks.start_soon(self._progress.run)
+        self.tasks.start_soon(self._mark_cut_off)
         self.tasks.start_soon(self._autopause.run, self.pausing.pause_idle)
         await self._remember_boot()
+
+    async def _mark_cut_off(self) -> None:
+        """While this server is cut off, send away the clients of all partitions that another one may lead."""
+        before = None
+        while True:
+            await trio.sleep_until(next_check(POLL_INTERVAL))
+            problem = self._fitness.cut_off
+            if problem is None and before is None:
+                continue
+            before, since = problem, trio.current_time() - self._lease_seconds
+            async for partition in in_slices(self.streams):
+                reason = "" if problem is None or partition.is_in_touch(since) else str(problem)
+                if reason != partition.cut_off:
+                    partition.cut_off = reason
+                    partition.waiters.wake()
 
     def start_scrubbing(self) -> None:
         """Start verifying stored messages in the background."""

@@ -50,6 +50,7 @@ from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
+from liftbridge.broker.partitions.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.eraser import LogEraser
 from liftbridge.broker.partitions.ingest import IngestConnection
 from liftbridge.broker.partitions.lifecycle import ReplicaLifecycle
@@ -174,6 +175,7 @@ class ReplicaManager:
         data_dir: Path,
         controller: MetadataController,
         *,
+        confirmer: LeaderConfirmer,
         connections: ConnectionService,
         storage: StorageService,
         replication: ReplicationService,
@@ -206,6 +208,7 @@ class ReplicaManager:
             replication.held_messages,
             WritableSubjects(state),
             self.answering,
+            confirmer,
         )
         self._on_replica_changed = self.mark_route  # one bound method for all replicas
         self._paths = publisher.paths
@@ -236,6 +239,12 @@ class ReplicaManager:
         """Return the local replica of a partition, or None."""
         model = self._state.streams.get(stream)
         return None if model is None else self.replica((model.stream_id, partition_id))
+
+    def of_stream(self, stream: str) -> Collection[PartitionReplica]:
+        """Return the local replicas of a stream."""
+        model = self._state.streams.get(stream)
+        local = None if model is None else self._local.get(model.stream_id)
+        return () if local is None else local.partitions.values()
 
     def replica(self, key: PartitionKey) -> PartitionReplica | None:
         """Return the local replica of a partition, given the UUID of its stream, or None."""

@@ -16,7 +16,7 @@ completely before the handshake is sent.
 
 If another server is the leader before the handshake, the call is forwarded or rejected with
 FAILED_PRECONDITION. After the handshake, clients would interpret that code as "paused", so they get
-UNAVAILABLE, which makes them resubscribe.
+UNAVAILABLE, which makes them resubscribe. They also get it when this server is cut off from its cluster.
 
 Tests: tests/system/server/test_server_subscribe.py.
 """
@@ -96,6 +96,26 @@ class SubscriptionRange:
     due: int | None = None
     scan: FilteredScan | None = None
     sent: DeliveryPosition = field(default_factory=DeliveryPosition, compare=False)
+
+
+async def confirm_leader(partition: PartitionReplica, *, established: bool = False) -> None:
+    """Make sure that a replica which leads has not been deposed. Raises RpcFailedError if that is unknown.
+
+    The replica may learn of its successor meanwhile, so check its state afterwards. With `established`, also
+    wait until its high watermark is as high as that of earlier leaders, if it can commit at all.
+    """
+    data = partition.data
+    if partition.cut_off:
+        raise ended(partition)
+    if partition.leads and not await data.services.confirmer.confirm([data]) and partition.leads:
+        text = f"this server cannot confirm that it still leads {partition}; try again"
+        raise rpc_error(StatusCode.UNAVAILABLE, text)
+    while established and partition.leads and not partition.established:
+        if partition.cut_off:
+            raise ended(partition)
+        if len(partition.model.isr) < partition.model.required_isr(partition.stream.guarantees):
+            return
+        await partition.waiters.wait()
 
 
 async def resolve(
@@ -508,7 +528,7 @@ def _check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> No
 
 
 def _may_be_read(partition: PartitionReplica, *, replica: bool) -> bool:
-    return partition.readable if replica else partition.leads
+    return not partition.cut_off and (partition.readable if replica else partition.leads)
 
 
 def ended(partition: PartitionReplica) -> RpcFailedError:
@@ -518,6 +538,8 @@ def ended(partition: PartitionReplica) -> RpcFailedError:
         return rpc_error(
             StatusCode.NOT_FOUND, f"stream {partition.stream.name!r} was deleted", Reason.STREAM_DELETED
         )
+    if partition.cut_off:
+        return rpc_error(StatusCode.UNAVAILABLE, f"{name} may have another leader: {partition.cut_off}")
     leader = partition.model.leader
     if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
         partition.state is ReplicaState.OFFLINE and leader in partition.successors
@@ -533,8 +555,9 @@ def ended(partition: PartitionReplica) -> RpcFailedError:
 def interrupted(partition: PartitionReplica) -> RpcFailedError:
     """Return the status that ends a running subscription. It is UNAVAILABLE if the client should resubscribe
     on another server."""
-    if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
-        partition.state is ReplicaState.OFFLINE and partition.successors
+    if not partition.cut_off and (
+        partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED)
+        or (partition.state is ReplicaState.OFFLINE and partition.successors)
     ):
         name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
         return rpc_error(StatusCode.UNAVAILABLE, f"{name} has another leader now; subscribe again")

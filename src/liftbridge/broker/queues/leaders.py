@@ -137,9 +137,13 @@ class PartitionLeaderClient:
         if partition is None:
             leader = self.state.partition(name, number).leader
             raise led_elsewhere(leader, f"partition {number} of stream {name!r}")
-        while partition.state is ReplicaState.LEADING and not partition.established:
+        while partition.state is ReplicaState.LEADING and not (partition.established or partition.cut_off):
             await partition.waiters.wait()
-        if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED, ReplicaState.DELETED):
+        if partition.cut_off or partition.state in (
+            ReplicaState.FOLLOWING,
+            ReplicaState.MOVED,
+            ReplicaState.DELETED,
+        ):
             raise ended(partition)
         if partition.state is not ReplicaState.LEADING or partition.leading is None:
             raise rpc_error(StatusCode.UNAVAILABLE, ended(partition).status.status_message)

@@ -29,7 +29,7 @@ from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.publisher import AutoResetEvent
-from liftbridge.broker.partitions.subscriptions import READ_BYTES, read_batch
+from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, read_batch
 from liftbridge.broker.queues.calls import WorkResponseSender
 from liftbridge.broker.queues.dead_jobs import RETRY_DELAY, DeadJobManager, DeadLettersUnavailableError
 from liftbridge.broker.queues.dead_letters import DeadLetterStore
@@ -172,7 +172,8 @@ class RunningQueue:
     @property
     def runs(self) -> bool:
         """Whether the queue has not stopped and this server still leads its partition."""
-        return self.error is None and not self._leading.ended and self.partition.state is ReplicaState.LEADING
+        leads = not self._leading.ended and self.partition.state is ReplicaState.LEADING
+        return self.error is None and leads and not self.partition.cut_off
 
     def _why_ended(self) -> RpcFailedError:
         if self.partition.state is ReplicaState.DELETED:
@@ -181,7 +182,7 @@ class RunningQueue:
                 f"stream {self.partition.stream.name!r} was deleted",
                 Reason.STREAM_DELETED,
             )
-        return deposed(self.partition)
+        return ended(self.partition) if self.partition.cut_off else deposed(self.partition)
 
     def check(self) -> None:
         """Raise RpcFailedError if the queue has stopped."""

@@ -29,7 +29,6 @@ from liftbridge.core.replication.follower import (
     TruncateLogAction,
     WaitForMetadataAction,
 )
-from liftbridge.core.replication.leader_progress import LeaderStallTimer
 from liftbridge.core.replication.messages import ReplicationDataMessage, ToFollower
 from liftbridge.log import LogError, ReceivedBatches
 
@@ -42,7 +41,6 @@ class FetcherOwnerInterface(Protocol):
     """The interface of the `PartitionReplicator` that its fetchers use."""
 
     broker: str
-    max_lag: float
 
     @property
     def broker_epoch(self) -> int: ...
@@ -54,12 +52,12 @@ class ReplicaFetcher:
     """Fetches the messages of one partition, in one leader epoch."""
 
     __slots__ = (
+        "_answered_at",
         "_broker_epoch",
         "_idle",
         "_rejected",
         "_server",
         "_stopped",
-        "_watch",
         "asked",
         "key",
         "leader",
@@ -84,7 +82,7 @@ class ReplicaFetcher:
         self.key = key_of(partition)
         self.link: LinkToLeader | None = None
         self.asked = trio.current_time()  # when the last session was started
-        self._watch = LeaderStallTimer(self.asked)
+        self._answered_at = self.asked  # when `stalled_for` last found the leader responsive
         self._stopped = False
         self._idle: trio.Event | None = None  # set when the running truncation ends; otherwise None
         self._rejected = False  # whether a rejection of the leader's data has been logged
@@ -115,29 +113,16 @@ class ReplicaFetcher:
             self.asked = trio.current_time()
             self.link.send(self.key, self.machine.begin())
 
+    @property
+    def is_served(self) -> bool:
+        """Whether the leader is connected and has accepted this follower."""
+        return self.link is not None and self.machine.answered
+
     def stalled_for(self, now: float) -> float:
-        """Return for how many seconds the leader has not responded, or has not committed waiting messages."""
-        answers = self.link is not None and self.machine.answered
-        committed = self.machine.committed
-        return self._watch.observe(
-            now,
-            answers=answers,
-            waits=self._has_more_than(committed),
-            committed=committed,
-            patience=self._server.max_lag,
-        )
-
-    def _has_more_than(self, committed: int) -> bool:
-        """Whether this replica has messages after offset `committed` that the leader could commit.
-
-        That requires this replica to be in the ISR, and the ISR to have its minimum size.
-        """
-        partition = self.partition
-        isr, guarantees = partition.model.isr, partition.stream.guarantees
-        if self._server.broker not in isr or len(isr) < partition.model.required_isr(guarantees):
-            return False
-        log = partition.log
-        return (log.synced_offset if guarantees.synced else log.next_offset) > committed + 1
+        """Return for how many seconds the leader has been unreachable or has not accepted this follower."""
+        if self.is_served:
+            self._answered_at = now
+        return now - self._answered_at
 
     def progressed(self) -> None:
         """Report appended or synced messages to the leader."""

@@ -201,20 +201,14 @@ class LeaderHandoverBuffer:
                 await self._ingest.finish(sids)
                 for held in open_ones:
                     held.messages += held.sink.take_held()
-                    self._send_refusals(held)
-
-    def _send_refusals(self, held: _HeldPartitionMessages) -> None:
-        """Send negative acks for the messages that did not fit in the holding buffer."""
-        refusals = held.sink.refusals()
-        if refusals:
-            self._acks.enqueue(refusals)
+                    if refusals := held.sink.refusals():  # for the messages that did not fit in the buffer
+                        self._acks.enqueue(refusals)
 
     def _expire(self, held: _HeldPartitionMessages) -> None:
         if held.sids:
             for sid in held.sids:
                 self._ingest.unsubscribe(sid)
             held.messages += held.sink.take_held()
-            self._send_refusals(held)
         held.taken.set()
         if held.messages:
             self.dropped += len(held.messages)

@@ -99,7 +99,6 @@ class PartitionReplicator:
         self.broker = controller.broker
         self._peers = peers
         self._broker_epoch = broker_epoch
-        self.max_lag = max_lag
         self._fill_rate = CatchUpThrottle(fill_rate)
         self._idle_report_interval = min(
             max_lag * IDLE_REPORT_FRACTION, max(max_idle, MIN_IDLE_REPORT_INTERVAL)

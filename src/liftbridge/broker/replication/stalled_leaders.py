@@ -1,7 +1,10 @@
-"""Detects stalled leaders: their brokers are alive, but they send no data or commits to their followers.
+"""Detects stalled leaders: their brokers are alive, but they do not respond to their followers.
+
+A server detects its own failures (`cluster/fitness.py`), but not a broken path between two others. A single
+follower may be wrong, so it only reports what it observes, and the controller counts the reports.
 
 One task checks all leaders that this broker follows. If a leader does not answer the start of a session
-within `clustering.replica.fetch.timeout`, the follower starts another one. If the leader makes no progress
+within `clustering.replica.fetch.timeout`, the follower starts another one. If the leader does not respond
 for `clustering.replica.max.leader.timeout`, each heartbeat of this broker reports it
 (`broker/cluster/sessions.py`), until it recovers or another leader is elected.
 """
@@ -22,7 +25,7 @@ CHECKS_PER_TIMEOUT = 4
 
 
 class StalledLeaderDetector:
-    """Detects leaders of followed partitions that have stopped responding or committing messages.
+    """Detects leaders of followed partitions that have stopped responding.
 
     Arguments:
         fetchers: returns the fetchers of all followed partitions.

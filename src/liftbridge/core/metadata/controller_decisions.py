@@ -20,7 +20,7 @@ The decisions:
 - Partitions move away from brokers that an operator has marked, and from replicas that are about to be
   removed, if another replica can lead.
 - Preferred leaders take over again, a few at a time, after they have been available for a while. A broker
-  that its followers have reported as stalled waits longer, because it may still be unreachable.
+  that was stalled or not fit waits longer, so that a recurring fault does not move them back and forth.
 - A consumer group gets a new coordinator if the old one is gone or drained.
 
 Invariants:
@@ -99,9 +99,9 @@ class _BrokerSession:
     Attributes:
         begun: when this controller first saw the broker alive. Earlier silence does not count.
         leaving: when the broker first reported that it is stopping, or None.
-        yielding: whether the broker will stop and is transferring its leaderships itself.
+        yielding: whether the broker is transferring its leaderships itself, and takes no new ones.
         active: since when the broker has been active, or None.
-        stalled: when the broker last lost partitions because its followers reported it as stalled.
+        stalled: when the broker last yielded, or lost partitions because its followers reported it.
     """
 
     epoch: int
@@ -185,7 +185,7 @@ class ControllerDecisionMaker:
         """Record a broker's heartbeat, and return the response.
 
         `leaving` means that the broker is stopping and gives up its leaderships. `yielding` means that it
-        will stop and is transferring them itself, so it must get no new ones.
+        is transferring them itself, because it will stop or is not fit, so it must get no new ones.
         """
         record = self._state.brokers.get(broker)
         if record is None:
@@ -197,6 +197,8 @@ class ControllerDecisionMaker:
         session = self._session_of(record, now)
         session.last_heartbeat = max(session.last_heartbeat, now)
         session.yielding = yielding
+        if yielding:
+            session.stalled = now
         if leaving and session.leaving is None:
             session.leaving = now
             self._due_now = True

@@ -1,7 +1,7 @@
 """Replaces partition leaders that send heartbeats but make no progress, when enough followers report them.
 
 In its heartbeat, each broker lists the partitions whose leaders send it nothing
-(`core/replication/leader_progress.py`), with their leader epochs. When more than half of the live in-sync
+(`broker/replication/stalled_leaders.py`), with their leader epochs. When more than half of the live in-sync
 followers of a partition report its leader, the leader is removed from the ISR. One of the reporting followers
 takes over, because its report shows that it is responsive.
 

@@ -15,10 +15,8 @@ that it reported. It must have caught up recently, or it would soon be removed a
 it must have caught up since then. Older reports do not count, because a replica often reports a complete log
 just before that log fails.
 
-A replica is removed if it has not caught up within the maximum lag. Followers rely on this: a leader that
-commits nothing for longer counts as stalled (`ReplicaFetcher.stalled_for` in `broker/replication`). A replica
-is removed at once if its log ends below the high watermark, because it has lost data and must not become
-leader.
+A replica is removed if it has not caught up within the maximum lag. It is removed at once if its log ends
+below the high watermark, because it has lost data and must not become leader.
 
 Invariants:
 - The leader is in the committed ISR, in the maximal ISR and in every proposal.

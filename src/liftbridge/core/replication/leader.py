@@ -294,7 +294,7 @@ class LeaderStateMachine:
         """Whether the lease is valid, so that the leader may send acks without consulting other brokers."""
         if self.retired:
             return False
-        return now < lease.until or lease.valid(now, self._followed_at(self.isr.successors))
+        return now < lease.until or lease.valid(now, self.followed_at(self.isr.successors))
 
     def followed(self, broker: str, session: int, since: float) -> None:
         """Record that a follower still followed this leader in `session` at the time `since`.
@@ -306,7 +306,7 @@ class LeaderStateMachine:
         if progress is not None and progress.verified and progress.session == session:
             progress.followed(since, self._end, self._guarantees.synced)
 
-    def _followed_at(self, brokers: Iterable[str]) -> list[float]:
+    def followed_at(self, brokers: Iterable[str]) -> list[float]:
         """Return the latest time at which each broker is known to have followed this leader."""
         return [self.followers[each].followed_at if each in self.followers else NEVER for each in brokers]
 

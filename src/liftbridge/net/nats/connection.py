@@ -71,7 +71,7 @@ MAX_MIGRATION_DELAY = 0.5
 STABLE_SECONDS = 5.0
 # Refused publishes are logged at most this often, because clients can cause them at will.
 REFUSAL_LOG_INTERVAL = 1.0
-PING_INTERVAL = 5.0
+PING_INTERVAL = 2.0
 MAX_PENDING = 16 << 20
 DEFAULT_MAX_PAYLOAD = 1 << 20  # the default of nats-server
 UNLIMITED_PAYLOAD = 64 << 20  # the most that nats-server permits

@@ -33,7 +33,7 @@ from liftbridge.net.sockets import SendBuffer
 FLUSH_TIMEOUT = 10.0  # seconds without any data from the NATS server
 # How many unanswered PINGs trigger a migration, and how many close the link.
 SILENT_PINGS = 2
-LOST_PINGS = 12
+LOST_PINGS = 30
 READ_BYTES = 512 * 1024
 
 

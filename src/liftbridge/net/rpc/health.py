@@ -1,11 +1,11 @@
 """The service grpc.health.v1.Health, which reports to load balancers whether the API is available.
 
-All services, and the empty name that stands for the whole server, are SERVING from the end of startup until
-shutdown begins. The port opens earlier, for other servers. Watchers are notified of a shutdown before their
-calls end, because a load balancer that only sees a broken call would retry on this server.
+All services, and the empty name that stands for the whole server, have the same status. Watchers are notified
+of a shutdown before their calls end, because a load balancer that only sees a broken call would retry on this
+server.
 """
 
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
 
 import trio
 
@@ -19,22 +19,20 @@ Serving = health_pb2.HealthCheckResponse.ServingStatus
 
 
 class HealthServicer(health_grpc.HealthServicer):
-    """The gRPC health service. `serving` is the initial status."""
+    """The gRPC health service. `is_serving` returns the status; call `notify` when it may have changed."""
 
-    def __init__(self, *, serving: bool = True) -> None:
-        self._serving = serving
+    def __init__(self, is_serving: Callable[[], bool] = lambda: True) -> None:
+        self._is_serving = is_serving
         self._changed = trio.Event()
         self._watchers: set[object] = set()
         self._unnotified: set[object] = set()  # watchers that have not received the last change
         self._notified = trio.Event()
 
-    def set_serving(self, serving: bool) -> None:
-        """Set whether the API serves, and notify the watchers."""
-        if serving != self._serving:
-            self._serving = serving
-            self._unnotified = set(self._watchers)
-            self._changed.set()
-            self._changed = trio.Event()
+    def notify(self) -> None:
+        """Send the status to the watchers that do not have it yet."""
+        self._unnotified = set(self._watchers)
+        self._changed.set()
+        self._changed = trio.Event()
 
     async def wait_notified(self) -> None:
         """Wait until all watchers have received the last change. This blocks forever if one is
@@ -52,7 +50,7 @@ class HealthServicer(health_grpc.HealthServicer):
     def _status(self, service: str) -> Serving:
         if service and service not in SERVICES:
             return health_pb2.HealthCheckResponse.SERVICE_UNKNOWN
-        if self._serving:
+        if self._is_serving():
             return health_pb2.HealthCheckResponse.SERVING
         return health_pb2.HealthCheckResponse.NOT_SERVING
 

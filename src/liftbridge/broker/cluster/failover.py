@@ -1,0 +1,145 @@
+"""Moves the work of this server to others while it is not fit for it (`fitness.py`) and they are.
+
+A server that cannot store messages withdraws from the partitions that it leads, and rejoins their ISRs as a
+follower. This is not a planned transfer, in which the successor would join the old leader's NATS queue group:
+NATS may not have noticed that the old leader is gone, and would give it a share of the messages.
+
+A stuck server cannot rely on its journal. It passes on the role of the controller and stops sending
+heartbeats, so that the controller fences it like a dead server.
+
+Invariants:
+- Work moves only to servers that have just proven that they are fit, so nothing moves if all share the
+  failure. The exception is a failed journal, after which this server learns nothing until it restarts.
+- A problem must last for `GRACE_POLLS`, which is longer than a reconnect to NATS.
+- A server that has given up its work declines leaderships until it is fit again. The controller then waits
+  some minutes before it moves them back (`core/metadata/controller_decisions.py`).
+
+Tests: tests/virtual/test_virtual_disk_faults.py, tests/system/clustering/test_storage_failover.py.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection
+from contextlib import suppress
+
+import trio
+
+from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.periodic import next_check
+from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
+from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
+from liftbridge.core.metadata.handovers import successors
+from liftbridge.protocol.metadata_errors import MetadataError
+
+# Version 0.4.0 answers this request with the state of its disk alone, and earlier versions do not answer.
+PROVE_FITNESS = "storage.problem"
+PROOF_TIMEOUT = 1.0
+# How many polls a problem must last before work moves, and be over before this server takes that of others.
+GRACE_POLLS = 5
+MAX_LEADER_CHANGES = 256
+
+logger = logging.getLogger("liftbridge.cluster")
+
+
+class FailoverService(BaseServerService):
+    """The service that gives up the leaderships of this server while it is not fit."""
+
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._services, self._fitness = services, services[FitnessService]
+        self._cluster = services[MetadataService].cluster
+        self._controller = services[MetadataService].controller
+        self._proof = CoalescedCall(self._fitness.prove)
+        self._unfit_polls, self._fit_polls = 0, GRACE_POLLS + 1
+        self._cluster.answers[PROVE_FITNESS] = self._answer
+
+    async def start(self) -> None:
+        self.tasks.start_soon(self._run)
+
+    async def _answer(self, payload: bytes) -> bytes:
+        """Respond with the reason why this server cannot take over from another; empty if it can."""
+        if self._fit_polls <= GRACE_POLLS:
+            # After an outage of NATS, the asking server may just not have reconnected yet.
+            return b"it has a problem, or had one a moment ago"
+        return (await self._proof.ask()).encode()
+
+    async def _run(self) -> None:
+        while not self._services.stopping:
+            if self._cluster.runs:
+                await self._check()
+            await trio.sleep_until(next_check(POLL_INTERVAL))
+
+    async def _check(self) -> None:
+        sessions, consensus, stuck = self._cluster.sessions, self._controller.consensus, self._fitness.stuck
+        sessions.silent &= stuck is not None
+        problem = stuck or next(iter(self._fitness.cannot_store), None)
+        if problem is None:
+            self._unfit_polls, self._fit_polls = 0, self._fit_polls + 1
+            sessions.declines &= self._fit_polls <= GRACE_POLLS
+            return
+        self._unfit_polls, self._fit_polls = self._unfit_polls + 1, 0
+        if self._controller.failure:
+            if not consensus.alone:
+                self._fall_silent(problem)
+        elif self._unfit_polls < GRACE_POLLS:
+            return
+        elif stuck is not None:
+            if not sessions.silent or consensus.core.is_leader:
+                await self._leave(problem)
+        elif not sessions.declines or self._can_hand_over():
+            await self._hand_over(problem)
+
+    async def _leave(self, problem: ServerProblem) -> None:
+        if fit := await self._fit_others():
+            self._fall_silent(problem)
+            brokers = self._controller.state.brokers
+            await self._controller.consensus.transfer_leadership([brokers[each].node_id for each in fit])
+
+    def _fall_silent(self, problem: ServerProblem) -> None:
+        sessions = self._cluster.sessions
+        if not sessions.silent:
+            logger.warning("leaving the work of this server to the others: %s", problem.reason)
+        sessions.silent = sessions.declines = True
+
+    def _can_hand_over(self) -> bool:
+        """Whether this server leads a partition that has another in-sync replica."""
+        return bool(successors(self._controller.state, self._controller.broker, lambda _: True, paused=False))
+
+    async def _hand_over(self, problem: ServerProblem) -> None:
+        fit = await self._fit_others()
+        self._cluster.sessions.declines |= bool(fit)
+        state, own = self._controller.state, self._controller.broker
+        changes = successors(state, own, fit.__contains__, paused=False)
+        if changes:
+            logger.warning("handing over %d partitions to other servers: %s", len(changes), problem.reason)
+        for first in range(0, len(changes), MAX_LEADER_CHANGES):
+            batch = changes[first : first + MAX_LEADER_CHANGES]
+            withdrawal = WithdrawReplicasOperation(
+                own,
+                self._cluster.broker_epoch(),
+                tuple((each.stream_id, each.partition) for each in batch),
+                suggested=tuple((each.stream_id, each.partition, each.leader) for each in batch),
+            )
+            try:
+                await self._controller.propose(withdrawal)
+            except MetadataError as error:
+                logger.warning("the partitions could not be handed over: %s", error.text)
+                return
+
+    async def _fit_others(self) -> Collection[str]:
+        """Return the other servers that may lead partitions and prove that they are fit."""
+        fit: list[str] = []
+
+        async def ask(broker: str) -> None:
+            with trio.move_on_after(PROOF_TIMEOUT), suppress(NoResponseError):
+                if not await self._cluster.ask_broker(broker, PROVE_FITNESS, b""):
+                    fit.append(broker)
+
+        async with trio.open_nursery() as nursery:
+            for each in self._controller.state.brokers.values():
+                if each.serves and each.id != self._controller.broker:
+                    nursery.start_soon(ask, each.id)
+        return fit

@@ -1,0 +1,140 @@
+"""Decides whether this server is fit to serve, from its lease, its disk, its metadata journal and NATS.
+
+| verdict | cause | consequence, besides being unready |
+|---|---|---|
+| `cut_off` | no controller renews the lease | it sends clients away (`partitions/service.py`) |
+| `stuck` | a sync does not finish, or the journal has failed | it gets itself fenced (`failover.py`) |
+| `cannot_store` | NATS is lost, or the disk takes no messages | it gives up leading (`failover.py`) |
+
+Invariants:
+- Only this service reports problems as `unready`, from which `/readyz` and gRPC health follow.
+- The time without a lease is counted in polls, so a process that resumes after a suspension can renew its
+  lease first. Until then, it gives no answer that needs one.
+
+Tests: tests/virtual/test_virtual_cut_off.py, tests/system/clustering/test_cluster_health.py.
+"""
+
+from __future__ import annotations
+
+import logging
+import math
+from collections.abc import Iterator
+from dataclasses import replace
+
+import trio
+
+from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.connections.service import ConnectionService
+from liftbridge.broker.datadir.service import StorageService
+from liftbridge.broker.periodic import next_check
+from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
+from liftbridge.net.nats.connection import NatsUnavailableError
+
+POLL_INTERVAL = 0.5
+# How often a server in a cluster tests its disk, so that it notices a failure even when no messages arrive.
+TRIAL_INTERVAL = 2.0
+
+logger = logging.getLogger("liftbridge.cluster")
+
+
+class FitnessService(BaseServerService):
+    """The service that decides whether this server is fit to serve.
+
+    Attributes:
+        cut_off: the problem while this server has lost its cluster, and otherwise None. A server cannot tell
+            whether it is cut off or the others are down.
+    """
+
+    def __init__(self, services: ServiceRegistry) -> None:
+        self._services = services
+        self._connections, self._storage = services[ConnectionService], services[StorageService]
+        self._cluster = services[MetadataService].cluster
+        self._controller = services[MetadataService].controller
+        self._polls_without_lease = 0
+        self.cut_off: ServerProblem | None = None
+
+    async def start(self) -> None:
+        self.tasks.start_soon(self._poll)
+        self.tasks.start_soon(self._try_disk)
+
+    @property
+    def stuck(self) -> ServerProblem | None:
+        """The problem that keeps this server from replicating messages or metadata, or None."""
+        if self._controller.failure:
+            return ServerProblem("metadata_failed", self._controller.failure)
+        seconds = max(self._storage.waiting_seconds, self._controller.consensus.waiting_seconds)
+        if seconds >= self._cluster.timeouts.stuck_disk:
+            reason = f"its disk has not finished a write for {seconds:.0f} seconds"
+            return ServerProblem("disk_stuck", reason, "check the disk, and what else uses it")
+        return None
+
+    @property
+    def cannot_store(self) -> list[ServerProblem]:
+        """The problems that keep this server from storing messages as a leader."""
+        return [*self._connections.outages(), *self._storage.failures()]
+
+    def problems(self) -> Iterator[ServerProblem]:
+        # A stuck server loses its lease too, but the advice about the network would mislead.
+        for problem in (self.stuck or self.cut_off, *self.cannot_store):
+            if problem is not None:
+                yield replace(problem, unready=True)
+
+    async def prove(self) -> str:
+        """Test NATS and the disk, and return why this server is not fit, or "" if it is.
+
+        A failure that all servers share is detected by each at a different time. So before one takes over
+        from another, the absence of a known problem is not enough.
+        """
+        if reasons := self._services.unready():
+            return reasons[0]
+        try:
+            await self._connections.streams.flush()
+        except NatsUnavailableError as error:
+            return str(error)
+        return await self._storage.try_to_sync()
+
+    async def _poll(self) -> None:
+        while not self._services.stopping:
+            if self._cluster.runs and not self._cluster.removal:
+                self._check_lease()
+            self._connections.health.notify()
+            await trio.sleep_until(next_check(POLL_INTERVAL))
+
+    async def _try_disk(self) -> None:
+        while True:
+            await trio.sleep_until(next_check(TRIAL_INTERVAL))
+            if len(self._controller.state.brokers) > 1:
+                await self._storage.try_to_write()
+
+    def _check_lease(self) -> None:
+        if self._controller.consensus.alone or self._cluster.lease.valid(trio.current_time()):
+            if self.cut_off is not None:
+                logger.info("this server can reach a controller again")
+            self._polls_without_lease, self.cut_off = 0, None
+            return
+        voters = self._controller.consensus.core.members.voters
+        if not self._services.serving and 2 * (len(self._cluster.peers.linked) + 1) > len(voters):
+            return  # a majority is connected, and this server is just still starting up
+        self._polls_without_lease += 1
+        if self._polls_without_lease > math.ceil(self._cluster.timeouts.cut_off / POLL_INTERVAL):
+            before, self.cut_off = self.cut_off, self.stuck or self._no_controller()
+            if before is None:
+                logger.warning("%s", self.cut_off)
+
+    def _no_controller(self) -> ServerProblem:
+        reason = "this server cannot change metadata, because it can reach no controller with a majority"
+        advice = "start the servers that are down, or check the network between the servers"
+        if names := ", ".join(self._missing_voters()):
+            reason += f": there is no connection to {names}"
+            advice = f"start {names}, or check the network between the servers"
+        return ServerProblem("no_controller", reason, advice)
+
+    def _missing_voters(self) -> list[str]:
+        voters = self._controller.consensus.core.members.voters
+        return sorted(
+            broker.id
+            for broker in self._controller.state.brokers.values()
+            if broker.node_id in voters
+            and broker.id != self._controller.broker
+            and not self._cluster.is_linked(broker.id)
+        )
