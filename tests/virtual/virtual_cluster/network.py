@@ -78,6 +78,7 @@ class Network:
         self._cuts: set[tuple[str, str]] = set()
         self._refused: set[tuple[str, str]] = set()
         self._relays: dict[trio.CancelScope, tuple[str, str]] = {}
+        self._forgotten: set[trio.CancelScope] = set()
         self._healed = Changes()
 
     def cut(self, one: str, *others: str) -> None:
@@ -97,6 +98,11 @@ class Network:
         for scope, pair in self._relays.items():
             if pair == (source, target):
                 scope.cancel()
+
+    def forget(self, source: str, target: str) -> None:
+        """Act like a NAT gateway that forgets the open connections of `source` to `target`. New ones work."""
+        world.log(f"forget the connections of {source} to {target}")
+        self._forgotten.update(scope for scope, pair in self._relays.items() if pair == (source, target))
 
     def heal(self, one: str | None = None, *others: str) -> None:
         """End all faults, or those of `one`, or those between `one` and `others`."""
@@ -152,18 +158,26 @@ class Network:
         try:
             with near, far, scope:
                 async with trio.open_nursery() as directions:
-                    directions.start_soon(self._pump, near, far, source, target, port)
-                    directions.start_soon(self._pump, far, near, target, source, port)
+                    directions.start_soon(self._pump, scope, near, far, source, target, port)
+                    directions.start_soon(self._pump, scope, far, near, target, source, port)
         finally:
             del self._relays[scope]
 
     async def _pump(
-        self, read: socket.socket, write: socket.socket, source: str, target: str, port: int
+        self,
+        relay: trio.CancelScope,
+        read: socket.socket,
+        write: socket.socket,
+        source: str,
+        target: str,
+        port: int,
     ) -> None:
         with suppress(OSError):
             while True:
                 await trio.lowlevel.wait_readable(read)
                 await self._travel(source, target)
+                if relay in self._forgotten:
+                    await trio.sleep_forever()
                 if not (data := read.recv(65536)):
                     break
                 world.note_traffic(f"{source}>{target} #{port}", data)

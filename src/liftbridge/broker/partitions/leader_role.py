@@ -172,6 +172,11 @@ class LeaderRole(ReplicaRole):
             PartitionHealthProblem(PartitionProblemCause.NATS_REFUSED, other, stores=True) if other else None,
         )
 
+    def set_group(self, group: str) -> None:
+        """Move the subscriptions to another NATS queue group."""
+        if self._subscriptions is not None:
+            self._subscriptions.set_group(group)
+
     async def wait_subscribed(self) -> None:
         """Wait until NATS has processed the subscriptions to the partition's current subjects."""
         if self._subscriptions is not None:

@@ -88,6 +88,13 @@ class NatsSubscriptions:
         for subject in removed:
             self._note_answer(subject, "")
 
+    def set_group(self, group: str) -> None:
+        """Move the subscriptions to another queue group."""
+        if group != self.group:
+            self.group = group
+            for sid in self._sids.values():
+                self._connection.change_queue(sid, group)
+
     def _request(self) -> None:
         for subject in self._subjects:
             if subject not in self._sids:

@@ -322,7 +322,8 @@ class PartitionReplica:
     def queue_group(self) -> str:
         """The default NATS queue group of the leader. After a leadership transfer, the new leader uses the
         previous leader's group instead."""
-        return self.stream.group or f"{self.stream.stream_id}.{self.model.id}.{self.model.leader_epoch}"
+        own = f"{self.stream.stream_id}.{self.model.id}.{self.model.leader_epoch}"
+        return self.stream.group or f"{own}.{self._services.ingest.abandoned_links}"
 
     @property
     def successors(self) -> set[str]:

@@ -191,6 +191,7 @@ class ReplicaManager:
         self._broker = controller.broker
         self._wait_current = controller.wait_current
         self._ingest = ingest = IngestConnection(connections.streams, connections.acks)
+        connections.streams.on_abandoned = self._leave_queue_groups
         self.ack_latency = ingest.ack_latency
         self._cleaner = cleaner
         self._eraser = eraser
@@ -299,6 +300,13 @@ class ReplicaManager:
                 await self._limit_open_files()
             finally:
                 self._nursery = None
+
+    def _leave_queue_groups(self) -> None:
+        """Move all leaders to new NATS queue groups, so that they share no messages with a broken link."""
+        self._ingest.abandoned_links += 1
+        for partition in self:
+            if partition.leading is not None:
+                partition.leading.set_group(partition.queue_group)
 
     async def _limit_open_files(self) -> None:
         """Periodically sync logs while too many files are open. A log can close its file only after a sync,

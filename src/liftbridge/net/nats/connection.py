@@ -23,6 +23,9 @@ NATS gives each message to one member of a queue group, preferably at the server
 each message reaches one of the two links, with no loss or duplication. Subscriptions without a queue group
 briefly receive duplicates.
 
+NATS takes minutes to notice that a link has broken on this side only, and meanwhile gives it a share of the
+messages of its queue groups. `on_abandoned` therefore lets the subscribers change their groups.
+
 Invariants:
 * A subscription is in `_subscriptions` from `subscribe` to `unsubscribe`, and is retried until NATS accepts
   it (`subscriptions.py`).
@@ -170,6 +173,7 @@ class NatsConnection:
         self.outage = OutageLogger()
         self.inboxes = "_INBOX"
         self.on_gap: Callable[[DeliveryGap], None] | None = None
+        self.on_abandoned: Callable[[], None] | None = None
         self.last_error = ""
         self.reconnects = 0
         self.moves = 0
@@ -315,6 +319,16 @@ class NatsConnection:
         for parser in {self._parser, *(link.parser for link in self._links)}:
             with suppress(KeyError):  # only one of two links may have it
                 parser.detach(sid)
+
+    def change_queue(self, sid: int, queue: str) -> None:
+        """Move a subscription to another queue group. It misses messages that NATS routes at that moment."""
+        subscription = self._subscriptions.get(sid)
+        subscription.queue = queue
+        for link in self._links:
+            if sid in link.requested:
+                link.unsubscribe([sid])
+                if not link.retired:
+                    link.ping(subscription)
 
     async def finish(self, sids: Collection[int]) -> None:
         """Unsubscribe, and wait until the messages in flight have arrived or NATS has timed out."""
@@ -502,6 +516,8 @@ class NatsConnection:
         self._links.remove(link)
         if link.parser is not self._parser:
             self._received += link.parser.messages
+        if link.error and self.on_abandoned is not None:
+            self.on_abandoned()
         if link is not self._link:
             return
         self._link = None
@@ -627,12 +643,18 @@ class NatsConnection:
     async def _drain_silent_link(self, silent: NatsLink) -> None:
         """Collect the messages that an unresponsive server has buffered, or report a gap if it
         does not recover."""
-        until = time.time_ns()
         answer = silent.ping()
-        await answer.answered.wait()
+        while not answer.answered.is_set():
+            responds = await read_max_payload(silent.opened, self._name, self._credentials) is not None
+            with trio.move_on_after(self._ping_interval):
+                await answer.answered.wait()
+            if responds and silent.silent:
+                silent.error = "NATS responds only on new connections"
+                silent.close()
+                await answer.answered.wait()
         if answer.lost:
             reason = f"the NATS server at {silent.opened.address} was silent"
-            self._report_gap(silent.received_at, until, reason)
+            self._report_gap(silent.received_at, time.time_ns(), reason)
             return
         # The NATS server has recovered, and is receiving the backlog from the other NATS servers. It cannot
         # signal when that is done, so wait for a fixed time.

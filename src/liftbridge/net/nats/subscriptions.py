@@ -106,6 +106,9 @@ class SubscriptionTable:
         """All subscriptions that have not ended."""
         return list(self._wanted.values())
 
+    def get(self, sid: int) -> NatsSubscription:
+        return self._wanted[sid]
+
     @property
     def missing(self) -> dict[str, str]:
         """The subjects that NATS refuses, with its reasons."""
