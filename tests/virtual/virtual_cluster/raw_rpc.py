@@ -16,6 +16,7 @@ from urllib.parse import unquote
 import h2.config
 import h2.connection
 import h2.events
+import h2.exceptions
 import trio
 from google.protobuf.message_factory import GetMessageClass
 
@@ -79,11 +80,11 @@ class RawCall:
                 if pending := self._http.data_to_send():
                     await self._stream.send_all(pending)
                 data = await self._stream.receive_some()
-            except trio.BrokenResourceError:
+                self._events.extend(self._http.receive_data(data))
+            except (trio.BrokenResourceError, h2.exceptions.ProtocolError):  # h2 takes no frame after GOAWAY
                 data = b""
             if not data:
                 raise ConnectionResetError("the server has closed the connection")
-            self._events.extend(self._http.receive_data(data))
         return self._events.popleft()
 
     def _handle(self, event: h2.events.Event) -> None:

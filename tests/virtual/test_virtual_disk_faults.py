@@ -1,0 +1,94 @@
+"""A server whose syncs hang or fail stops serving, and one whose syncs are slow goes on."""
+
+import itertools
+from contextlib import suppress
+
+import pytest
+import trio
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.steps import (
+    STREAM,
+    controller_of,
+    leader_of,
+    leaderships,
+    numbers,
+    prepare,
+    publish,
+    publish_until_acked,
+    read_all,
+    wait_healthy,
+    within,
+)
+from virtual_cluster.world import world
+
+from liftbridge.client import LiftbridgeError, PublishError
+
+
+@pytest.mark.parametrize(
+    ("whose", "leader"),
+    [("controller", "controller"), ("controller", "other"), ("leader", "other"), ("follower", "controller")],
+)
+@scenario
+async def test_acks_resume_when_syncs_hang(cluster, whose, leader):
+    await cluster.form()
+    leader = await prepare(cluster, leader)
+    async with cluster.client() as client:
+        controller = await controller_of(client)
+    stuck = {"controller": controller, "leader": leader, "follower": cluster.others(leader)[0]}[whose]
+
+    async with cluster.client(*cluster.others(stuck)) as client:
+        cluster.disks[stuck].hang()
+        with within(20, "acks resume, and the metadata can change"):
+            await publish_until_acked(client, 11)
+            await client.create_stream("other", timeout=20)
+        assert stuck not in (await leader_of(client), await controller_of(client))
+        assert not cluster.readiness(stuck).ready, f"{stuck} is still ready"
+        assert await cluster.health(stuck) == "NOT_SERVING"
+
+    cluster.disks[stuck].repair()
+    await wait_healthy(cluster)
+    assert sorted(set(await read_all(cluster))) == numbers(1, 11)
+
+
+@pytest.mark.parametrize("leader", ["controller", "other"])
+@scenario
+async def test_refused_message_is_not_stored_when_syncs_fail(cluster, leader):
+    await cluster.form()
+    leader = await prepare(cluster, leader)
+    acked, refused = numbers(1, 10), []
+    async with cluster.client(*cluster.others(leader)) as client:
+        cluster.disks[leader].fail()
+        end, values = world.now() + 15, itertools.count(11)
+        while world.now() < end:
+            await trio.sleep(0.2)
+            with suppress(LiftbridgeError):  # the outcome is unknown
+                try:
+                    await publish(client, [value := next(values)], timeout=3)
+                    acked.append(value)
+                except PublishError:
+                    refused.append(value)
+        with within(5, "acks resume"):
+            await publish_until_acked(client, next(values))
+
+    stored = set(await read_all(cluster, *cluster.others(leader)))
+    assert not stored & set(refused), f"of the refused messages {refused}, {stored & set(refused)} are stored"
+    assert stored >= set(acked)
+
+
+@pytest.mark.parametrize("whose", ["controller", "leader", "all"])
+@scenario
+async def test_slow_disk_moves_no_leadership(cluster, whose):
+    await cluster.form()
+    leader = await prepare(cluster, "other")
+    async with cluster.client(timeout=30) as client:
+        controller, began = await controller_of(client), world.now()
+        for name in {"controller": [controller], "leader": [leader], "all": cluster.names}[whose]:
+            cluster.disks[name].slow_down(3)
+        values = itertools.count(11)
+        while world.now() < began + 30:
+            await publish(client, [value := next(values)], timeout=15)
+            await client.cluster.edit_stream(STREAM, retention_max_messages=10**6 + value)
+            now = await leader_of(client), await controller_of(client)
+            assert now == (leader, controller), f"leader and controller were {leader, controller}, now {now}"
+    assert not leaderships(since=began), leaderships(since=began)
+    assert await read_all(cluster) == numbers(1, value)

@@ -1,0 +1,85 @@
+"""A leader without NATS hands its partitions to a replica that has it, and health checks agree."""
+
+import pytest
+import trio
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.steps import (
+    leader_of,
+    leaderships,
+    numbers,
+    prepare,
+    publish_until_acked,
+    read_all,
+    until,
+    wait_healthy,
+    within,
+)
+from virtual_cluster.world import world
+
+
+@pytest.mark.parametrize(
+    ("leader", "how"), [("controller", "refused"), ("other", "refused"), ("other", "silent")]
+)
+@scenario
+async def test_leader_without_nats_hands_over(cluster, leader, how):
+    await cluster.form()
+    leader = await prepare(cluster, leader)
+    async with cluster.client(*cluster.others(leader)) as client:
+
+        async def has_moved():
+            return await leader_of(client) not in (leader, "")
+
+        cluster.lose_nats(leader, how)
+        with within(10, "another server leads"):
+            await until(has_moved)
+        moved = world.now()
+        with within(2, "acks resume"):
+            await publish_until_acked(client, 11)
+        await trio.sleep(20)  # longer than a preferred leader needs to return
+        assert await has_moved()
+        assert not leaderships(since=moved + 1)
+    assert sorted(set(await read_all(cluster))) == numbers(1, 11)
+
+
+@pytest.mark.parametrize("how", ["refused", "silent"])
+@scenario
+async def test_nothing_moves_if_no_replica_has_nats(cluster, how):
+    await cluster.form()
+    await prepare(cluster)
+    began = world.now()
+    for name in cluster.names:
+        cluster.lose_nats(name, how)
+    await trio.sleep(20)
+    assert not any(cluster.readiness(name).ready for name in cluster.names)
+    assert await read_all(cluster) == numbers(1, 10)
+
+    cluster.network.heal()
+    await wait_healthy(cluster)
+    async with cluster.client() as client:
+        with within(5, "acks resume"):
+            await publish_until_acked(client, 11)
+    assert not leaderships(since=began), leaderships(since=began)
+
+
+@pytest.mark.parametrize("lost", ["majority", "nats", "majority-and-nats"])
+@scenario
+async def test_grpc_health_agrees_with_readiness(cluster, lost):
+    async def wait_for_agreement(*, ready):
+        with within(10, f"/readyz says {'ready' if ready else 'not ready'}"):
+            await until(lambda: cluster.readiness("s1").ready == ready)
+        await trio.sleep(1)
+        for _ in range(3):
+            assert cluster.readiness("s1").ready == ready
+            health = await cluster.health("s1")
+            assert health == ("SERVING" if ready else "NOT_SERVING"), f"{health}, {cluster.readiness('s1')}"
+            await trio.sleep(1)
+
+    await cluster.form()
+    await wait_for_agreement(ready=True)
+    if "majority" in lost:
+        cluster.network.cut("s1", "s2", "s3")
+    if "nats" in lost:
+        cluster.lose_nats("s1")
+    await wait_for_agreement(ready=False)
+    cluster.network.heal()
+    await wait_for_agreement(ready=True)
