@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-fast test-rest test-long mutants torture sim chaos chaos-mirrors busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-fast test-rest test-long mutants torture sim virtual-matrix chaos chaos-mirrors busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -25,6 +25,7 @@ help:
 	@echo "make mutants  list the mutations of MUTANTS='liftbridge.core.raft.quorum.*' that no test detects"
 	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
 	@echo "make sim     simulate SEEDS=10000 clusters under faults; KIND=consensus runs only Raft"
+	@echo "make virtual-matrix  run each fault against each role, then pairs, in virtual time for MINUTES=60"
 	@echo "make chaos   run real servers under faults for MINUTES=5, and check the clients' history"
 	@echo "make busy-machine  check that no leader changes in MINUTES=20 of overloaded processors and disk"
 	@echo "make model   compare real servers with a model over MINUTES=60 of random steps"
@@ -124,6 +125,11 @@ chaos: $(VENV)/.test
 	$(BIN)/python tests/system/chaos/chaos.py --minutes $(MINUTES) --servers $(SERVERS) --profile $(PROFILE) \
 	  $(if $(TLS),--tls) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
 	  $(if $(SERVER_SOURCE),--server-source $(SERVER_SOURCE))
+
+# SEED chooses the order of the pairs and the seed of each run. With MINUTES=0, all of them run.
+virtual-matrix: MINUTES = 60
+virtual-matrix: $(VENV)/.test
+	$(BIN)/python tests/virtual/matrix.py --minutes $(MINUTES) --seed $(or $(SEED),1)
 
 chaos-mirrors: $(VENV)/.test
 	$(BIN)/python tests/system/chaos/mirrors.py --minutes $(MINUTES)

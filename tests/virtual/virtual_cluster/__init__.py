@@ -4,6 +4,8 @@ docs/internals/testing.md explains how to write and repeat a scenario.
 
     scenarios.py  the decorator that makes a scenario a test
     steps.py      what most scenarios do: prepare a stream, publish, read, wait
+    workload.py   clients that run during faults, and the checks of their history
+    faults.py     the faults of the matrix
     cluster.py    starts, kills and pauses servers
     network.py    connections and their faults
     disk.py       syncs and their faults

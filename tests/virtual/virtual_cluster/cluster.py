@@ -13,7 +13,6 @@ import contextvars
 import itertools
 import json
 import socket
-import traceback
 from contextlib import AbstractAsyncContextManager, suppress
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,7 +30,7 @@ from virtual_cluster import raw_rpc
 from virtual_cluster.disk import Disk
 from virtual_cluster.nats import Nats
 from virtual_cluster.network import HOST, PORTS
-from virtual_cluster.world import CURRENT, Process, world
+from virtual_cluster.world import CURRENT, Process, describe, world
 
 
 @dataclass(frozen=True)
@@ -116,9 +115,9 @@ class Cluster:
         try:
             with life.scope:
                 await life.server.serve(SimpleNamespace(started=lambda _: life.serving.set()))
-        except Exception:
+        except Exception as error:
             if process.alive:
-                world.log(text := f"{process.name} has crashed:\n{traceback.format_exc()}")
+                world.log(text := f"{process.name} has crashed:\n{describe(error)}")
                 if not process.disk.fails:
                     world.faults.append(text)
         if process.alive:

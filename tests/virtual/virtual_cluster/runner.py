@@ -27,7 +27,7 @@ import trio
 from virtual_cluster import patches
 from virtual_cluster.network import Network
 from virtual_cluster.runs import Result, Run
-from virtual_cluster.world import CURRENT, Process, world
+from virtual_cluster.world import CURRENT, Process, describe, world
 
 VIRTUAL_LIMIT = 900
 CPU_LIMIT = 100
@@ -67,7 +67,7 @@ def _run_and_exit(scenario: Callable[..., Awaitable[None]], seed: int, output: i
     def finish(*failures: str) -> NoReturn:
         usage = resource.getrusage(resource.RUSAGE_SELF)
         result = Result(
-            failure="\n".join([*world.faults[:1], *failures]),
+            failure="\n".join([*failures, *world.faults[:1]]),
             log=world.lines,
             traffic=world.traffic.hexdigest(),
             virtual_seconds=world.now(),
@@ -106,7 +106,5 @@ async def _simulate(scenario: Callable[..., Awaitable[None]], finish: Callable[.
                     await scenario(Cluster(background, tasks))
                     tasks.cancel_scope.cancel()
         except Exception as error:
-            while len(getattr(error, "exceptions", ())) == 1:
-                error = error.exceptions[0]
-            finish("".join(traceback.format_exception(error)))
+            finish(describe(error))
         finish()

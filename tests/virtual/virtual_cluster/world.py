@@ -12,6 +12,7 @@ import hashlib
 import logging
 import random
 import socket
+import traceback
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING
 
@@ -95,6 +96,13 @@ class WorldLogHandler(logging.Handler):
         process = CURRENT.get()
         if process is None or process.alive:
             world.log(f"{record.levelname:7} {self.format(record)}", process.name if process else "?")
+
+
+def describe(error: BaseException) -> str:
+    """Return the traceback of an error, without the groups in which nurseries have wrapped it."""
+    while len(getattr(error, "exceptions", ())) == 1:
+        error = error.exceptions[0]
+    return "".join(traceback.format_exception(error))
 
 
 class Changes:
