@@ -7,8 +7,10 @@ import sys
 import pytest
 from rounds import soak
 
-from chaos.chaos import SNAPSHOTS, Chaos
+from chaos.chaos import SNAPSHOTS, TIMED, Chaos
 from chaos.network import Network
+from chaos.progress import ACKS
+from liftbridge.broker.timeouts import FailureDetectionTimeouts
 
 SECONDS = soak(6.0, 45.0)
 CONFIG = {"streams.sync.policy": "always", **SNAPSHOTS}
@@ -36,3 +38,17 @@ def test_servers_lose_no_acked_message_under_random_faults(tmp_path):
         assert summary["counts"][what], what
     for what in ("acked with ids", "acked with numbers", "jobs: finished", "results of latest"):
         assert summary["counts"][what], what
+
+
+def test_clients_recover_while_the_leader_is_cut_off(tmp_path):
+    fault = "only_clients:leader"
+    with Network(tmp_path, 3, CONFIG) as network:
+        chaos = Chaos(network, seed=1, profile=TIMED, pause=0.05, queue=False, timed_faults=[fault])
+        chaos.first_starts = 0
+        chaos.run(0)
+        chaos.stop()
+    assert not chaos.findings, "\n".join(chaos.findings[:20])
+    measured = chaos.timed.times.summary()[fault]
+    assert measured["count"] == 1
+    # No other server may lead before the lease has expired, so a shorter outage means that the fault missed.
+    assert measured["seconds"][ACKS]["longest"] >= FailureDetectionTimeouts.lease
