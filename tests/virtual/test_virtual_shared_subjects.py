@@ -14,7 +14,7 @@ async def test_broken_connection_gets_no_share_of_the_messages(cluster, how):
     await cluster.form()
     leader = await prepare(cluster)
     if how == "forgotten":
-        cluster.network.forget(leader, "nats")
+        cluster.network.forget(leader, cluster.nats)
     else:
         cluster.lose_nats(leader, how)
     await trio.sleep(10)
