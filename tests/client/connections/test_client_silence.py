@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import re
 import socket
 import time
 from types import SimpleNamespace
@@ -35,10 +36,13 @@ def _server(tmp_path_factory):
         yield server
 
 
+def behind_proxy(address):
+    return SimpleNamespace(address=address, config={"http.listen": ""})
+
+
 @contextlib.contextmanager
 def nginx_before(address, directory):
-    backend = SimpleNamespace(address=address, config={"http.listen": ""})
-    with running(documented(NGINX)[0], free_port(), [backend], directory) as proxy:
+    with running(documented(NGINX)[0], free_port(), [behind_proxy(address)], directory) as proxy:
         yield proxy
 
 
@@ -145,6 +149,22 @@ def test_lookup_that_a_proxy_sends_to_a_dead_machine_is_repeated(server, proxied
             assert await client.fetch_cursor("page", stream, 0) == 7
 
     run(backend, scenario)
+
+
+def test_subscription_opens_although_a_proxy_sends_every_second_call_to_a_frozen_server(server, tmp_path):
+    stream = create(server.api())
+    publish(server.api(), stream, b"first")
+    config = re.sub(r".*10\.0\.0\.3.*\n", "", documented(NGINX)[0])
+
+    async def scenario():
+        async with lc.connect(address, options=IMPATIENT) as client:
+            async with client.subscribe(stream, start="earliest") as reader:
+                assert (await anext(reader)).value == b"first"
+
+    with socket.create_server(("127.0.0.1", 0)) as frozen:
+        backends = [behind_proxy(server.address), behind_proxy(f"127.0.0.1:{frozen.getsockname()[1]}")]
+        with running(config, free_port(), backends, tmp_path) as address:
+            run("trio", scenario)
 
 
 @both_backends

@@ -233,7 +233,7 @@ class MirrorSourceStreamClient:
         try:
             yield
         except LiftbridgeError as error:
-            self.router.forget(self.name)
+            self.router.forget_after(error, self.name)
             raise source_error(self.source.name, self.name, error) from error
 
     async def metadata(
@@ -251,10 +251,7 @@ class MirrorSourceStreamClient:
             )
             if metadata is None:
                 asked, asked_ns = trio.current_time(), time.time_ns()
-                request = api_pb2.FetchMetadataRequest(streams=[self.name]).SerializeToString()
-                raw = await connection.unary(
-                    "FetchMetadata", request, RESPONSE_TIMEOUT, {LEADER_OF: str(number)}
-                )
+                raw = await self._ask_leader(connection, number)
                 streams = api_pb2.FetchMetadataResponse.FromString(raw).streamMetadata
                 if not streams or streams[0].error != api_pb2.StreamMetadata.OK:
                     raise NotFoundError(StatusCode.NOT_FOUND, self.name)
@@ -265,6 +262,17 @@ class MirrorSourceStreamClient:
                 )
         self._check_identity(metadata.stream.creationTimestamp)
         return metadata
+
+    async def _ask_leader(self, connection: GrpcClientConnection, number: int) -> bytes:
+        request = api_pb2.FetchMetadataRequest(streams=[self.name]).SerializeToString()
+        headers = {LEADER_OF: str(number)}
+        if connection.maybe_proxied and self.router.forwards:
+            # A proxy routes each call separately, so a failure says nothing about the subscription. Retry.
+            timeout = OPTIONS.keepalive_timeout
+            return await self.router.call_leader(
+                "FetchMetadata", request, self.name, number, timeout, headers
+            )
+        return await connection.unary("FetchMetadata", request, RESPONSE_TIMEOUT, headers)
 
     async def export(self) -> ExportedStream:
         """Fetch the stream's description and state. Raises RpcError, or MirrorError if it was replaced."""

@@ -36,7 +36,13 @@ from liftbridge.client._connections.header_blocks import (
     status_error,
 )
 from liftbridge.client._connections.proxies import reset_error
-from liftbridge.client._connections.silence import BUSY_BYTES, MIN_UNANSWERED, SilenceTimer, response_limit
+from liftbridge.client._connections.silence import (
+    BUSY_BYTES,
+    MIN_UNANSWERED,
+    SilenceTimer,
+    SilentCallError,
+    response_limit,
+)
 from liftbridge.client._connections.socket_errors import ONLY_TLS, is_alert, is_tls, other_protocol, words
 from liftbridge.client._connections.transport import ByteTransport, SocketTransport, connect_socket
 from liftbridge.client._util.background import current_clock, protected
@@ -545,7 +551,7 @@ class GrpcClientConnection:
             queued = busy and not (self.maybe_proxied and call.id in self._long_lived)
             if call.silence.advance(tick, excused=queued or call.is_backlogged) >= call.max_silence:
                 text = f"{call.method}: nothing has arrived from {self.address} for {call.max_silence:g} s"
-                call.cancel(UnavailableError(StatusCode.UNAVAILABLE, text, may_have_run=True))
+                call.cancel(SilentCallError(StatusCode.UNAVAILABLE, text, may_have_run=True))
 
     # Calls.
 

@@ -30,6 +30,7 @@ from liftbridge.client._connections.leaders import LeaderConnectionCache
 from liftbridge.client._connections.pool import ConnectionPool
 from liftbridge.client._connections.relays import RelayConnectionManager
 from liftbridge.client._connections.retries import RetryBudget
+from liftbridge.client._connections.silence import SilentCallError
 from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import (
     DeadlineExceededError,
@@ -76,7 +77,8 @@ class RpcRouter:
         self._metadata_source: GrpcClientConnection | None = None  # where the latest metadata came from
         pool.on_failure = self._avoid
         self._takes_numbers = False
-        self._forwards = False  # whether the last server that responded can relay calls
+        self.forwards = False
+        """Whether the last server that responded can relay calls."""
         self.relays = RelayConnectionManager(pool)
         self._numbers_checked_at = -math.inf  # when `_takes_numbers` was last fetched
         self.leaders = LeaderConnectionCache(pool, options, self.call)
@@ -233,7 +235,7 @@ class RpcRouter:
         request = api_pb2.FetchMetadataRequest(streams=names_of(streams), groups=names_of(groups))
         raw = await self.call("FetchMetadata", request.SerializeToString(), timeout or self._options.timeout)
         response = api_pb2.FetchMetadataResponse.FromString(raw)
-        found, self._forwards = metadata_of(response), response.forwardsCalls
+        found, self.forwards = metadata_of(response), response.forwardsCalls
         self._update_cache(found, set(streams))
         return found
 
@@ -276,6 +278,15 @@ class RpcRouter:
         self._known = Metadata(
             self._known.brokers, {name: info for name, info in self._known.streams.items() if name != stream}
         )
+
+    def forget_after(self, error: BaseException, stream: str) -> None:
+        """Drop the cached metadata of a stream after a call to one of its leaders has failed.
+
+        A call that a proxy has sent to a silent server is repeated without a lookup in between. If the proxy
+        takes its servers in turn, the lookup could use the working one each time, and leave the silent one.
+        """
+        if not isinstance(error, SilentCallError):
+            self.forget(stream)
 
     async def stream(self, name: str, timeout: float | None = None) -> StreamInfo:
         """Return a stream's metadata, fetching it if it is not cached. Raises NotFoundError and RpcError."""
@@ -338,7 +349,7 @@ class RpcRouter:
 
         Bootstrap addresses are assumed to be routable, so a failure there means that the server is down.
         """
-        return self._forwards and len(self._known.brokers) > 1 and address not in self._bootstrap
+        return self.forwards and len(self._known.brokers) > 1 and address not in self._bootstrap
 
     async def leader(
         self, stream: str, partition: int, *, replica: bool = False, lasting: bool = False
@@ -387,8 +398,8 @@ class RpcRouter:
             try:
                 connection = await self.leader(stream, partition)
                 return await connection.unary(method, request, left, metadata, retries=retries)
-            except LiftbridgeError:
-                self.forget(stream)
+            except LiftbridgeError as error:
+                self.forget_after(error, stream)
                 raise
 
         return await self._retry(attempt, timeout, (StatusCode.UNAVAILABLE, StatusCode.FAILED_PRECONDITION))

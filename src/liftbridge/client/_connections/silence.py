@@ -22,6 +22,7 @@ Tests: tests/client/connections/test_client_silence.py.
 
 from __future__ import annotations
 
+from liftbridge.client.errors import UnavailableError
 from liftbridge.client.options import Options
 
 MIN_UNANSWERED = 1.0
@@ -29,6 +30,10 @@ MIN_UNANSWERED = 1.0
 BUSY_BYTES = 1024
 """A connection that receives this much in one tick is busy, so a response may be queued behind other data."""
 _STEPS = 5  # attempts until `response_limit` reaches its maximum
+
+
+class SilentCallError(UnavailableError):
+    """A call has exceeded its `max_silence`."""
 
 
 class SilenceTimer:

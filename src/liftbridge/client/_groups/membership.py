@@ -49,6 +49,8 @@ class GroupMembershipClient:
     """Seconds without a heartbeat after which the coordinator removes a member."""
     coordinator_timeout: float = 15.0
     """Seconds without a response after which members report the coordinator as failed."""
+    failed_heartbeats: int = 0
+    """The number of heartbeats that have failed since the last successful one."""
 
     async def join(self) -> None:
         """Join the group. The first join replaces any member with the same id, which may have crashed.
@@ -105,12 +107,17 @@ class GroupMembershipClient:
         connection = await self.router.server(self.coordinator)
         try:
             raw = await connection.unary(
-                "FetchConsumerGroupAssignments", request.SerializeToString(), self.timeout
+                "FetchConsumerGroupAssignments",
+                request.SerializeToString(),
+                self.timeout,
+                retries=self.failed_heartbeats,
             )
         except RpcError as error:
+            self.failed_heartbeats += 1
             if error.code is StatusCode.ABORTED:
                 raise ConsumerFencedError(error.code, error.message) from error
             raise
+        self.failed_heartbeats = 0
         response = api_pb2.FetchConsumerGroupAssignmentsResponse.FromString(raw)
         return {(entry.stream, number) for entry in response.assignments for number in entry.partitions}
 

@@ -508,7 +508,7 @@ class Subscription:
         except BaseException as error:
             if call is not None:
                 call.cancel()
-            self._router.forget(wanted.stream)
+            self._router.forget_after(error, wanted.stream)
             if isinstance(error, TimeoutError) and not isinstance(error, RpcError):
                 text = f"{self._name} cannot be read: no answer in time"
                 raise DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, text) from None
@@ -560,7 +560,7 @@ class Subscription:
             self.close()
             raise error
         self.faults += 1
-        self._router.forget(wanted.stream)
+        self._router.forget_after(error, wanted.stream)
         self._call = None
         self._lost = error
         self._skip_backoff = self._retries is None or anyio.current_time() - self._live_since > _STABLE_UPTIME
