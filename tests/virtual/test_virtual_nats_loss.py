@@ -2,8 +2,10 @@
 
 import pytest
 import trio
+from virtual_cluster.raw_rpc import CallEndedError, call
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
+    STREAM,
     leader_of,
     leaderships,
     numbers,
@@ -83,3 +85,17 @@ async def test_grpc_health_agrees_with_readiness(cluster, lost):
     await wait_for_agreement(ready=False)
     cluster.network.heal()
     await wait_for_agreement(ready=True)
+
+
+@pytest.mark.parametrize("lost", ["nats", "majority-and-nats"])
+@scenario
+async def test_publishers_get_an_error_at_a_server_whose_nats_is_silent(cluster, lost):
+    await cluster.form()
+    name = cluster.others(await prepare(cluster))[0]
+    if "majority" in lost:
+        cluster.cut_off(name)
+    else:
+        cluster.lose_nats(name, "silent")
+    await trio.sleep(10)
+    with within(1, "the call fails"), pytest.raises(CallEndedError, match="no connection to NATS"):
+        await call(name, "Publish", metadata={"grpc-timeout": "5S"}, stream=STREAM, value=b"11")

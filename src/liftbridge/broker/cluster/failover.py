@@ -27,6 +27,7 @@ import trio
 
 from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
 from liftbridge.broker.cluster.service import MetadataService
+from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
@@ -81,6 +82,9 @@ class FailoverService(BaseServerService):
             sessions.declines &= self._fit_polls <= GRACE_POLLS
             return
         self._unfit_polls, self._fit_polls = self._unfit_polls + 1, 0
+        if sessions.declines or self._fitness.cut_off is not None:
+            # Publishers should get an error and try another server, rather than wait for this one's NATS.
+            self._services[ConnectionService].publishes.close_if_silent()
         if self._controller.failure:
             if not consensus.alone:
                 self._fall_silent(problem)

@@ -385,6 +385,12 @@ class NatsConnection:
             if self.connected:
                 self._log.warning("%s: messages in flight may be lost", error)
 
+    def close_if_silent(self) -> None:
+        """Give up a link whose NATS server does not respond, so that writes fail instead of piling up."""
+        if self._link is not None and self._link.silent:
+            self._link.error = "NATS does not respond"
+            self._link.close()
+
     async def flush(self) -> None:
         """Wait until the server has processed everything sent so far.
 
