@@ -478,6 +478,11 @@ class GrpcClientConnection:
         self.sending.wake()
         self._scope.cancel()
 
+    @property
+    def is_quiet(self) -> bool:
+        """Whether nothing has arrived recently, so that the connection may be dead."""
+        return self._now() >= self.last_received + MIN_UNANSWERED
+
     def retire(self) -> None:
         """Stop accepting calls, and close the connection when the last open call ends."""
         self.draining = True

@@ -17,6 +17,7 @@ import ssl
 import weakref
 from collections.abc import Callable, Mapping
 from functools import partial
+from itertools import chain
 
 import anyio
 
@@ -125,6 +126,11 @@ class ConnectionPool:
 
     def _note_failure(self, address: str, peer: str, connection: GrpcClientConnection | None) -> None:
         self._hosts[address].avoid(peer)
+        if connection is not None and connection.is_quiet:
+            # A gateway forgets all connections at once. Trying each in turn would cost a timeout each.
+            for other in chain.from_iterable(self._connections.values()):
+                if other.is_quiet:
+                    other.retire()
         self.on_failure(address, connection)
 
     async def _handshake(self, address: str, dialer: HostDialer) -> GrpcClientConnection:

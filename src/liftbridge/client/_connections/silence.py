@@ -10,7 +10,8 @@ the other end may be a proxy that has lost its server. So the client expects to 
 - When a call is given up, whether by that limit, its deadline or its caller, and the connection has received
   nothing since a request was sent, the connection is retired. It takes no new calls.
 
-In each case the connection reports the failure, and the router turns to another server.
+In each case the connection reports the failure, and the router turns to another server. The pool also
+retires its other quiet connections, which may have died of the same cause.
 
 Invariants:
 - Silence is counted in the ticks of a task, not by the clock. A blocked event loop or a suspended process
