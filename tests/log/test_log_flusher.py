@@ -346,7 +346,9 @@ async def test_flush_of_many_logs_needs_a_worker_only_for_a_new_segment(nursery,
         for log in logs:
             waiter = bad if log is logs[4] else good
             flusher.request(log.writer, waiter.done, waiter.failed)
-        patch.setattr(flusher_module, "_sync_all", lambda some: in_workers.extend(some) or sync_all(some))
+        patch.setattr(
+            flusher_module, "_sync_all", lambda some, *rest: in_workers.extend(some) or sync_all(some, *rest)
+        )
         await flusher.drain()
     assert in_workers == [logs[0].writer]
     assert (good.synced, good.errors, bad.synced) == ([3] * 11, [], [])

@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 
 from liftbridge.util.durable_files import replace_file, sync_directory
+from liftbridge.util.sync_progress import note_sync
 
 SEGMENT_SUFFIX = ".log"
 INDEX_SUFFIX = ".index"
@@ -38,12 +39,14 @@ if sys.platform == "darwin":
     def sync_data(fd: int) -> None:
         """Sync the content of a file. On macOS, fsync does not empty the cache of the drive."""
         fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
+        note_sync()
 
 else:
 
     def sync_data(fd: int) -> None:
         """Sync the content of a file, and the metadata that is needed to read it."""
         os.fdatasync(fd)
+        note_sync()
 
 
 def note_failed_sync(directory: Path) -> None:

@@ -40,6 +40,7 @@ from liftbridge._log import SyncThread
 from liftbridge.log.errors import LogError
 from liftbridge.net.poller import SocketPoller, current_poller
 from liftbridge.net.sockets import ReadCycle
+from liftbridge.util.sync_progress import SyncProgress
 
 if TYPE_CHECKING:
     from outcome import Outcome
@@ -64,7 +65,7 @@ class GroupCommitFlusher:
     """The group commit service, which runs the syncs of all logs in the process.
 
     `counts` is a histogram of sync latencies, with the buckets of `LATENCY_BOUNDS` and one for longer syncs.
-    `seconds` is the sum of those latencies.
+    `seconds` is the sum of those latencies. Jobs that a flush may have to wait for report to `progress`.
     """
 
     def __init__(self, read_cycle: ReadCycle | None = None) -> None:
@@ -82,6 +83,8 @@ class GroupCommitFlusher:
         self._thread: SyncThread | None = None
         self._in_thread: _Requests = {}  # the requests that `_thread` is syncing
         self._flush_began = 0.0
+        self.progress = SyncProgress()
+        self._files_taken = 0  # the progress of `_thread` that `stalled_for` has seen
         self._slow = (-inf, 0.0)  # the end of the last slow sync, and how long it took
         self.counts = [0] * (len(LATENCY_BOUNDS) + 1)
         self.seconds = 0.0
@@ -101,14 +104,17 @@ class GroupCommitFlusher:
             if due > -inf or not self._read_cycle.later(self._begin_due):
                 self._wake.set()
 
-    @property
-    def running_seconds(self) -> float:
-        """How long the running flush has taken so far; 0 if there is none."""
-        return time.perf_counter() - self._flush_began if self._running else 0.0
+    def stalled_for(self) -> float:
+        """Return for how many seconds the running flush has completed no sync. Call this regularly."""
+        if self._thread is not None and (taken := self._thread.taken()) > self._files_taken:
+            self._files_taken = taken
+            self.progress.note()
+        return self.progress.seconds if self._running else 0.0
 
     def slow_sync(self) -> float:
         """Return the duration in seconds of a running or recent slow sync, or 0 if the disk is not slow."""
-        now, running = time.perf_counter(), self.running_seconds
+        now = time.perf_counter()
+        running = now - self._flush_began if self._running else 0.0
         ended, took = self._slow
         return max(
             running if running >= SLOW_SYNC_SECONDS else 0.0,
@@ -187,12 +193,14 @@ class GroupCommitFlusher:
     def _begin(self, logs: list[LogWriter]) -> None:
         """Start a flush while none is running. Raises RuntimeError if no worker thread can be started."""
         self._flush_began = time.perf_counter()
+        self.progress.note()
+        self._files_taken = min(len(logs), PARALLEL_SYNCS)  # these begin at once
         rest = self._begin_in_thread(logs)
         for start in range(min(PARALLEL_SYNCS, len(rest))):
             share = rest[start::PARALLEL_SYNCS]
             taken = {log: self._requests[log] for log in share}
             deliver = partial(self._deliver, trio.lowlevel.current_trio_token(), taken)
-            trio.lowlevel.start_thread_soon(partial(_sync_all, share), deliver)
+            trio.lowlevel.start_thread_soon(partial(_sync_all, share, self.progress), deliver)
             for log in share:
                 del self._requests[log], self._due[log]
             self._running += 1
@@ -269,11 +277,12 @@ class GroupCommitFlusher:
             self._read_cycle.later(self._begin_due)
 
 
-def _sync_all(logs: list[LogWriter]) -> _Results:
+def _sync_all(logs: list[LogWriter], progress: SyncProgress) -> _Results:
     results: _Results = []
     for log in logs:
         try:
-            results.append(log.sync())
+            with progress.counting():
+                results.append(log.sync())
         except LogError as error:  # noqa: PERF203
             results.append(error)
     return results

@@ -18,6 +18,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import BinaryIO
 
+from liftbridge.util.sync_progress import note_sync
+
 # An interrupted `replace_file` leaves a file with this suffix, which is always safe to delete.
 TEMPORARY_SUFFIX = ".tmp"
 
@@ -35,6 +37,7 @@ def sync_file(descriptor: int) -> None:
         fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # on macOS, fsync leaves the data in the drive's cache
     else:
         os.fsync(descriptor)
+    note_sync()
 
 
 def sync_directory(directory: Path) -> None:
@@ -43,6 +46,7 @@ def sync_directory(directory: Path) -> None:
         os.fsync(descriptor)
     finally:
         os.close(descriptor)
+    note_sync()
 
 
 def make_directory(directory: Path) -> None:

@@ -62,7 +62,7 @@ class FitnessService(BaseServerService):
         """The problem that keeps this server from replicating messages or metadata, or None."""
         if self._controller.failure:
             return ServerProblem("metadata_failed", self._controller.failure)
-        seconds = max(self._storage.waiting_seconds, self._controller.consensus.waiting_seconds)
+        seconds = max(self._storage.stalled_for(), self._controller.consensus.stalled_for())
         if seconds >= self._cluster.timeouts.stuck_disk:
             reason = f"its disk has not finished a write for {seconds:.0f} seconds"
             return ServerProblem("disk_stuck", reason, "check the disk, and what else uses it")

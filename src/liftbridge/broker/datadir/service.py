@@ -68,11 +68,10 @@ class StorageService(BaseServerService):
             self._trials_began.remove(began)
         return ""
 
-    @property
-    def waiting_seconds(self) -> float:
-        """How long the oldest running sync of a log, or test of the disk, has taken so far."""
+    def stalled_for(self) -> float:
+        """Return for how many seconds the syncs of logs, or a test of the disk, have made no progress."""
         now = trio.current_time()
-        return max(self.flusher.running_seconds, now - min(self._trials_began, default=now))
+        return max(self.flusher.stalled_for(), now - min(self._trials_began, default=now))
 
     def failures(self) -> Iterable[ServerProblem]:
         """Return the reason why the disk takes no messages, if there is one."""

@@ -52,6 +52,7 @@ from liftbridge.core.raft import (
     SnapshotMeta,
     StoredRaftState,
 )
+from liftbridge.util.sync_progress import SyncProgress
 
 logger = logging.getLogger("liftbridge.metadata")
 
@@ -157,7 +158,7 @@ class RaftNode:
         self._seen = RaftRole(0, None, leads=False)
         self._snapshot_refused = 0
         self._closed = False
-        self._write_began: float | None = None
+        self._writing: SyncProgress | None = None
         self._fatal_error: str | None = (
             None  # the disk error after which the core no longer matches the journal
         )
@@ -180,10 +181,9 @@ class RaftNode:
     def role(self) -> RaftRole:
         return RaftRole(self.core.term, self.core.leader, self.leads)
 
-    @property
-    def waiting_seconds(self) -> float:
-        """How long the running write to the journal has taken so far; 0 if there is none."""
-        return 0.0 if self._write_began is None else trio.current_time() - self._write_began
+    def stalled_for(self) -> float:
+        """Return for how many seconds the running write to the journal has completed no sync."""
+        return 0.0 if self._writing is None else self._writing.seconds
 
     async def wait_role_change(self, known: RaftRole) -> RaftRole:
         """Wait until the role differs from `known` and return it. Raises NotRaftLeaderError once closed."""
@@ -434,12 +434,13 @@ class RaftNode:
         await self._write(store)
 
     async def _write(self, write: Callable[[], T]) -> T:
-        """Run a write to the journal in a worker thread, and time it for `waiting_seconds`."""
-        self._write_began = trio.current_time()
+        """Run a write to the journal in a worker thread, and time it for `stalled_for`."""
+        self._writing = SyncProgress()
         try:
-            return await trio.to_thread.run_sync(write)
+            with self._writing.counting():
+                return await trio.to_thread.run_sync(write)
         finally:
-            self._write_began = None
+            self._writing = None
 
     def _restore(self, snapshot: RaftStateSnapshot) -> None:
         self._machine.restore(snapshot)

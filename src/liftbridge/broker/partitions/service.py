@@ -66,6 +66,7 @@ class PartitionService(BaseServerService):
         replication = services[ReplicationService]
         self._max_listed = config.http.metrics_max_partitions
         self._remember_boot = storage.remember_boot
+        self._sync_progress = storage.flusher.progress
         self._acks = connections.acks
         self._autopause = IdlePartitionPauser()
         cleaner_rate = DiskBandwidthThrottle(config.streams.cleaner_max_rate)
@@ -139,8 +140,9 @@ class PartitionService(BaseServerService):
     async def start(self) -> None:
         """Open the partitions."""
         self.tasks.start_soon(self.publisher.copies.run)
-        await self.tasks.start(self._cleaner.run)
-        self.tasks.start_soon(self.eraser.run)
+        with self._sync_progress.counting():  # a flush waits while these sync the same log
+            await self.tasks.start(self._cleaner.run)
+            self.tasks.start_soon(self.eraser.run)
         await self.tasks.start(self.streams.run)
         self.tasks.start_soon(self._progress.run)
         self.tasks.start_soon(self._mark_cut_off)

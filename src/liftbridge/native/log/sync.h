@@ -135,6 +135,8 @@ static void *sync_share(void *argument) {
     return NULL;
 }
 
+static size_t sync_taken(sync_job *job) { return __atomic_load_n(&job->next, __ATOMIC_RELAXED); }
+
 /* Syncs each file that has not failed yet. If no helper thread can start, the calling thread syncs them all. */
 static void sync_each(sync_job *job) {
     pthread_t helpers[SYNC_THREADS - 1];

@@ -11,6 +11,7 @@ cdef extern from "native/log/sync.h" nogil:
         size_t count
         sync_file* files
 
+    size_t sync_taken(sync_job* job)
     int sync_start(int jobs, int results)
 
 
@@ -23,6 +24,7 @@ cdef class SyncThread:
 
     cdef int jobs     # the write end of the thread's job pipe
     cdef int results  # the read end of the thread's result pipe
+    cdef sync_job* running
 
     def __cinit__(self):
         cdef int failed
@@ -59,6 +61,11 @@ cdef class SyncThread:
         except BaseException:
             free(job)
             raise
+        self.running = job
+
+    def taken(self) -> int:
+        """Return a number that grows whenever the running sync proceeds to another file; 0 if none is running."""
+        return 0 if self.running == NULL else sync_taken(self.running)
 
     def end(self) -> list:
         """Wait for the sync, and return 0 or the errno for each file."""
@@ -69,4 +76,5 @@ cdef class SyncThread:
         try:
             return [job.files[i].error for i in range(job.count)]
         finally:
+            self.running = NULL
             free(job)
