@@ -31,6 +31,7 @@ from conformance_calls import (
     unacked,
     values,
 )
+from erasure_support import files_with
 from operating import Operator
 from servers import NO_FAILOVER, Servers, until
 
@@ -213,7 +214,7 @@ def test_log_truncation_by_leader_epoch(three):
         follower.kill()
     for number in range(5):
         publish(Api(leader), name, b"alone %d" % number, ackPolicy=api_pb2.NONE)
-    until(lambda: partition_metadata(Api(leader), name).newestOffset == 5)
+    until(lambda: files_with(leader, b"alone 4"))
     # Without a majority, the followers stay in the ISR, and so there is no ack.
     with refused(EXPIRED):
         publish(Api(leader), name, b"alone", ackPolicy=api_pb2.ALL, timeout=NOTHING_SECONDS)
