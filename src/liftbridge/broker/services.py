@@ -50,13 +50,11 @@ class ServerProblem:
         cause: a machine-readable name.
         reason: a human-readable description.
         advice: the remedy. Empty if the problem ends by itself.
-        unready: whether clients should use another server. Only `cluster/fitness.py` sets it.
     """
 
     cause: str
     reason: str
     advice: str = ""
-    unready: bool = False
 
     def __str__(self) -> str:
         return f"{self.reason}; {self.advice}" if self.advice else self.reason
@@ -90,8 +88,12 @@ class BaseServerService:
         """A description of what the service is waiting for; empty if it is not waiting."""
         return ""
 
+    def unfitness(self) -> Iterable[ServerProblem]:
+        """Return why clients should use another server. Only `cluster/fitness.py` overrides this."""
+        return ()
+
     def problems(self) -> Iterable[ServerProblem]:
-        """Return the service's current problems that affect the whole server."""
+        """Return the service's problems that affect the whole server, but do not make it unready."""
         return ()
 
     def add_metrics(self, found: MetricFamilies) -> None:
@@ -145,11 +147,11 @@ class ServiceRegistry:
         if not self.serving:
             waiting = self._waiting()
             return ["the server is starting" if waiting is None else waiting.wait]
-        return [problem.reason for problem in self.problems() if problem.unready]
+        return [problem.reason for service in self for problem in service.unfitness()]
 
     def problems(self) -> list[ServerProblem]:
         """Return the problems of the whole server. A server with problems may still serve clients."""
-        return [problem for service in self for problem in service.problems()]
+        return [problem for service in self for problem in (*service.unfitness(), *service.problems())]
 
     def _waiting(self) -> BaseServerService | None:
         """Return the first service that is waiting for something."""

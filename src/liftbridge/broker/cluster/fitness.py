@@ -7,7 +7,7 @@
 | `cannot_store` | NATS is lost, or the disk takes no messages | it gives up leading (`failover.py`) |
 
 Invariants:
-- Only this service reports problems as `unready`, from which `/readyz` and gRPC health follow.
+- While the server is serving, `/readyz` and gRPC health follow from `unfitness` alone.
 - The time without a lease is counted in polls, so a process that resumes after a suspension can renew its
   lease first. Until then, it gives no answer that needs one.
 
@@ -18,8 +18,6 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Iterator
-from dataclasses import replace
 
 import trio
 
@@ -73,11 +71,10 @@ class FitnessService(BaseServerService):
         """The problems that keep this server from storing messages as a leader."""
         return [*self._connections.outages(), *self._storage.failures()]
 
-    def problems(self) -> Iterator[ServerProblem]:
+    def unfitness(self) -> list[ServerProblem]:
         # A stuck server loses its lease too, but the advice about the network would mislead.
-        for problem in (self.stuck or self.cut_off, *self.cannot_store):
-            if problem is not None:
-                yield replace(problem, unready=True)
+        worst = self.stuck or self.cut_off
+        return self.cannot_store if worst is None else [worst, *self.cannot_store]
 
     async def prove(self) -> str:
         """Test NATS and the disk, and return why this server is not fit, or "" if it is.

@@ -150,7 +150,7 @@ class MonitoringEndpoint:
         return 503 if unready else 200, "application/json", json.dumps(status).encode() + b"\n"
 
     def _problems(self) -> list[str]:
-        problems = [str(problem) for problem in self._services.problems() if not problem.unready]
+        problems = [str(problem) for service in self._services for problem in service.problems()]
         partitions = self._services[PartitionService].streams if PartitionService in self._services else ()
         sick = [(each, problem) for each in partitions if (problem := each.problem) is not None]
         problems += [f"{partition}: {problem}" for partition, problem in sick[:MAX_NAMED]]
