@@ -17,6 +17,7 @@ import trio
 from google.protobuf.message import Message
 
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
+from liftbridge.broker.partitions.subscriptions import confirm_leader
 from liftbridge.broker.queues.commands import change_job, seek
 from liftbridge.broker.queues.description import describe, open_jobs
 from liftbridge.broker.queues.leaders import Answer, error_status
@@ -129,6 +130,9 @@ class QueueAdmin:
 
     async def _answer_describe(self, request: PartitionRequest) -> pb.QueueDescription:
         partition, state, queue = await self._state(request.name)
+        await confirm_leader(partition)
+        if queue is not None:
+            queue.check()
         if partition.data.bounds is None:
             text = f"{partition} is paused, and was not open since its server started; a worker resumes it"
             raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
