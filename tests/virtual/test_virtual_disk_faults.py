@@ -92,3 +92,45 @@ async def test_slow_disk_moves_no_leadership(cluster, whose):
             assert now == (leader, controller), f"leader and controller were {leader, controller}, now {now}"
     assert not leaderships(since=began), leaderships(since=began)
     assert await read_all(cluster) == numbers(1, value)
+
+
+@pytest.mark.parametrize("whose", ["controller", "leader"])
+@scenario
+async def test_slow_disk_moves_no_leadership_during_snapshots_and_new_segments(cluster, whose):
+    """These steps need several syncs in a row."""
+    await cluster.form({"clustering.raft.snapshot.threshold": 2})
+    leader = await prepare(cluster, "other", segment_max_bytes=256)
+    async with cluster.client(timeout=60) as client:
+        controller, began = await controller_of(client), world.now()
+        cluster.disks[controller if whose == "controller" else leader].slow_down(3)
+        for value in numbers(11, 14):
+            await publish(client, [value], timeout=60)
+            with suppress(LiftbridgeError):  # a change may time out behind a snapshot
+                await client.cluster.edit_stream(STREAM, retention_max_messages=10**6 + value)
+        assert not leaderships(since=began), leaderships(since=began)
+        assert await controller_of(client) == controller, f"{controller} is no longer the controller"
+    assert await read_all(cluster) == numbers(1, 14)
+
+
+@pytest.mark.parametrize("fault", ["hang", "pause"])
+@scenario
+async def test_nothing_moves_if_all_servers_stall(cluster, fault):
+    await cluster.form()
+    leader = await prepare(cluster)
+    began = world.now()
+    async with cluster.client() as client, trio.open_nursery() as tasks:
+        for name in cluster.names:
+            cluster.disks[name].hang()
+        tasks.start_soon(publish_until_acked, client, 11)
+        await trio.sleep(0.1)
+        if fault == "pause":  # in the middle of a sync
+            for name in cluster.names:
+                cluster.pause(name)
+        await trio.sleep(20)
+        for name in [*cluster.others(leader), leader]:
+            cluster.disks[name].repair()
+            cluster.resume(name)
+            await trio.sleep(0.3)
+    await trio.sleep(5)
+    assert not leaderships(since=began), leaderships(since=began)
+    assert sorted(set(await read_all(cluster))) == numbers(1, 11)
