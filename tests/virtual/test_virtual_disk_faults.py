@@ -5,6 +5,7 @@ from contextlib import suppress
 
 import pytest
 import trio
+from virtual_cluster.disk import LOGS
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.steps import (
     STREAM,
@@ -21,7 +22,7 @@ from virtual_cluster.steps import (
 )
 from virtual_cluster.world import world
 
-from liftbridge.client import LiftbridgeError, PublishError
+from liftbridge.client import LiftbridgeError, PublishError, UnknownOutcomeError
 
 
 @pytest.mark.parametrize(
@@ -134,3 +135,20 @@ async def test_nothing_moves_if_all_servers_stall(cluster, fault):
     await trio.sleep(5)
     assert not leaderships(since=began), leaderships(since=began)
     assert sorted(set(await read_all(cluster))) == numbers(1, 11)
+
+
+@pytest.mark.parametrize("through", ["publish", "publisher"])
+@scenario
+async def test_refusal_of_a_resend_does_not_deny_the_first_attempt(cluster, through):
+    """The message is in the log when its sync fails, and no other replica can take over."""
+    await cluster.form(size=1)
+    await prepare(cluster, "s1")
+    async with cluster.client() as client, client.publisher(STREAM) as publisher:
+        cluster.disks["s1"].fail(only=LOGS)
+        sending = publish(client, [11]) if through == "publish" else await publisher.send(b"11")
+        with pytest.raises(LiftbridgeError) as failure:
+            await sending
+    cluster.disks["s1"].repair()
+    await wait_healthy(cluster)
+    assert await read_all(cluster) == numbers(1, 11)
+    assert isinstance(failure.value, UnknownOutcomeError), f"11 is stored, but: {failure.value!r}"

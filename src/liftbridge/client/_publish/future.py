@@ -31,6 +31,7 @@ class PublishFuture:
         "deadline",
         "frame",
         "give_up",
+        "in_doubt",
         "number",
         "partition",
         "refused",
@@ -48,6 +49,7 @@ class PublishFuture:
         self.number = -1  # sequence number, or -1 until it is assigned
         self.sent = -1.0  # when the message was first sent with a sequence number
         self.refused = False  # the server rejected the message, and it will be resent
+        self.in_doubt = False  # an earlier attempt may have stored the message
         self.seen = False
         self._ack: Ack | None = None
         self._error: LiftbridgeError | None = None

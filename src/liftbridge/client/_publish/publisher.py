@@ -42,8 +42,10 @@ from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.producers import FIELDS_SIZE, PartitionSendQueue
 from liftbridge.client._publish.quota_delays import REPORT_DELAYS, QuotaDelayTracker
 from liftbridge.client._publish.single import (
+    after_doubt,
     check_partition,
     is_outcome_unknown,
+    leaves_doubt,
     lost_ack,
     publish_one,
 )
@@ -578,7 +580,7 @@ class Publisher:
                 pause=self._options.retry_pause,
                 at_least_once=self._at_least_once,
                 fields=fields,
-                sent=future.number >= 0,
+                sent=future.number >= 0 or future.in_doubt,
                 stream=self._stream,
             )
         except RpcError as error:
@@ -644,6 +646,7 @@ class Publisher:
     ) -> None:
         kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
         refusal = kind(status, error.message, reason=error.reasonCode)
+        future.in_doubt |= leaves_doubt(refusal)
         if self._stored and isinstance(refusal, PermissionDeniedError) and self._router.renews_token:
             # Servers recheck the call's token for each message, so it may have expired during the call.
             if call in self._leaders:
@@ -675,7 +678,9 @@ class Publisher:
             self._last_refusal = refusal.message
             self._schedule_resend(future)
             return
-        self._settle(future, None, refusal)
+        self._settle(
+            future, None, after_doubt(refusal, numbered=self._numbered) if future.in_doubt else refusal
+        )
 
     def _end_for_renewal(self, call: GrpcClientCall) -> None:
         """End the call if its token has expired and all its messages have a response.
@@ -725,6 +730,7 @@ class Publisher:
         unsettled: dict[int, list[PublishFuture]] = {partition: [] for partition in partitions}
         if not all(self._queues[partition].settled for partition in partitions):
             for future in [each for each in self._in_flight.values() if each.partition in unsettled]:
+                future.in_doubt |= not future.refused
                 unsettled[future.partition].append(self._in_flight.pop(future.correlation_id))
         for partition, futures in unsettled.items():
             queue = self._queues[partition]
@@ -756,6 +762,7 @@ class Publisher:
         for future in [future for future in self._in_flight.values() if future.deadline <= now]:
             leader = self._queues[future.partition].leader if self._numbered else None
             late.add(leader)
+            future.in_doubt = True
             if not may_resend or now >= future.give_up:
                 error = AckTimeoutError(StatusCode.DEADLINE_EXCEEDED, text, may_have_run=True)
                 self._settle(future, None, error)
@@ -795,6 +802,8 @@ class Publisher:
         if self._numbered:
             self._restart(list(self._queues))
         else:
+            for future in set(self._in_flight.values()).difference(self._refused):
+                future.in_doubt |= self._at_least_once  # otherwise only calls that never ran are repeated
             self._unsent.extendleft(reversed(self._in_flight.values()))
         self._in_flight = {}
         self._refused = []

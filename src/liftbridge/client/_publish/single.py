@@ -96,6 +96,7 @@ async def publish_one(
     retries = RetryBudget(retry_timeout, pause, began)
     leader = None
     failure: RpcError | None = None
+    in_doubt = sent  # unlike `sent`, this is not set by an attempt that was refused
     if stream is not None and policy is AckPolicy.NONE:
         router.leaders.avoid(stream)
     elif stream is not None and fields is not None:
@@ -115,9 +116,8 @@ async def publish_one(
         except TlsError:
             raise
         except RpcError as error:
-            sent = sent or (
-                connection is not None and error.may_have_run and error.reason != Reason.PUBLISH_AGAIN
-            )
+            if connection is not None and error.may_have_run and error.reason != Reason.PUBLISH_AGAIN:
+                sent, in_doubt = True, in_doubt or leaves_doubt(error)
             failure = error
         except TimeoutError:
             # The last attempt may have almost no time, so the previous error is more informative.
@@ -130,7 +130,8 @@ async def publish_one(
             connection.on_failure()
         leader = None
         if not retry or not await retries.wait():
-            raise _publish_error(failure, sent=sent) from failure
+            final = _publish_error(failure, sent=sent)
+            raise (after_doubt(final, numbered=fields is not None) if in_doubt else final) from failure
         began, left = anyio.current_time(), retries.left
 
 
@@ -197,6 +198,27 @@ def lost_ack(error: RpcError) -> UnknownOutcomeError:
 def is_outcome_unknown(error: RpcError) -> bool:
     """Return whether the server reports that the message may or may not have been stored."""
     return error.reason in (Reason.OUTCOME_UNKNOWN, Reason.PRODUCER_FORGOTTEN)
+
+
+def leaves_doubt(error: RpcError) -> bool:
+    """Return whether an attempt that was sent and failed with `error` may have stored its message."""
+    unanswered = error.code in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
+    return unanswered or is_outcome_unknown(error) or error.reason == Reason.NATS_UNAVAILABLE
+
+
+def after_doubt(error: RpcError, *, numbered: bool) -> RpcError:
+    """Return the error for a message whose resend has failed, and which an earlier attempt may have stored.
+
+    A refusal says nothing about that attempt, unless the message is too large for either, or the leader has
+    looked up its sequence number, as it does before it checks the expected offset.
+    """
+    is_final = isinstance(error, MessageTooLargeError) or (
+        numbered and isinstance(error, IncorrectOffsetError)
+    )
+    if is_final or not isinstance(error, PublishError | PartitionReadonlyError):
+        return error
+    text = f"an earlier attempt may have stored the message, and the last one was refused: {error.message}"
+    return UnknownOutcomeError(error.code, text, may_have_run=True, reason=Reason.OUTCOME_UNKNOWN)
 
 
 def refusal_of(ack: api_pb2.Ack) -> RpcError:
