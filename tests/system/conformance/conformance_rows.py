@@ -428,8 +428,8 @@ OPERATIONS = _area(
         "1.0",
         "`proto.API` is `SERVING`, so is the empty name; unknown ones `NOT_FOUND`",
         "",
-        "all other services are known too, and [reflection](../guides/other-languages.md) is offered, "
-        "unlike in the original",
+        "unlike in the original, the status follows [`/readyz`](../operations/monitoring.md#health-checks), "
+        "all other services are known too, and [reflection](../guides/other-languages.md) is offered",
     ),
     ("Logging controls", "1.0, NATS 1.5", "levels change what is printed"),
     (
@@ -513,6 +513,9 @@ NEEDS_A_CLUSTER: list[str] = [
     "FetchConsumerGroupAssignments, another coordinator: `FAILED_PRECONDITION`, likewise only if the call is "
     "not forwarded",
     "a forwarded call whose leader or coordinator cannot be reached: `UNAVAILABLE`",
+    "Subscribe, FetchPartitionMetadata, FetchMetadata with names, cursors and assignments, on a server "
+    "that is [cut off](../operations/failures.md#without-a-majority) or cannot confirm its answer: "
+    "`UNAVAILABLE`, where the original answers from stale state",
     "Subscribe with `readISRReplica` and a group, not the leader: `INVALID_ARGUMENT`",
     "any metadata operation whose forwarding or commit failed or timed out: `INTERNAL`",
 ]
