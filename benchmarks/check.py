@@ -341,6 +341,7 @@ def main() -> int:
     parser.add_argument("--baseline", type=Path, default=BASELINE, help=f"({BASELINE.name} beside this file)")
     parser.add_argument(
         "--against",
+        type=os.path.abspath,  # servers start in other directories; resolving links would leave the venv
         metavar="PYTHON",
         help="run the liftbridge of this interpreter in turns, and compare with it instead of the baseline",
     )
