@@ -1,4 +1,4 @@
-"""Generate the reference of the Python client, the commands and the configuration keys.
+"""Generate the reference of the Python client, the commands, the configuration keys and the errors.
 
 Usage: generate.py [--check]. With --check, nothing is written, and the exit status is 1 if a page is stale.
 
@@ -22,6 +22,7 @@ from pathlib import Path
 from liftbridge.broker.config.reference import documented_keys
 from liftbridge.cli import commands, flags
 from liftbridge.cli import main as cli
+from liftbridge.protocol.reasons import Reason
 
 REFERENCE = Path(__file__).parent / "reference"
 SOURCE = Path(__file__).parents[1] / "src"
@@ -40,6 +41,18 @@ def table(headings: Iterable[str], rows: Iterable[Iterable[str]]) -> str:
     head = list(headings)
     lines = ("| " + " | ".join(cell.replace("|", "\\|") for cell in row) + " |" for row in [head, *rows])
     return "\n".join([next(lines), "|" + "---|" * len(head), *lines])
+
+
+def with_tables(name: str, tables: dict[str, str]) -> str:
+    """Return a handwritten page in which the first table below each of the given headings is replaced."""
+    page = (REFERENCE / name).read_text(encoding="utf-8")
+    for heading, text in tables.items():
+        before, found, after = page.partition(f"\n## {heading}\n")
+        old = re.search(r"(?m)(?:^\|.*\n)+", after)
+        if not old:
+            raise SystemExit(f"{name} needs a heading {heading!r} with a table below it")
+        page = f"{before}{found}{after[: old.start()]}{text}\n{after[old.end() :]}"
+    return page.rstrip()
 
 
 # The Python client
@@ -138,7 +151,7 @@ def describe(name: str, defined: tuple[str, ast.stmt, str], exported: list[str],
         return
     if bases := [f"[`{b}`](#{b.lower()})" for b in map(ast.unparse, node.bases) if b in exported]:
         yield f"A subclass of {', '.join(bases)}."
-    found = members(module, node, exported)
+    found = {} if name == "Reason" else members(module, node, exported)  # errors.md lists the reasons
     if "__init__" in found and "Args:" in doc:
         constructor = declaration(*found["__init__"][:2]).removesuffix(" -> None")
         yield f"```python\n{constructor}\n```"
@@ -274,19 +287,34 @@ def configuration_page() -> Iterator[str]:
         for flag in flags._FLAGS
     )
     tables["Command line"] = table(("flag", "sets", "description"), rows)
-    page = (REFERENCE / "configuration.md").read_text(encoding="utf-8")
-    for heading, text in tables.items():
-        before, found, after = page.partition(f"\n## {heading}\n")
-        old = re.search(r"(?m)(?:^\|.*\n)+", after)
-        if not old:
-            raise SystemExit(f"configuration.md needs a heading {heading!r} with a table below it")
-        page = f"{before}{found}{after[: old.start()]}{text}\n{after[old.end() :]}"
-    yield page.rstrip()
+    yield with_tables("configuration.md", tables)
+
+
+# The errors
+
+
+def errors_page() -> Iterator[str]:
+    """Replace the tables in the page. A comment in the class `Reason` names the table of the next members."""
+    module, node, _ = resolve("liftbridge.protocol.reasons", "Reason")
+    lines = source_of(module).splitlines()
+    sections: dict[str, list[tuple[str, str, str]]] = {}
+    for name, (_, statement, doc) in definitions(module, node.body).items():
+        if heading := lines[statement.lineno - 2].partition("    # ")[2]:
+            rows = sections[heading] = []
+        if name in Reason.__members__ and Reason[name].code != name:
+            rows.append((f"`{name}`", f"`{Reason[name].code}`", " ".join(doc.split())))
+    headings = ("reason", "usual code", "meaning and next step")
+    yield with_tables("errors.md", {heading: table(headings, rows) for heading, rows in sections.items()})
 
 
 def main() -> int:
     """Write or check the pages, and return the exit status."""
-    pages = {"python-client": client_page, "commands": commands_page, "configuration": configuration_page}
+    pages = {
+        "python-client": client_page,
+        "commands": commands_page,
+        "configuration": configuration_page,
+        "errors": errors_page,
+    }
     status = 0
     for name, paragraphs in pages.items():
         path, text = REFERENCE / f"{name}.md", "\n\n".join(paragraphs()) + "\n"

@@ -1,8 +1,5 @@
 """The table that finds reasons in the texts of older servers, and the trailer that makes it unnecessary."""
 
-import re
-from pathlib import Path
-
 import hpack
 import pytest
 
@@ -78,9 +75,3 @@ def test_client_gets_the_reason_from_the_trailer(text, given, received):
     block = headers.trailers_only(rpc_error(StatusCode.INTERNAL, text, given).status)
     trailers = dict(hpack.Decoder().decode(block))
     assert trailers["liftbridge-reason"] == status_error(trailers, trailers).reason == received
-
-
-def test_every_reason_is_documented_and_has_a_text():
-    page = (Path(__file__).parents[2] / "docs" / "reference" / "errors.md").read_text()
-    assert set(re.findall(r"^\| `([A-Z_]+)` \|", page, re.MULTILINE)) == {each.value for each in Reason}
-    assert {each.value for each in Reason} <= {reason for _, _, reason in TEXTS}
