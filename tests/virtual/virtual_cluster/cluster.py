@@ -4,7 +4,7 @@ Invariants:
 - Servers have the default settings, apart from addresses, busy polling and what the scenario sets.
 - A killed server affects nothing any more: its connections are closed, and the next start uses a copy of the
   data directory as it was at the kill.
-- A server that ends with an exception fails the run, unless its syncs fail.
+- A server that ends with an exception fails the run, unless its syncs fail or the scenario expects it.
 """
 
 from __future__ import annotations
@@ -48,6 +48,8 @@ class _Life:
     server: LiftbridgeServer
     scope: trio.CancelScope
     serving: trio.Event
+    must_fail: bool = False
+    error: Exception | None = None
 
 
 class Cluster:
@@ -118,7 +120,8 @@ class Cluster:
         except Exception as error:
             if process.alive:
                 world.log(text := f"{process.name} has crashed:\n{describe(error)}")
-                if not process.disk.fails:
+                life.error = error
+                if not (process.disk.fails or life.must_fail):
                     world.faults.append(text)
         if process.alive:
             world.log(f"{process.name} has exited")
@@ -127,6 +130,14 @@ class Cluster:
     async def wait_serving(self, *names: str) -> None:
         for name in names:
             await self._lives[name].serving.wait()
+
+    async def wait_failure(self, name: str) -> Exception:
+        """Wait until a server exits with an error, such as a refused start, and return the error."""
+        (life := self._lives[name]).must_fail = True
+        while life.process.alive:
+            await life.process.disk.changes.wait()
+        assert life.error is not None, f"{name} has exited normally"
+        return life.error
 
     def is_alive(self, name: str) -> bool:
         return self._lives[name].process.alive
