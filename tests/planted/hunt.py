@@ -1,0 +1,54 @@
+"""Plants bugs in the real code, one at a time, and reports whether and how fast each is found.
+
+The exit status is 1 if a bug is not found.
+"""
+
+from __future__ import annotations
+
+import argparse
+import os
+import subprocess
+import sys
+
+from planted_bug import ROOT, Bug
+from reverted_fixes import REVERTED_FIXES
+
+BUGS = {bug.name: bug for bug in REVERTED_FIXES}
+FOUND = 1  # the exit status of both pytest and the search
+
+
+def hunt(bug: Bug, search_options: list[str]) -> bool:
+    if bug.tests:
+        command = ["-m", "pytest", "--exitfirst", "--tb=line", *bug.tests]
+    else:
+        command = ["tests/virtual/search.py", "all", "--failures", "1", "--quiet", *search_options]
+    with bug.planted() as environment:
+        before = _cpu_seconds()
+        status = subprocess.run([sys.executable, *command], cwd=ROOT, env=environment).returncode
+        seconds = _cpu_seconds() - before
+    verdict = {0: "NOT FOUND", FOUND: "found"}.get(status, f"NOT TESTED (exit status {status})")
+    print(f"{bug.name}: {verdict} after {seconds:.0f} CPU seconds\n", flush=True)
+    return status == FOUND
+
+
+def _cpu_seconds() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("bugs", nargs="*", metavar="BUG", help=f"default: all of {', '.join(BUGS)}")
+    parser.add_argument("--minutes", default="60", help="the CPU time for which to search for each bug")
+    parser.add_argument("--workers", default="1", help="how many runs of the search execute at once")
+    options = parser.parse_args()
+    if unknown := set(options.bugs) - set(BUGS):
+        parser.error(f"there is no bug named {', '.join(sorted(unknown))}; --help lists them")
+    search_options = ["--minutes", options.minutes, "--workers", options.workers]
+    missed = [name for name in options.bugs or BUGS if not hunt(BUGS[name], search_options)]
+    print(f"not found: {', '.join(missed)}" if missed else "every bug was found")
+    return int(bool(missed))
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,17 @@
+"""The planted bugs still fit the source. `make planted-bugs` shows that they are found."""
+
+import ast
+
+import pytest
+from hunt import BUGS
+from planted_bug import PACKAGE, ROOT
+
+
+@pytest.mark.parametrize("name", BUGS)
+def test_bug_can_be_planted(name):
+    for edit in BUGS[name].edits:
+        changed = edit.applied_to((ROOT / PACKAGE / edit.path).read_text())
+        if edit.extension is None:
+            ast.parse(changed)
+    for test in BUGS[name].tests:
+        assert (ROOT / test.partition("::")[0]).exists()
