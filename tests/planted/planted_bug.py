@@ -49,7 +49,7 @@ class Edit(NamedTuple):
 
 @dataclass(frozen=True)
 class Bug:
-    """`tests` are the pytest ids of which one must fail. Without any, the virtual search must find the bug."""
+    """`tests` are the pytest ids of which one must fail. Without any, the virtual search must fail."""
 
     name: str
     edits: Sequence[Edit]
