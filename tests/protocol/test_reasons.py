@@ -5,7 +5,7 @@ import pytest
 
 from liftbridge.client._connections.header_blocks import status_error
 from liftbridge.net.rpc import headers
-from liftbridge.net.rpc.errors import StatusCode, rpc_error
+from liftbridge.net.rpc.errors import StatusCode, relayed_error
 from liftbridge.protocol.reasons import Reason, reason_in_text
 
 TEXTS = [
@@ -72,6 +72,6 @@ def test_truncated_quotation_is_still_a_quotation():
     ids=["given", "unknown", "derived", "truncated", "none"],
 )
 def test_client_gets_the_reason_from_the_trailer(text, given, received):
-    block = headers.trailers_only(rpc_error(StatusCode.INTERNAL, text, given).status)
+    block = headers.trailers_only(relayed_error(StatusCode.INTERNAL.value, text, given).status)
     trailers = dict(hpack.Decoder().decode(block))
     assert trailers["liftbridge-reason"] == status_error(trailers, trailers).reason == received

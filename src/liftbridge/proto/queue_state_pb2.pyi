@@ -351,11 +351,13 @@ class IsolationAnswer(_message.Message):
     def __init__(self, busy: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class Envelope(_message.Message):
-    __slots__ = ("code", "text", "answer")
+    __slots__ = ("code", "text", "answer", "reason")
     CODE_FIELD_NUMBER: _ClassVar[int]
     TEXT_FIELD_NUMBER: _ClassVar[int]
     ANSWER_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     code: int
     text: str
     answer: bytes
-    def __init__(self, code: _Optional[int] = ..., text: _Optional[str] = ..., answer: _Optional[bytes] = ...) -> None: ...
+    reason: str
+    def __init__(self, code: _Optional[int] = ..., text: _Optional[str] = ..., answer: _Optional[bytes] = ..., reason: _Optional[str] = ...) -> None: ...

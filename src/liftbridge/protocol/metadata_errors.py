@@ -1,45 +1,29 @@
-"""The error with which the cluster rejects a metadata request.
-
-A `MetadataError` has a status code, and a text that names the cause, the affected object and the next step.
-The codes are a separate enum because this layer does not depend on gRPC. Their names and numbers equal those
-of gRPC, so the API converts them by number.
-"""
+"""The error with which the cluster rejects a metadata request."""
 
 from __future__ import annotations
 
-import enum
-
-
-class MetadataErrorCode(enum.Enum):
-    """The gRPC status codes that a metadata request can end with."""
-
-    UNKNOWN = 2  # the partition temporarily accepts no messages, so clients retry
-    INVALID_ARGUMENT = 3
-    NOT_FOUND = 5
-    ALREADY_EXISTS = 6
-    RESOURCE_EXHAUSTED = 8
-    FAILED_PRECONDITION = 9
-    ABORTED = 10
-    INTERNAL = 13
+from liftbridge.protocol.reasons import Reason
 
 
 class MetadataError(Exception):
     """A rejected metadata request. It has changed nothing, unless the text says otherwise.
 
     Attributes:
-        code: The status code for the client.
-        text: The cause, the affected object and the next step.
+        reason: The cause, for programs.
+        text: The cause, the affected object and the next step, for people.
+        code: The status code for the client, which is by default the usual one of the reason.
     """
 
-    def __init__(self, code: MetadataErrorCode, text: str) -> None:
-        super().__init__(code, text)
-        self.code = code
+    def __init__(self, reason: Reason, text: str, code: Reason | None = None) -> None:
+        super().__init__(reason, text, code)
+        self.reason = reason
         self.text = text
+        self.code = code or reason.code
 
     def __str__(self) -> str:
-        return f"{self.code.name}: {self.text}"
+        return f"{self.code}: {self.text}"
 
 
 def invalid(text: str) -> MetadataError:
     """Return the error for a request that is invalid in any state of the cluster."""
-    return MetadataError(MetadataErrorCode.INVALID_ARGUMENT, text)
+    return MetadataError(Reason.INVALID_ARGUMENT, text)

@@ -28,9 +28,6 @@ TRAILER = "liftbridge-reason"
 DAMAGED_OFFSETS_TRAILER = "liftbridge-damaged-offsets"
 """The first and the last unreadable offset of a DATA_LOSS error, such as `10-19`, if they are known."""
 
-NOT_LEADER_PHRASE = "Server not partition leader"
-"""The phrase with which the text of every NOT_LEADER error begins."""
-
 
 class Reason(str, enum.Enum):
     """The reason why a call or message was rejected. [Errors](errors.md) lists the members.
@@ -156,7 +153,7 @@ _PHRASES: tuple[tuple[Reason, tuple[str, ...], str], ...] = (
     (Reason.GROUP_NOT_FOUND, _NOT_FOUND, r"^there is no consumer group"),
     (Reason.QUEUE_NOT_FOUND, _NOT_FOUND, r"^stream '' has no queue"),
     (Reason.SERVER_NOT_FOUND, _NOT_FOUND, r"^no such broker"),
-    (Reason.NOT_LEADER, _PRECONDITION, f"^{NOT_LEADER_PHRASE}"),
+    (Reason.NOT_LEADER, _PRECONDITION, r"^server not partition leader"),
     (Reason.PARTITION_PAUSED, _PRECONDITION, r"^partition \d+ of stream '' is paused"),
     (Reason.NO_CONTROLLER, _FAILED, r"^no known metadata leader"),
     (Reason.SUBJECT_MISSING, _INVALID, r"^the stream needs a NATS subject$"),

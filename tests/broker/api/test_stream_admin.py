@@ -13,7 +13,8 @@ from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.metadata.forwarding import UnreachableError
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, StreamSettings
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 TURN_ON = cluster_pb2.EditStreamRequest(stream="orders", settings={"nats_plain": True})
 
@@ -78,7 +79,7 @@ async def test_edit_fails_until_every_leader_confirms(cluster, fault, autojump_c
     for _ in range(2):  # the second request finds the stored "off", and has to wait too
         with pytest.raises(MetadataError, match=r"came from s2 within.*cluster status.*repeat") as raised:
             await admin.edit(TURN_ON)
-        assert raised.value.code is MetadataErrorCode.FAILED_PRECONDITION
+        assert raised.value.code is Reason.FAILED_PRECONDITION
         assert cluster.stream.settings.nats_plain is False
     cluster.faults.clear()
     with pytest.raises(EditProposedError):

@@ -29,7 +29,8 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import RaftMembership, RaftStateSnapshot, SnapshotMeta
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 # The tests expect leaders to stay, and a write to a journal can outlast the election timeout.
 pytestmark = pytest.mark.usefixtures("unsynced", "instant_threads")
@@ -110,7 +111,7 @@ async def test_refusals_are_equal_on_all_servers(tmp_path):
                 await controller.create_stream(name="orders", subject="orders")
             refusals.append((caught.value.code, caught.value.text))
         assert len(set(refusals)) == 1
-        assert refusals[0][0] is MetadataErrorCode.ALREADY_EXISTS
+        assert refusals[0][0] is Reason.ALREADY_EXISTS
 
 
 async def test_deposed_leader_refuses_nothing_with_outdated_state(tmp_path):
@@ -144,7 +145,7 @@ async def test_concurrent_creates_on_all_servers_create_one_stream_each(tmp_path
             try:
                 created.append(await controller.create_stream(name=f"s{number}", subject="s"))
             except MetadataError as error:
-                assert error.code is MetadataErrorCode.ALREADY_EXISTS
+                assert error.code is Reason.ALREADY_EXISTS
                 refused.append(number)
 
         async with trio.open_nursery() as nursery:
@@ -199,7 +200,7 @@ async def test_one_of_two_concurrent_deletions_succeeds_despite_lost_answers(tmp
                 await controllers.running[name].refresh()
                 nursery.start_soon(delete, controllers.running[name])
         assert controllers.swallow == []
-        assert MetadataErrorCode.NOT_FOUND in answers and stream in answers
+        assert Reason.NOT_FOUND in answers and stream in answers
 
 
 async def test_creator_is_confirmed_although_another_stream_has_the_name(tmp_path):
@@ -249,7 +250,7 @@ async def test_disconnected_server_reports_no_controller(tmp_path, monkeypatch):
         controllers.cut.add(asked)
         with pytest.raises(MetadataError) as caught:
             await controllers.running[asked].create_stream(name="orders", subject="orders")
-        assert (caught.value.code, caught.value.text) == (MetadataErrorCode.INTERNAL, LEADER_UNKNOWN_TEXT)
+        assert (caught.value.code, caught.value.text) == (Reason.INTERNAL, LEADER_UNKNOWN_TEXT)
         # The leader steps down when it hears of nobody; what it was asked meanwhile may yet be agreed on.
         controllers.cut = {leader}
         with pytest.raises(MetadataError) as caught:
@@ -307,7 +308,7 @@ async def test_only_the_controller_applies_forwarded_operations(tmp_path):
             )
         with pytest.raises(MetadataError) as caught:
             decode_answer(await leader.answer_propose(b"\xff"))
-        assert caught.value.code is MetadataErrorCode.FAILED_PRECONDITION
+        assert caught.value.code is Reason.FAILED_PRECONDITION
 
 
 async def members_are(controllers, names: set[int], *, voters: bool = True) -> None:

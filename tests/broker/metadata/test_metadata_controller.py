@@ -23,7 +23,8 @@ from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation, DeleteStreamOperation
 from liftbridge.core.raft import EntryKind, RaftLogEntry
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 NOW = 1_700_000_000_000_000_000
 NO_KEY = "LIFTBRIDGE_ENCRYPTION_KEY is not set"
@@ -76,15 +77,15 @@ async def test_stream_survives_restart(data):
 @pytest.mark.parametrize(
     ("changes", "code"),
     [
-        ({"name": ""}, MetadataErrorCode.INVALID_ARGUMENT),
-        ({"subject": "test.x"}, MetadataErrorCode.INVALID_ARGUMENT),
-        ({"replication_factor": 2}, MetadataErrorCode.INVALID_ARGUMENT),
-        ({"replication_factor": -2}, MetadataErrorCode.INVALID_ARGUMENT),
+        ({"name": ""}, Reason.INVALID_ARGUMENT),
+        ({"subject": "test.x"}, Reason.INVALID_ARGUMENT),
+        ({"replication_factor": 2}, Reason.INVALID_ARGUMENT),
+        ({"replication_factor": -2}, Reason.INVALID_ARGUMENT),
         # The replication factor is checked before the name.
-        ({"name": "taken", "replication_factor": 2}, MetadataErrorCode.INVALID_ARGUMENT),
-        ({"name": "taken"}, MetadataErrorCode.ALREADY_EXISTS),
-        ({"settings": StreamSettings(encryption=True)}, MetadataErrorCode.FAILED_PRECONDITION),
-        ({"settings": StreamSettings(sync_policy="often")}, MetadataErrorCode.INVALID_ARGUMENT),
+        ({"name": "taken", "replication_factor": 2}, Reason.INVALID_ARGUMENT),
+        ({"name": "taken"}, Reason.ALREADY_EXISTS),
+        ({"settings": StreamSettings(encryption=True)}, Reason.FAILED_PRECONDITION),
+        ({"settings": StreamSettings(sync_policy="often")}, Reason.INVALID_ARGUMENT),
     ],
 )
 async def test_refused_operation_is_not_journaled(data, changes, code):
@@ -98,10 +99,10 @@ async def test_refused_operation_is_not_journaled(data, changes, code):
     assert caught.value.code is code
     with pytest.raises(MetadataError) as caught:
         await controller.delete_stream("fresh")
-    assert caught.value.code is MetadataErrorCode.NOT_FOUND
+    assert caught.value.code is Reason.NOT_FOUND
     with pytest.raises(MetadataError) as caught:
         await controller.delete_stream("__cursors")
-    assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT
+    assert caught.value.code is Reason.INVALID_ARGUMENT
     assert {path: path.read_bytes() for path in (data.path / "metadata").iterdir()} == before
     assert seen == []
     await controller.close()
@@ -118,7 +119,7 @@ async def test_refusal_of_encryption_has_the_reason(data):
     controller = await started(data)
     with pytest.raises(MetadataError, match=NO_KEY) as caught:
         await controller.create_stream(name="a", subject="a", settings=StreamSettings(encryption=True))
-    assert caught.value.code is MetadataErrorCode.FAILED_PRECONDITION
+    assert caught.value.code is Reason.FAILED_PRECONDITION
     await controller.close()
 
 
@@ -166,7 +167,7 @@ async def test_one_of_several_concurrent_creates_succeeds(data):
         for _ in range(20):
             nursery.start_soon(attempt)
     assert outcomes.count("a") == 1
-    assert outcomes.count(MetadataErrorCode.ALREADY_EXISTS) == 19
+    assert outcomes.count(Reason.ALREADY_EXISTS) == 19
     assert controller.state.applied_index == FIRST
     await controller.close()
 
@@ -211,10 +212,10 @@ async def test_failed_journal_stops_changes_but_not_reads(data):
     for _ in range(2):
         with pytest.raises(MetadataError, match="restarted") as caught:
             await controller.create_stream(name="b", subject="b")
-        assert caught.value.code is MetadataErrorCode.INTERNAL
+        assert caught.value.code is Reason.INTERNAL
     with pytest.raises(MetadataError) as caught:
         await controller.delete_stream("a")
-    assert caught.value.code is MetadataErrorCode.INTERNAL
+    assert caught.value.code is Reason.INTERNAL
     assert list(controller.state.streams) == ["a"]
     assert seen == []
     await controller.close()
@@ -236,7 +237,7 @@ async def test_closed_controller_has_no_leader(data):
     ):
         with pytest.raises(MetadataError) as caught:
             await attempt()
-        assert (caught.value.code, caught.value.text) == (MetadataErrorCode.INTERNAL, LEADER_UNKNOWN_TEXT)
+        assert (caught.value.code, caught.value.text) == (Reason.INTERNAL, LEADER_UNKNOWN_TEXT)
 
 
 async def test_snapshots_bound_the_journal_and_keep_the_state(data):

@@ -16,7 +16,8 @@ from liftbridge.broker.partitions.auto_pause import (
     seconds_until_idle,
 )
 from liftbridge.broker.partitions.partition import ReplicaState
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 MILLISECOND = 1_000_000
 
@@ -87,7 +88,7 @@ async def test_failed_pause_is_retried_after_a_delay(nursery, autojump_clock):
 
     async def pause(partitions):
         attempts.append(trio.current_time())
-        raise MetadataError(MetadataErrorCode.INTERNAL, "no known metadata leader")
+        raise MetadataError(Reason.INTERNAL, "no known metadata leader")
 
     nursery.start_soon(autopause.run, pause)
     await autopause.request(Fake())

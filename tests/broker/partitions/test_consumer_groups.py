@@ -20,7 +20,8 @@ from liftbridge.core.metadata.operations import (
     LeaveGroupOperation,
 )
 from liftbridge.core.metadata.placement import ReplicaPlacement
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 SECOND = 10**9
 FOUR = (ReplicaPlacement(("node1",), "node1"),) * 4
@@ -125,7 +126,7 @@ async def test_member_being_removed_gets_an_error(controller, groups, mock_clock
     await written.wait()
     with pytest.raises(MetadataError, match="silent for too long") as caught:
         groups.assignments("g", "c1", epoch)
-    assert caught.value.code is MetadataErrorCode.FAILED_PRECONDITION
+    assert caught.value.code is Reason.FAILED_PRECONDITION
     go_on.set()
     await spin_until(lambda: "g" not in controller.state.groups)
 
@@ -137,7 +138,7 @@ async def test_removal_with_a_lost_answer_is_not_retried(controller, groups, moc
     async def lost(decide):
         tried.append(decide)
         await change(decide)
-        raise MetadataError(MetadataErrorCode.INTERNAL, "the controller is gone")
+        raise MetadataError(Reason.INTERNAL, "the controller is gone")
 
     monkeypatch.setattr(controller, "change", lost)
     mock_clock.jump(10)
@@ -265,10 +266,10 @@ async def test_waiting_joins_are_limited(controller, groups, monkeypatch):
             for number in range(10):
                 nursery.start_soon(join, f"c{number}")
             await trio.testing.wait_all_tasks_blocked()
-            assert codes == [MetadataErrorCode.RESOURCE_EXHAUSTED] * 4
+            assert codes == [Reason.RESOURCE_EXHAUSTED] * 4
             with pytest.raises(MetadataError) as caught:
                 await groups.join("", "c", ["a"])
-            assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT, "who is refused does not wait"
+            assert caught.value.code is Reason.INVALID_ARGUMENT, "who is refused does not wait"
     assert len(controller.state.groups["g"].members) == 6
 
 

@@ -13,9 +13,9 @@ from liftbridge.client._connections.connection import open_connection
 from liftbridge.client.errors import ResourceExhaustedError, RpcError, StatusCode
 from liftbridge.client.options import Options
 from liftbridge.net.rpc import RpcLimits, rpc_error
-from liftbridge.net.rpc import StatusCode as ServerStatus
 from liftbridge.net.rpc import server as rpc_server
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.reasons import Reason
 
 
 async def fetch(node):
@@ -37,7 +37,7 @@ async def fetch(node):
 
 
 def refuse(context, message, end):
-    raise rpc_error(ServerStatus.PERMISSION_DENIED, "clients have no business here")
+    raise rpc_error(Reason.PERMISSION_DENIED, "clients have no business here")
 
 
 async def test_client_policy_does_not_apply_to_links():

@@ -25,7 +25,8 @@ from liftbridge.core.metadata.operations import (
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 DRAIN = SetMaintenanceFlagOperation("a", BrokerMaintenanceFlag.DRAINED)
 
@@ -47,7 +48,7 @@ def refuses(state: ClusterState, operation, text: str) -> None:
     for attempt in (state.check, lambda operation: apply(state, operation)):
         with pytest.raises(MetadataError, match=text) as caught:
             attempt(operation)
-        assert caught.value.code is MetadataErrorCode.FAILED_PRECONDITION
+        assert caught.value.code is Reason.FAILED_PRECONDITION
         assert state.snapshot() == before
 
 

@@ -12,7 +12,8 @@ from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.erasures import KEPT, MAX_REMEMBERED
 from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 
 def erase(state, offsets, confirmed=0, by=("a", "b")):
@@ -44,7 +45,7 @@ def test_nothing_is_forgotten_that_a_replica_has_not_confirmed():
     assert len(erase(state, range(1000, 2000), confirmed=1000, by=("a",)).offsets) == MAX_REMEMBERED
     with pytest.raises(MetadataError, match="start or remove the servers") as refusal:
         erase(state, [2000])
-    assert refusal.value.code is MetadataErrorCode.RESOURCE_EXHAUSTED
+    assert refusal.value.code is Reason.RESOURCE_EXHAUSTED
     assert erase(state, [2000], confirmed=3).offsets[0] == 3
 
 

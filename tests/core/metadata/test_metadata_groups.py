@@ -26,7 +26,8 @@ from liftbridge.core.metadata.operations import (
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 ONE = ReplicaPlacement(("alpha",), "alpha")
 STREAMS = ("a", "b", "c", "d")
@@ -214,9 +215,9 @@ def test_first_join_names_the_coordinator():
     assert choose_coordinator(["beta"], state.coordinated) == "beta"
 
 
-INVALID = MetadataErrorCode.INVALID_ARGUMENT
-REFUSED = MetadataErrorCode.FAILED_PRECONDITION
-FULL = MetadataErrorCode.RESOURCE_EXHAUSTED
+INVALID = Reason.INVALID_ARGUMENT
+REFUSED = Reason.FAILED_PRECONDITION
+FULL = Reason.RESOURCE_EXHAUSTED
 
 
 @pytest.mark.parametrize(
@@ -233,10 +234,10 @@ FULL = MetadataErrorCode.RESOURCE_EXHAUSTED
         (JoinGroupOperation("g", "c1", ("a",), "alpha"), REFUSED),
         (JoinGroupOperation("g", "c", ("a", "nope"), "alpha"), REFUSED),
         (JoinGroupOperation("new", "c", ("nope",), "alpha"), REFUSED),
-        (LeaveGroupOperation("new", "c1", 3), MetadataErrorCode.NOT_FOUND),
+        (LeaveGroupOperation("new", "c1", 3), Reason.NOT_FOUND),
         (LeaveGroupOperation("g", "c", 3), REFUSED),
         (LeaveGroupOperation("g", "c1", 2), REFUSED),
-        (ChangeCoordinatorOperation("new", "beta", 4), MetadataErrorCode.NOT_FOUND),
+        (ChangeCoordinatorOperation("new", "beta", 4), Reason.NOT_FOUND),
         (ChangeCoordinatorOperation("g", "beta", 3), REFUSED),
         (ChangeCoordinatorOperation("g", "alpha", 4), REFUSED),
         (ChangeCoordinatorOperation("g", "", 4), REFUSED),

@@ -18,7 +18,8 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 ID = uuid.UUID(int=1)
 THREE = (ReplicaPlacement(("alpha",), "alpha"),) * 3
@@ -124,7 +125,7 @@ def test_one_unknown_partition_refuses_the_whole_operation(make, partitions):
     before = state.snapshot()
     with pytest.raises(MetadataError, match=f"No such partition: {partitions[-1]} of") as caught:
         state.apply(2, make(*partitions))
-    assert caught.value.code is MetadataErrorCode.NOT_FOUND
+    assert caught.value.code is Reason.NOT_FOUND
     assert state.snapshot() == before
 
 
@@ -133,7 +134,7 @@ def test_late_operation_does_not_affect_a_recreated_stream(make):
     state = after(DeleteStreamOperation("orders", ID), create("orders", 2))
     with pytest.raises(MetadataError, match="No such stream: 'orders'") as caught:
         state.apply(4, make(0))
-    assert caught.value.code is MetadataErrorCode.NOT_FOUND
+    assert caught.value.code is Reason.NOT_FOUND
     state.apply(4, make(0, stream_id=uuid.UUID(int=2)))
 
 

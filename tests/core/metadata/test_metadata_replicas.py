@@ -38,7 +38,8 @@ from liftbridge.core.metadata.replica_operations import (
 )
 from liftbridge.core.metadata.replicas import PartitionChangeRefusal, preferred_leaders
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 STREAM = uuid.UUID(int=1)
 
@@ -257,7 +258,7 @@ def test_fence_of_an_earlier_run_has_no_effect():
     cluster.register("a")
     with pytest.raises(MetadataError, match="has a newer registration") as caught:
         cluster.apply(FenceBrokerOperation("a", old))
-    assert caught.value.code is MetadataErrorCode.FAILED_PRECONDITION
+    assert caught.value.code is Reason.FAILED_PRECONDITION
     with pytest.raises(MetadataError, match="No such broker"):
         cluster.apply(FenceBrokerOperation("z", 1))
 

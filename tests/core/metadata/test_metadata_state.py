@@ -13,7 +13,8 @@ from liftbridge.core.metadata.operations import DeleteStreamOperation, decode
 from liftbridge.core.metadata.placement import BrokerLoad, ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState, SnapshotError
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 
 def replayed(operations, state=None):
@@ -89,18 +90,18 @@ def test_create_sets_epochs_and_puts_all_replicas_in_sync():
 @pytest.mark.parametrize(
     ("operation", "code"),
     [
-        (create("orders", 2), MetadataErrorCode.ALREADY_EXISTS),
-        (create("other", 1), MetadataErrorCode.INVALID_ARGUMENT),
-        (create("other", 2, partitions=()), MetadataErrorCode.INVALID_ARGUMENT),
-        (create("other", 2, partitions=(ReplicaPlacement(("a",), "b"),)), MetadataErrorCode.INVALID_ARGUMENT),
+        (create("orders", 2), Reason.ALREADY_EXISTS),
+        (create("other", 1), Reason.INVALID_ARGUMENT),
+        (create("other", 2, partitions=()), Reason.INVALID_ARGUMENT),
+        (create("other", 2, partitions=(ReplicaPlacement(("a",), "b"),)), Reason.INVALID_ARGUMENT),
         (
             create("other", 2, partitions=(ReplicaPlacement(("a", "a"), "a"),)),
-            MetadataErrorCode.INVALID_ARGUMENT,
+            Reason.INVALID_ARGUMENT,
         ),
-        (create("", 2, subject="x"), MetadataErrorCode.INVALID_ARGUMENT),
-        (create("other", 2, subject=""), MetadataErrorCode.INVALID_ARGUMENT),
-        (DeleteStreamOperation("other", uuid.UUID(int=1)), MetadataErrorCode.NOT_FOUND),
-        (DeleteStreamOperation("orders", uuid.UUID(int=2)), MetadataErrorCode.NOT_FOUND),
+        (create("", 2, subject="x"), Reason.INVALID_ARGUMENT),
+        (create("other", 2, subject=""), Reason.INVALID_ARGUMENT),
+        (DeleteStreamOperation("other", uuid.UUID(int=1)), Reason.NOT_FOUND),
+        (DeleteStreamOperation("orders", uuid.UUID(int=2)), Reason.NOT_FOUND),
     ],
 )
 def test_invalid_operations_are_refused(operation, code):
@@ -122,7 +123,7 @@ def test_recreated_stream_has_another_id():
     assert second.partitions[0].leader_epoch == 3
     with pytest.raises(MetadataError) as caught:
         state.apply(4, DeleteStreamOperation("orders", first.stream_id))
-    assert caught.value.code is MetadataErrorCode.NOT_FOUND
+    assert caught.value.code is Reason.NOT_FOUND
     assert state.stream("orders") is second
 
 
@@ -139,7 +140,7 @@ def test_lookup_of_unknown_names_returns_none(name, partition, text):
     state.apply(1, create())
     with pytest.raises(MetadataError, match=text) as caught:
         state.partition(name, partition)
-    assert caught.value.code is MetadataErrorCode.NOT_FOUND
+    assert caught.value.code is Reason.NOT_FOUND
 
 
 def test_paused_and_readonly_survive_a_snapshot_and_paused_does_not_count():

@@ -22,7 +22,8 @@ from liftbridge.core.metadata.validation import (
     resolve_replication_factor,
 )
 from liftbridge.log.batch_codec import COMPRESSIONS
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 
 NAMESPACE = "liftbridge-default"
@@ -61,7 +62,7 @@ FAULTS = [
 def test_request_with_one_fault_is_refused_with_its_reason(changes, text):
     with pytest.raises(MetadataError) as caught:
         check(**changes)
-    assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT
+    assert caught.value.code is Reason.INVALID_ARGUMENT
     assert text in caught.value.text
 
 
@@ -115,7 +116,7 @@ def test_earlier_check_decides_between_two_faults(earlier, later):
 def test_invalid_names_are_refused(name):
     with pytest.raises(MetadataError) as caught:
         check(name=name)
-    assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT
+    assert caught.value.code is Reason.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize(
@@ -148,7 +149,7 @@ def test_valid_subjects_are_accepted(subject):
 def test_invalid_subjects_are_refused(subject):
     with pytest.raises(MetadataError) as caught:
         check(subject=subject)
-    assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT
+    assert caught.value.code is Reason.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize("subject", [">", "a.>"])
@@ -183,7 +184,7 @@ def test_unknown_words_in_settings_are_refused(name):
     for word in ("sometimes", "", "ALWAYS", "Zstd", "none "):
         with pytest.raises(MetadataError, match=FIELDS[name].request_field) as caught:
             check(settings=StreamSettings(**{name: word}))
-        assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT
+        assert caught.value.code is Reason.INVALID_ARGUMENT
         assert repr(word) in caught.value.text
 
 
@@ -205,7 +206,7 @@ def test_replication_factor_is_resolved_from_the_request(requested, brokers, exp
 def test_invalid_replication_factor_is_refused(requested, text):
     with pytest.raises(MetadataError, match=text) as caught:
         resolve_replication_factor(requested, 3)
-    assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT
+    assert caught.value.code is Reason.INVALID_ARGUMENT
 
 
 def test_only_internal_streams_are_protected_from_deletion():
@@ -214,7 +215,7 @@ def test_only_internal_streams_are_protected_from_deletion():
     for name in ("__activity", "__cursors"):
         with pytest.raises(MetadataError) as caught:
             check_delete_stream(name)
-        assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT
+        assert caught.value.code is Reason.INVALID_ARGUMENT
 
 
 def test_partitions_cannot_be_added_to_internal_streams():
@@ -226,7 +227,7 @@ def test_partitions_cannot_be_added_to_internal_streams():
     ):
         with pytest.raises(MetadataError) as caught:
             check_add_partitions(name, subject, partitions)
-        assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT
+        assert caught.value.code is Reason.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize(
@@ -244,7 +245,7 @@ def test_invalid_publish_subjects_and_inboxes_are_refused(subject):
     for refuse in (check_publish_subject, check_ack_inbox):
         with pytest.raises(MetadataError) as caught:
             refuse(subject)
-        assert caught.value.code is MetadataErrorCode.INVALID_ARGUMENT
+        assert caught.value.code is Reason.INVALID_ARGUMENT
 
 
 @pytest.mark.parametrize("inbox", [b"*", b">", b"a.*", b"a.>", b"*.b"])
@@ -271,7 +272,7 @@ def test_any_text_is_accepted_or_refused_with_a_clear_error(name, subject, group
     try:
         check(name=name, subject=subject, group=group)
     except MetadataError as error:
-        assert error.code is MetadataErrorCode.INVALID_ARGUMENT
+        assert error.code is Reason.INVALID_ARGUMENT
     else:
         line = f"SUB {subject} {group} 1\r\n".encode()
         assert len(line) <= 4096

@@ -41,7 +41,8 @@ from liftbridge.core.metadata.replica_operations import (
     ReplicaReassignment,
 )
 from liftbridge.core.metadata.stream_operations import EditStreamOperation
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 
 def move(cluster: Controlled, *replicas: str, partition: int = 0) -> None:
@@ -50,7 +51,7 @@ def move(cluster: Controlled, *replicas: str, partition: int = 0) -> None:
     assert cluster.apply(ReassignPartitionsOperation((change,))).results[0].refusal is None
 
 
-def refused(code: MetadataErrorCode, text: str):
+def refused(code: Reason, text: str):
     return pytest.raises(MetadataError, match=f"{code.name}.*{text}")
 
 
@@ -153,13 +154,13 @@ def test_reassignment_to_current_replicas_does_nothing():
 @pytest.mark.parametrize(
     ("stream", "partition", "replicas", "code", "text"),
     [
-        ("other", 0, "a", MetadataErrorCode.NOT_FOUND, "No such stream"),
-        ("orders", 7, "a", MetadataErrorCode.NOT_FOUND, "No such partition"),
-        ("orders", 0, "abz", MetadataErrorCode.NOT_FOUND, "No such broker: 'z'"),
-        ("orders", 0, "", MetadataErrorCode.INVALID_ARGUMENT, "at least one replica"),
-        ("orders", 0, "abb", MetadataErrorCode.INVALID_ARGUMENT, "one replica on each broker"),
-        ("orders", 0, "a", MetadataErrorCode.INVALID_ARGUMENT, "2 in-sync ones"),
-        ("orders", 0, "ad", MetadataErrorCode.FAILED_PRECONDITION, "'d' gets no replica"),
+        ("other", 0, "a", Reason.NOT_FOUND, "No such stream"),
+        ("orders", 7, "a", Reason.NOT_FOUND, "No such partition"),
+        ("orders", 0, "abz", Reason.NOT_FOUND, "No such broker: 'z'"),
+        ("orders", 0, "", Reason.INVALID_ARGUMENT, "at least one replica"),
+        ("orders", 0, "abb", Reason.INVALID_ARGUMENT, "one replica on each broker"),
+        ("orders", 0, "a", Reason.INVALID_ARGUMENT, "2 in-sync ones"),
+        ("orders", 0, "ad", Reason.FAILED_PRECONDITION, "'d' gets no replica"),
     ],
 )
 def test_impossible_reassignment_is_refused(stream, partition, replicas, code, text):
@@ -172,11 +173,11 @@ def test_impossible_reassignment_is_refused(stream, partition, replicas, code, t
 
 def test_reassignment_is_refused_as_a_whole():
     cluster = Controlled("abcd", partitions=2)
-    with refused(MetadataErrorCode.NOT_FOUND, "'z'"):
+    with refused(Reason.NOT_FOUND, "'z'"):
         placed_by_hand(
             cluster.state, [PlannedReplicaMove("orders", 0, ("d",)), PlannedReplicaMove("orders", 1, ("z",))]
         )
-    with refused(MetadataErrorCode.INVALID_ARGUMENT, "twice"):
+    with refused(Reason.INVALID_ARGUMENT, "twice"):
         placed_by_hand(
             cluster.state, [PlannedReplicaMove("orders", 0, ("d",)), PlannedReplicaMove("orders", 0, ("c",))]
         )
@@ -193,7 +194,7 @@ def test_additional_replicas_go_to_the_least_loaded_brokers():
     cluster = Controlled("abcdef", partitions=3)
     found = resized(cluster.state, "orders", 4)
     assert replicas_of(found) == ["abcd", "abce", "abcf"]
-    with refused(MetadataErrorCode.INVALID_ARGUMENT, "cannot have 7 replicas: only 6 brokers"):
+    with refused(Reason.INVALID_ARGUMENT, "cannot have 7 replicas: only 6 brokers"):
         resized(cluster.state, "orders", 7)
 
 
@@ -224,9 +225,9 @@ def test_replication_factor_below_min_isr_is_refused():
     cluster = Controlled(min_isr=2)
     assert resized(cluster.state, "orders", 1), "the default of the servers is not a requirement"
     require_two(cluster)
-    with refused(MetadataErrorCode.INVALID_ARGUMENT, "minIsr requires 2 in-sync ones; lower minIsr first"):
+    with refused(Reason.INVALID_ARGUMENT, "minIsr requires 2 in-sync ones; lower minIsr first"):
         resized(cluster.state, "orders", 1)
-    with refused(MetadataErrorCode.INVALID_ARGUMENT, "at least one replica"):
+    with refused(Reason.INVALID_ARGUMENT, "at least one replica"):
         resized(cluster.state, "orders", 0)
 
 
@@ -253,11 +254,11 @@ def test_partitions_are_added_once():
     cluster = Controlled()
     operation = AddPartitionsOperation("orders", STREAM, 1, (ReplicaPlacement(("b",), "b"),))
     cluster.apply(operation)
-    with refused(MetadataErrorCode.FAILED_PRECONDITION, "has 2 partitions by now, not 1"):
+    with refused(Reason.FAILED_PRECONDITION, "has 2 partitions by now, not 1"):
         cluster.apply(operation)
-    with refused(MetadataErrorCode.NOT_FOUND, "No such stream"):
+    with refused(Reason.NOT_FOUND, "No such stream"):
         cluster.apply(AddPartitionsOperation("orders", uuid.UUID(int=9), 2, operation.partitions))
-    with refused(MetadataErrorCode.INVALID_ARGUMENT, "not among its replicas"):
+    with refused(Reason.INVALID_ARGUMENT, "not among its replicas"):
         cluster.apply(AddPartitionsOperation("orders", STREAM, 2, (ReplicaPlacement(("b",), "c"),)))
 
 
@@ -408,15 +409,11 @@ def test_cancelled_rebalance_begins_no_more_moves():
 def test_broker_needed_for_replicas_is_not_removed():
     cluster = Controlled("abcd")
     cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.DRAINED))
-    with refused(
-        MetadataErrorCode.FAILED_PRECONDITION, "'a' cannot be removed: partition 0 .* has 3 replicas"
-    ):
+    with refused(Reason.FAILED_PRECONDITION, "'a' cannot be removed: partition 0 .* has 3 replicas"):
         cluster.apply(REMOVE)
     cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.DRAINED, end=True))
     cluster.apply(REMOVE)
-    with refused(
-        MetadataErrorCode.FAILED_PRECONDITION, "'b' cannot be removed"
-    ):  # one place is not enough for two
+    with refused(Reason.FAILED_PRECONDITION, "'b' cannot be removed"):  # one place is not enough for two
         cluster.apply(SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.REMOVED))
     cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.REMOVED, end=True))
 
@@ -427,7 +424,7 @@ def test_dead_broker_with_the_only_complete_replica_is_not_removed():
     cluster.up = {"b", "c", "d"}
     cluster.run(4)
     with refused(
-        MetadataErrorCode.FAILED_PRECONDITION,
+        Reason.FAILED_PRECONDITION,
         "complete replica of stream 'orders' .partition 0.; start a, .*--accept-loss",
     ):
         cluster.apply(REMOVE)
@@ -440,7 +437,7 @@ def test_dead_broker_with_the_only_complete_replica_is_not_removed():
 def test_removed_broker_is_unknown():
     cluster = Controlled("abcd")
     cluster.apply(UnregisterBrokerOperation("d", cluster.epoch("d")))
-    with refused(MetadataErrorCode.NOT_FOUND, "'d' was removed"):
+    with refused(Reason.NOT_FOUND, "'d' was removed"):
         cluster.apply(SetMaintenanceFlagOperation("d", BrokerMaintenanceFlag.REMOVED))
 
 
@@ -486,7 +483,7 @@ def test_internal_streams_leave_a_removed_broker():
     cluster.apply(SetMaintenanceFlagOperation("a", BrokerMaintenanceFlag.REMOVED))
     assert {frozenset(each) for each in follow(cluster, 3)} == {frozenset("bc")}
     assert cluster.is_("a", BrokerState.REMOVED)
-    with refused(MetadataErrorCode.FAILED_PRECONDITION, "stream '__cursors' has 2 replicas.*upgrade all"):
+    with refused(Reason.FAILED_PRECONDITION, "stream '__cursors' has 2 replicas.*upgrade all"):
         check_removal(
             SetMaintenanceFlagOperation("b", BrokerMaintenanceFlag.REMOVED),
             cluster.state.streams.values(),
@@ -507,9 +504,9 @@ def test_internal_stream_keeps_the_replicas_that_it_would_get_again():
     cluster = grown("a", "b", "c")
     follow(cluster, 3)
     own = {"__cursors": 3}
-    with refused(MetadataErrorCode.FAILED_PRECONDITION, "cursors.stream.replication.factor"):
+    with refused(Reason.FAILED_PRECONDITION, "cursors.stream.replication.factor"):
         resized(cluster.state, "__cursors", 2, own)
-    with refused(MetadataErrorCode.FAILED_PRECONDITION, "would add them again"):
+    with refused(Reason.FAILED_PRECONDITION, "would add them again"):
         placed_by_hand(cluster.state, [PlannedReplicaMove("__cursors", 0, ("a",))], own)
     assert resized(cluster.state, "__cursors", 2, {"__cursors": 2})
 
@@ -517,7 +514,7 @@ def test_internal_stream_keeps_the_replicas_that_it_would_get_again():
 def test_reassignment_is_refused_while_rebalancing_would_undo_it():
     cluster = Controlled("abcd")
     cluster.apply(RebalanceOperation())
-    with refused(MetadataErrorCode.FAILED_PRECONDITION, "rebalance --end"):
+    with refused(Reason.FAILED_PRECONDITION, "rebalance --end"):
         placed_by_hand(cluster.state, [PlannedReplicaMove("orders", 0, ("d",))])
     cluster.apply(RebalanceOperation(end=True))
     assert placed_by_hand(cluster.state, [PlannedReplicaMove("orders", 0, ("d",))])
@@ -552,10 +549,10 @@ def test_dead_replica_is_dropped_before_a_drained_one():
 def test_moves_that_need_a_dead_broker_name_it():
     cluster = Controlled("abcd", min_isr=2)
     kill(cluster, "c")
-    with refused(MetadataErrorCode.FAILED_PRECONDITION, "c is down; start it, or .* remove c"):
+    with refused(Reason.FAILED_PRECONDITION, "c is down; start it, or .* remove c"):
         placed_by_hand(cluster.state, [PlannedReplicaMove("orders", 0, ("a", "c"))])
     kill(cluster, "d")
-    with refused(MetadataErrorCode.INVALID_ARGUMENT, "d is down"):
+    with refused(Reason.INVALID_ARGUMENT, "d is down"):
         resized(cluster.state, "orders", 4)
 
 

@@ -24,7 +24,8 @@ from liftbridge.core.metadata.stream_operations import (
     PartitionPurgePoint,
     PurgeStreamOperation,
 )
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 STREAM = uuid.UUID(int=1)
 
@@ -119,7 +120,7 @@ def test_purge_is_refused_after_an_unclean_leader_change():
     assert (now.leader, now.unclean_epoch) == ("a", now.leader_epoch)
     with pytest.raises(MetadataError, match="try again") as refusal:
         apply(state, purge((0, 10, asked)))
-    assert refusal.value.code is MetadataErrorCode.FAILED_PRECONDITION
+    assert refusal.value.code is Reason.FAILED_PRECONDITION
     apply(state, purge((0, 10, now.leader_epoch)))
 
 
@@ -127,7 +128,7 @@ def test_purge_of_an_unknown_stream_or_partition_is_refused():
     for operation in (purge((2, 1, 99)), PurgeStreamOperation("orders", uuid.UUID(int=5), ())):
         with pytest.raises(MetadataError) as refusal:
             apply(cluster(), operation)
-        assert refusal.value.code is MetadataErrorCode.NOT_FOUND
+        assert refusal.value.code is Reason.NOT_FOUND
 
 
 def test_operations_are_decoded_unchanged():

@@ -20,8 +20,9 @@ from hyperframe.frame import (
     WindowUpdateFrame,
 )
 
-from liftbridge.net.rpc import EncodedGrpcMessages, RpcLimits, RpcServer, StatusCode, raw_requests, rpc_error
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcLimits, RpcServer, raw_requests, rpc_error
 from liftbridge.proto import api_grpc, api_pb2
+from liftbridge.protocol.reasons import Reason
 
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
 METHODS = {
@@ -109,10 +110,10 @@ class Api(api_grpc.APIServicer):
         if action == "wait":
             await self.state.release.wait()
         if action == "refuse":
-            raise rpc_error(StatusCode.FAILED_PRECONDITION, "not the leader: ask ünother 100% broker\n")
+            raise rpc_error(Reason.FAILED_PRECONDITION, "not the leader: ask ünother 100% broker\n")
         if action == "group":
             async with trio.open_nursery():
-                raise rpc_error(StatusCode.NOT_FOUND, "in a nursery")
+                raise rpc_error(Reason.NOT_FOUND, "in a nursery")
         if action == "exit":
             raise SystemExit(3)
         if action == "defect":

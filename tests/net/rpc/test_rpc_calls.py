@@ -20,6 +20,7 @@ from liftbridge.net.rpc import (
     rpc_error,
 )
 from liftbridge.proto import api_grpc, api_pb2, health_pb2
+from liftbridge.protocol.reasons import Reason
 
 
 @pytest.fixture
@@ -110,7 +111,7 @@ class FailsWhenCancelled(api_grpc.APIServicer):
                 self.begun.set()
                 await trio.sleep_forever()
             finally:
-                raise rpc_error(StatusCode.UNAVAILABLE, "call again")
+                raise rpc_error(Reason.UNAVAILABLE, "call again")
 
 
 async def test_status_at_the_end_of_a_connection_is_no_defect(nursery, caplog):
@@ -307,15 +308,9 @@ async def test_health_watch_reports_each_change(nursery):
     assert answer.status == KNOWN.SERVICE_UNKNOWN
 
 
-def test_rpc_error_accepts_every_code_except_ok():
-    for code in StatusCode:
-        if code is StatusCode.OK:
-            with pytest.raises(ValueError, match="OK"):
-                rpc_error(code, "")
-        else:
-            error = rpc_error(code, "text")
-            assert error.status.status_code is code
-            assert error.status.status_message == "text"
+def test_every_code_except_ok_is_a_reason():
+    for code in set(StatusCode) - {StatusCode.OK}:
+        assert rpc_error(Reason[code.name], "text").status.status_code is code
 
 
 async def test_invalid_services_are_rejected():

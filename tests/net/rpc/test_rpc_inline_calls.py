@@ -6,9 +6,10 @@ import trio.testing
 from hyperframe.frame import DataFrame, RstStreamFrame, WindowUpdateFrame
 from rpc_support import length_prefixed
 
-from liftbridge.net.rpc import RpcServer, StatusCode, inline, rpc_error
+from liftbridge.net.rpc import RpcServer, inline, rpc_error
 from liftbridge.net.rpc.deadlines import DeadlineScheduler
 from liftbridge.proto import api_grpc, api_pb2
+from liftbridge.protocol.reasons import Reason
 
 
 class Api(api_grpc.APIServicer):
@@ -29,7 +30,7 @@ class Api(api_grpc.APIServicer):
         if stream == "task":
             return False
         if stream == "refuse":
-            raise rpc_error(StatusCode.NOT_FOUND, "not here")
+            raise rpc_error(Reason.NOT_FOUND, "not here")
         if stream == "defect":
             raise KeyError("oops")
         call.on_end = self.note_end
@@ -144,7 +145,7 @@ async def test_call_can_fail_at_once(api, client, caplog, stream, code, text):
 
 async def test_call_can_fail_later(api, client):
     stream_id = await call(client, "wait")
-    (await taken(api)).fail(rpc_error(StatusCode.UNKNOWN, "not stored"))
+    (await taken(api)).fail(rpc_error(Reason.UNKNOWN, "not stored"))
     assert (await client.trailers(stream_id))["grpc-status"] == "2"
     assert api.state == (1, 1, 0)
 

@@ -16,7 +16,8 @@ from liftbridge.core.metadata.recorded_subjects import RecordedSubjectSet
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import belongs_to_servers, check_ack_inbox, shown
 from liftbridge.native._wire import RouteTable
-from liftbridge.net.rpc import CallContext, StatusCode, rpc_error
+from liftbridge.net.rpc import CallContext, rpc_error
+from liftbridge.protocol.reasons import Reason
 
 
 class AckInboxValidator:
@@ -43,7 +44,7 @@ class AckInboxValidator:
             return
         if self._authorizer is not None:
             self._authorizer.note_inbox(context, inbox)
-        raise rpc_error(StatusCode.PERMISSION_DENIED, f"{text}; name another subject, or none")
+        raise rpc_error(Reason.PERMISSION_DENIED, f"{text}; name another subject, or none")
 
     def _is_recorded(self, inbox: str) -> bool:
         if self._version != self._routes.version:

@@ -55,7 +55,8 @@ from liftbridge.core.metadata.replicas import ClusterOperationResult, PartitionC
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import check_add_partitions
 from liftbridge.proto.cluster_pb2 import ElectedLeader
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 
 # How long a call waits for new leaders. This is shorter than the client's timeout; the change itself
 # continues in the background.
@@ -308,7 +309,7 @@ class ClusterAdmin:
             if partitions == first:
                 return None
             if lack := self._streams.lack_of_room(partitions - first):
-                raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, lack)
+                raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
             factor = max(len(partition.target) for partition in stream.partitions)
             placed = self._controller.placed(state, partitions - first, factor)
             return AddPartitionsOperation(name, stream.stream_id, first, placed)
@@ -406,7 +407,7 @@ def _check_leader(state: ClusterState, leader: str) -> None:
     if (record := state.registry.record(leader)).marked:
         state_name, command = ("being removed", "remove") if record.removing else ("drained", "drain")
         raise MetadataError(
-            MetadataErrorCode.FAILED_PRECONDITION,
+            Reason.FAILED_PRECONDITION,
             f"broker {leader!r} is {state_name}, and cannot lead; end that with "
             f"`liftbridge cluster {command} {leader} --end`",
         )

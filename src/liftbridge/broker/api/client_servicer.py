@@ -53,11 +53,11 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     RpcRequest,
-    StatusCode,
     rpc_error,
 )
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 # How long CreateStream waits for the partition leaders to subscribe to NATS.
 LEADER_TIMEOUT = 5.0
@@ -105,7 +105,7 @@ class ApiServicer(PublishServicer):
         self, input_message: api_pb2.CreateStreamRequest, request: RpcRequest
     ) -> api_pb2.CreateStreamResponse:
         if lack := self._streams.lack_of_room(input_message.partitions):
-            raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, lack)
+            raise rpc_error(Reason.RESOURCE_EXHAUSTED, lack)
         subject, *more_subjects = subjects_of_request(input_message)
         replicas = input_message.replicationFactor
         if cap := self._config.streams.replication_factor_cap:
@@ -163,7 +163,7 @@ class ApiServicer(PublishServicer):
             return await self._metadata.of_cluster(input_message, request.context.authority)
         if len(input_message.streams) != 1 or not (number.isdecimal() and len(number) <= 10):
             text = f"the metadata {LEADER_OF} needs the number of a partition, and a request for one stream"
-            raise rpc_error(StatusCode.INVALID_ARGUMENT, text)
+            raise rpc_error(Reason.INVALID_ARGUMENT, text)
         local = partial(self._metadata_of_leader, input_message, int(number), request.context.authority)
         return await self.forwarder.unary(request, input_message, local)
 
@@ -185,14 +185,14 @@ class ApiServicer(PublishServicer):
 
     def _refuse_if_cut_off(self) -> None:
         if self._fitness.cut_off is not None:
-            raise rpc_error(StatusCode.UNAVAILABLE, str(self._fitness.cut_off))
+            raise rpc_error(Reason.UNAVAILABLE, str(self._fitness.cut_off))
 
     async def _catch_up(self) -> None:
         try:
             await self._refresh.ask()
         except MetadataError as error:
             text = f"this server cannot tell whether the stream or partition exists: {error.text}"
-            raise rpc_error(StatusCode.UNAVAILABLE, text) from error
+            raise rpc_error(Reason.UNAVAILABLE, text) from error
 
     async def _metadata_of_leader(
         self, input_message: api_pb2.FetchMetadataRequest, number: int, authority: str
@@ -270,7 +270,7 @@ class ApiServicer(PublishServicer):
                 raise ended(partition)
             if consumer.groupId and partition.state is not ReplicaState.LEADING:
                 raise rpc_error(
-                    StatusCode.INVALID_ARGUMENT,
+                    Reason.INVALID_ARGUMENT,
                     "a consumer of a group reads from the leader, and cannot use readISRReplica",
                 )
             if consumer.groupId:
@@ -302,7 +302,7 @@ class ApiServicer(PublishServicer):
         try:
             await self._pausing.resumed(stream, partition_id)
         except PartitionLimitError as error:
-            raise rpc_error(StatusCode.INTERNAL, str(error)) from error
+            raise rpc_error(Reason.INTERNAL, str(error)) from error
 
     async def _learn_partition(self, stream: str, partition_id: int) -> PartitionRecord | None:
         """Return the metadata of a partition, or None if it does not exist.
@@ -323,10 +323,10 @@ class ApiServicer(PublishServicer):
             return partition
         model = self._controller.state.streams.get(stream)
         if model is None:
-            raise rpc_error(StatusCode.NOT_FOUND, f"No such partition: there is no stream {shown(stream)}")
+            raise rpc_error(Reason.STREAM_NOT_FOUND, f"No such partition: there is no stream {shown(stream)}")
         if not 0 <= partition_id < len(model.partitions):
             raise rpc_error(
-                StatusCode.NOT_FOUND,
+                Reason.PARTITION_NOT_FOUND,
                 f"No such partition: stream {shown(stream)} has no partition {partition_id}",
             )
         raise led_elsewhere(

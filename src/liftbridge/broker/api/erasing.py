@@ -38,7 +38,8 @@ from liftbridge.core.metadata.validation import check_purge_stream
 from liftbridge.log import CorruptBatchError, Log, LogError
 from liftbridge.net.rpc import CallContext
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 PLAN_ERASURE = "streams.plan_erasure"
 ERASURE_STATE = "streams.erasure_state"
@@ -80,7 +81,7 @@ class EraseHandler:
             try:
                 await self._controller.propose(operation)
             except MetadataError as error:
-                if error.code is MetadataErrorCode.INTERNAL:  # the operation may have been committed anyway
+                if error.code is Reason.INTERNAL:  # the operation may have been committed anyway
                     log_erasure(client, stream.name, model.id, new, context.peer, certain=False)
                 raise
             except trio.Cancelled:
@@ -127,7 +128,7 @@ class EraseHandler:
         """Return the stream and partition of a request, and pin the request to the stream's UUID."""
         stream = self._controller.state.stream(request.stream)
         if request.stream_id not in ("", str(stream.stream_id)):
-            raise MetadataError(MetadataErrorCode.NOT_FOUND, f"stream {stream.name!r} was deleted meanwhile")
+            raise MetadataError(Reason.STREAM_DELETED, f"stream {stream.name!r} was deleted meanwhile")
         request.stream_id = str(stream.stream_id)
         return stream, named_partition(stream, request.partition if request.HasField("partition") else None)
 
@@ -154,7 +155,7 @@ class EraseHandler:
                 else "it has none"
             )
             text = f"nothing was erased: {where} has no committed message at offset {offsets[-1]}; {last}"
-            raise MetadataError(MetadataErrorCode.NOT_FOUND, text)
+            raise MetadataError(Reason.NOT_FOUND, text)
         return plan
 
     async def _ask_leader(

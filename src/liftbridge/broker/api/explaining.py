@@ -31,7 +31,8 @@ from liftbridge.log import CorruptBatchError, Log, LogError
 from liftbridge.log.layout import LogFormatError, parse_batch_header
 from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.quantities import INT64_MAX
 from liftbridge.util.words import ADDED_HEADERS
 
@@ -63,7 +64,7 @@ class ExplainHandler:
         response = _merge_responses(model, answers, request.offset)
         if response.state == "behind":
             raise MetadataError(
-                MetadataErrorCode.NOT_FOUND,
+                Reason.NOT_FOUND,
                 f"partition {model.id} of stream {stream.name!r} has no offset {request.offset} yet; its "
                 f"next message gets offset {answers[model.leader].replicas[0].next}",
             )

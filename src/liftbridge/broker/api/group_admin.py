@@ -23,7 +23,8 @@ from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import FROM_OLDEST, GROUP_CURSORS
 
 
@@ -99,7 +100,7 @@ class GroupAdmin:
             if where not in bounds and not request.earliest:
                 stream, partition = where
                 raise MetadataError(
-                    MetadataErrorCode.FAILED_PRECONDITION,
+                    Reason.FAILED_PRECONDITION,
                     f"the offsets of partition {partition} of stream {shown(stream)} are not known, so "
                     "nothing was changed; see `liftbridge stream info`",
                 )
@@ -143,14 +144,14 @@ class GroupAdmin:
             f"group {shown(name)} is active, with {len(group.members)} members: {members}. Stop them first, "
             "or wait until they expire (groups.consumer.timeout)"
         )
-        raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, f"{text}; {also}" if also else text)
+        raise MetadataError(Reason.FAILED_PRECONDITION, f"{text}; {also}" if also else text)
 
     async def _stored(self, group: str) -> dict[StreamPartition, int]:
         """Return all positions of a group. Raises FAILED_PRECONDITION if some may be missing."""
         stored = await self._listing.of_groups([group])
         if stored.problems:
             text = f"the positions of group {shown(group)} are not known: {stored.problems[0]}"
-            raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+            raise MetadataError(Reason.FAILED_PRECONDITION, text)
         return stored.by_group.get(group, {})
 
     async def _positions(self, group: str) -> dict[StreamPartition, int]:
@@ -171,7 +172,7 @@ class GroupAdmin:
                 )
             if not before:
                 raise MetadataError(
-                    MetadataErrorCode.NOT_FOUND,
+                    Reason.NOT_FOUND,
                     f"group {shown(request.group)} has no positions; name a stream to set positions in",
                 )
             return sorted(with_unread(self._state, before))

@@ -30,7 +30,8 @@ from liftbridge.core.metadata.validation import shown
 from liftbridge.log import Log, LogError
 from liftbridge.log.counting import count_messages
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 FIND_TIME = "partitions.find-time"
 COUNT = "partitions.count"
@@ -195,7 +196,7 @@ class PartitionOffsetLookup:
         try:
             await self._pausing.resumed(name, number)
         except PartitionLimitError as error:
-            raise MetadataError(MetadataErrorCode.INTERNAL, str(error)) from error
+            raise MetadataError(Reason.INTERNAL, str(error)) from error
         stream = self._state.stream(name)
         leader = stream.partitions[number].leader
         query = internal_pb2.OffsetQuery(stream_id=stream.stream_id.bytes, partition=number, time=time)
@@ -206,10 +207,10 @@ class PartitionOffsetLookup:
                 f"{leader}, which leads partition {number} of stream {shown(name)}, cannot search by "
                 "time: it cannot be reached, or its version is too old; give an offset instead"
             )
-            raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text) from error
+            raise MetadataError(Reason.FAILED_PRECONDITION, text) from error
         answer = internal_pb2.OffsetAnswer.FromString(raw)
         if answer.refusal:
-            raise MetadataError(MetadataErrorCode.INTERNAL, answer.refusal)
+            raise MetadataError(Reason.INTERNAL, answer.refusal)
         return answer.offset
 
     async def answer_find_time(self, payload: bytes) -> bytes:

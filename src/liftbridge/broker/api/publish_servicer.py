@@ -47,7 +47,6 @@ from liftbridge.net.rpc import (
     InlineUnaryCall,
     RpcFailedError,
     RpcRequest,
-    StatusCode,
     inline,
     raw_requests,
     rpc_error,
@@ -55,6 +54,7 @@ from liftbridge.net.rpc import (
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE, message_frame
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 # How long PublishAsync waits for acks when too many are outstanding, and after the client's last message.
 ACK_TIMEOUT = 5.0
@@ -67,12 +67,12 @@ _Error = api_pb2.PublishAsyncError
 # Maps the error codes of `PublishAsync`, which the publish pipeline uses, to the gRPC status of a unary call.
 # All other codes become UNKNOWN: a wrong expected offset, as in the original Liftbridge, and temporary
 # errors, because clients retry on UNKNOWN.
-_STATUS_OF_ERROR: dict[int, StatusCode] = {
-    _Error.BAD_REQUEST: StatusCode.INVALID_ARGUMENT,
-    _Error.NOT_FOUND: StatusCode.NOT_FOUND,
-    _Error.READONLY: StatusCode.FAILED_PRECONDITION,
-    _Error.ENCRYPTION_FAILED: StatusCode.INTERNAL,
-    _Error.PERMISSION_DENIED: StatusCode.PERMISSION_DENIED,
+_STATUS_OF_ERROR: dict[int, Reason] = {
+    _Error.BAD_REQUEST: Reason.INVALID_ARGUMENT,
+    _Error.NOT_FOUND: Reason.NOT_FOUND,
+    _Error.READONLY: Reason.FAILED_PRECONDITION,
+    _Error.ENCRYPTION_FAILED: Reason.INTERNAL,
+    _Error.PERMISSION_DENIED: Reason.PERMISSION_DENIED,
 }
 
 Owner = TypeVar("Owner")
@@ -290,10 +290,10 @@ class PublishServicer(api_grpc.APIServicer):
         try:
             check_publish_subject(subject.encode())
         except MetadataError as error:
-            raise rpc_error(StatusCode.UNKNOWN, error.text) from error
+            raise rpc_error(Reason.UNKNOWN, error.text) from error
         if belongs_to_servers(subject, self._namespace):
             text = f"subject {shown(subject)} belongs to the servers of this cluster"
-            raise rpc_error(StatusCode.PERMISSION_DENIED, text)
+            raise rpc_error(Reason.PERMISSION_DENIED, text)
         request.rest_not_run = True
         if input_message.headers:
             self._retentions.check(input_message.headers, self._publisher.paths.recorders(subject))
@@ -334,7 +334,7 @@ class PublishServicer(api_grpc.APIServicer):
             try:
                 await self._feed(call, memoryview(message_frame(message.SerializeToString())), wait)
             except _ServerStoppingError:
-                raise rpc_error(StatusCode.UNAVAILABLE, "the server is shutting down") from None
+                raise rpc_error(Reason.UNAVAILABLE, "the server is shutting down") from None
             request.rest_not_run = not call.published
             if subject:
                 self._publisher.paths.close(subject)
@@ -356,7 +356,7 @@ class PublishServicer(api_grpc.APIServicer):
             try:
                 await self._pausing.ready(*call.blocked[:2])
             except PartitionLimitError as error:
-                raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, str(error)) from error
+                raise rpc_error(Reason.RESOURCE_EXHAUSTED, str(error)) from error
         elif obstacle is PublishWaitReason.QUOTA_EXCEEDED:
             assert self._quotas.publishing is not None and call.meter is not None
             await self._quotas.publishing.take(context, call.meter.due, message.ByteSize())
@@ -367,7 +367,7 @@ class PublishServicer(api_grpc.APIServicer):
                 try:
                     sid = await connection.subscribe(message.ackInbox, _AckInboxSubscriber(call).sink)
                 except NatsPermissionError as error:
-                    raise rpc_error(StatusCode.UNKNOWN, str(error)) from error
+                    raise rpc_error(Reason.UNKNOWN, str(error)) from error
                 cleanup.callback(connection.unsubscribe, sid)
             call.inbox_checked = True
 
@@ -378,20 +378,20 @@ class PublishServicer(api_grpc.APIServicer):
         `PublishAsync`, and a stream name in that text could cause a false match.
         """
         error = api_pb2.PublishResponse.FromString(answer[PREFIX_SIZE:]).asyncError
-        status, text = _STATUS_OF_ERROR.get(error.code, StatusCode.UNKNOWN), error.message
+        status, text = _STATUS_OF_ERROR.get(error.code, Reason.UNKNOWN), error.message
         # Compare the text, because ACKS_LOST shares the reason code OUTCOME_UNKNOWN with other errors.
         if text == ACKS_LOST:
-            status = StatusCode.DEADLINE_EXCEEDED  # clients then treat it like an ack timeout
+            status = Reason.DEADLINE_EXCEEDED  # clients then treat it like an ack timeout
         elif error.code == _Error.NOT_FOUND:
             if not stream:
-                return rpc_error(StatusCode.INVALID_ARGUMENT, "a publish needs the name of a stream")
+                return rpc_error(Reason.INVALID_ARGUMENT, "a publish needs the name of a stream")
             text += f" in stream {shown(stream)}" if stream in self._state.streams else f": {shown(stream)}"
         elif error.code == _Error.READONLY and stream in self._state.streams:
             try:
                 refuse_mirror(self._state.streams[stream], "it is readonly")
             except MetadataError as mirror:
-                return rpc_error(status, mirror.text, error.reasonCode)
-        return rpc_error(status, text)
+                return rpc_error(Reason.READONLY, mirror.text)
+        return rpc_error(Reason.__members__.get(error.reasonCode, status), text, status)
 
     # -- PublishAsync ----------------------------------------------------------------------------------
 
@@ -423,7 +423,7 @@ class PublishServicer(api_grpc.APIServicer):
         if self._stopping:
             request.rest_not_run = complete
             raise rpc_error(
-                StatusCode.UNAVAILABLE,
+                Reason.UNAVAILABLE,
                 "the server is shutting down; it has stored the messages with acks (all that it has "
                 "acknowledged)",
             )
@@ -459,7 +459,7 @@ class PublishServicer(api_grpc.APIServicer):
             pass  # the client sends the rest to another server
         except ValueError as error:
             raise rpc_error(
-                StatusCode.INTERNAL, f"a request is malformed, so the call is broken: {error}"
+                Reason.INTERNAL, f"a request is malformed, so the call is broken: {error}"
             ) from error
         finally:
             request.inlet.intake = None

@@ -27,13 +27,13 @@ from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     RpcFailedError,
     RpcRequest,
-    StatusCode,
     raw_requests,
     rpc_error,
 )
 from liftbridge.proto import queue_grpc
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE
+from liftbridge.protocol.reasons import Reason
 
 MAX_GROUP_BYTES = 255
 MAX_WORKER_BYTES = 128
@@ -46,7 +46,7 @@ MAX_DELIVER = 1_000_000
 MAX_AFTER_MS = 10 * 366 * 86_400_000
 FIRST_REQUEST_TIMEOUT = 60.0
 
-_invalid = partial(rpc_error, StatusCode.INVALID_ARGUMENT)
+_invalid = partial(rpc_error, Reason.INVALID_ARGUMENT)
 
 
 class QueueServicer(queue_grpc.QueueServicer):
@@ -122,7 +122,7 @@ class QueueServicer(queue_grpc.QueueServicer):
         stream, group = input_message.stream, input_message.group
         queue = await self._queues.get((stream, input_message.partition, group), create=False)
         if queue is None:
-            raise rpc_error(StatusCode.NOT_FOUND, f"stream {shown(stream)} has no queue {shown(group)}")
+            raise rpc_error(Reason.QUEUE_NOT_FOUND, f"stream {shown(stream)} has no queue {shown(group)}")
         queue.check()
         lost = queue.core.extend(input_message, now())
         queue.step()
@@ -201,7 +201,7 @@ def _handle(queue: RunningQueue, sender: WorkResponseSender, requests: list[pb.W
             _check_request(request, call.received)
             queue.core.handle(call, request, moment)
             if len(call.lost) > 2 * MAX_OFFSETS:
-                raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the worker does not read its responses")
+                raise rpc_error(Reason.RESOURCE_EXHAUSTED, "the worker does not read its responses")
     finally:
         queue.step()
 

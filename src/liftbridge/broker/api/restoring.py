@@ -66,9 +66,10 @@ from liftbridge.core.metadata.operations import SetStreamReadonlyOperation
 from liftbridge.core.metadata.pausing import no_such_partition
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.log import LogError
-from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 # How long the creation of a stream waits for the leaders.
@@ -117,7 +118,7 @@ class RestoreHandler:
                 response.cursors.add(cursor_id=item.name, partition=item.partition, offset=item.cursor)
         if page.problem and not request.partial:
             text = f"the cursors of stream {stream.name!r} cannot be read completely: {page.problem}"
-            raise MetadataError(MetadataErrorCode.INTERNAL, text)
+            raise MetadataError(Reason.INTERNAL, text)
         response.problem, response.last = page.problem, page.after
         return response
 
@@ -151,7 +152,7 @@ class RestoreHandler:
         has_consumers = request.has_cursors or request.has_queues
         if has_consumers and CURSORS_STREAM not in self._controller.state.streams:
             raise MetadataError(
-                MetadataErrorCode.FAILED_PRECONDITION,
+                Reason.FAILED_PRECONDITION,
                 f"stream {request.stream!r} has positions of consumers, and cursors are off in this cluster; "
                 f"{ENABLE_CURSORS_ADVICE}, or give --without-positions",
             )
@@ -166,7 +167,7 @@ class RestoreHandler:
 
     def _check(self, definition: api_pb2.CreateStreamRequest) -> None:
         if lack := self._streams.lack_of_room(definition.partitions):
-            raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, lack)
+            raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
         self._controller.check_creation(
             name=definition.name,
             subjects=subjects_of_request(definition),
@@ -216,7 +217,7 @@ class RestoreHandler:
                 return request.name, replicas
             await self._delete(stream)
         raise MetadataError(
-            MetadataErrorCode.FAILED_PRECONDITION,
+            Reason.FAILED_PRECONDITION,
             "the restore needs an empty stream, but "
             f"messages arrive on subject {' or '.join(map(shown, subjects))} all the time, and would take "
             "offsets that the backup needs; stop their publishers for a moment",
@@ -239,7 +240,7 @@ class RestoreHandler:
             if len(ends) < len(stream.partitions) or -1 in ends:
                 name = shown(stream.name)
                 text = f"partitions of stream {name} have no leader; see `liftbridge cluster status`"
-                raise MetadataError(MetadataErrorCode.INTERNAL, text)  # noqa: TRY301
+                raise MetadataError(Reason.INTERNAL, text)  # noqa: TRY301
             return not any(ends)
         except BaseException:
             with trio.CancelScope(shield=True), trio.move_on_after(LEADER_TIMEOUT):
@@ -267,7 +268,7 @@ class RestoreHandler:
                 raise _not_leading(partition)
             if not partition.model.readonly:
                 text = f"{partition} accepts messages, so none can be restored; begin the restore again"
-                raise rpc_error(StatusCode.ABORTED, text)
+                raise rpc_error(Reason.ABORTED, text)
             first = messages[0].offset if messages else request.next_offset
             if data.log.next_offset == 0 and first > 0:
                 try:
@@ -293,7 +294,7 @@ class RestoreHandler:
         stream = self._controller.state.stream(request.stream)
         _check_restore(stream, request.restore_id, request.created)
         if not is_unfinished(stream):
-            raise rpc_error(StatusCode.ABORTED, f"the restore of stream {shown(stream.name)} has ended")
+            raise rpc_error(Reason.ABORTED, f"the restore of stream {shown(stream.name)} has ended")
         try:
             items = list(map(backup_pb2.State.FromString, request.state))
             for item in items:
@@ -339,7 +340,7 @@ def _check_restore(stream: StreamRecord, restore_id: bytes, created: int) -> Non
     is_random = stream.stream_id.version == 4
     if stream.stream_id not in stream_ids(restore_id) and not (is_random and stream.creation_ns == created):
         text = f"another restore of stream {shown(stream.name)} has begun, so this one cannot continue"
-        raise rpc_error(StatusCode.ABORTED, text)
+        raise rpc_error(Reason.ABORTED, text)
 
 
 def _messages_of(encoded: Iterable[bytes]) -> list[api_pb2.Message]:
@@ -356,7 +357,7 @@ def _messages_of(encoded: Iterable[bytes]) -> list[api_pb2.Message]:
 
 
 def _not_stored(partition: PartitionReplica, error: Exception) -> RpcFailedError:
-    return rpc_error(StatusCode.INTERNAL, f"{partition} cannot store messages: {error}")
+    return rpc_error(Reason.INTERNAL, f"{partition} cannot store messages: {error}")
 
 
 def _not_leading(partition: PartitionReplica) -> RpcFailedError:

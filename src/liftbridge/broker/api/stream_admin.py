@@ -45,7 +45,8 @@ from liftbridge.core.metadata.stream_operations import (
 from liftbridge.core.metadata.validation import check_edit_stream, check_more_subjects, check_purge_stream
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.quantities import INT64_MAX
 
 PLAN_PURGE = "streams.plan_purge"
@@ -156,7 +157,7 @@ class StreamAdmin:
             )
         if leaders := await self._unconfirmed_leaders(stream):
             raise MetadataError(
-                MetadataErrorCode.FAILED_PRECONDITION,
+                Reason.FAILED_PRECONDITION,
                 f"stream {stream.name!r} was not changed: nats-plain needs NATS subscriptions on all its "
                 f"leaders, and no confirmation came from {', '.join(leaders)} within {LEADER_TIMEOUT:g} "
                 "seconds; check with `liftbridge cluster status` that these servers are running and can "
@@ -210,7 +211,7 @@ class StreamAdmin:
             if position.error:
                 where = f"partition {position.partition} of stream {stream.name!r}"
                 raise MetadataError(
-                    MetadataErrorCode.INTERNAL,
+                    Reason.INTERNAL,
                     f"nothing was removed: {where} cannot be searched: {position.error}",
                 )
         purges = tuple(
@@ -315,14 +316,14 @@ async def resume(pausing: PartitionPauseManager, stream: str, partition: int) ->
     try:
         await pausing.resumed(stream, partition)
     except PartitionLimitError as error:
-        raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, str(error)) from error
+        raise MetadataError(Reason.RESOURCE_EXHAUSTED, str(error)) from error
 
 
 def leader_unavailable(outcome: str, partition: str, leader: str) -> MetadataError:
     """Return the error for a request that failed because a partition has no responding leader."""
     cause = f"its leader {leader} does not answer" if leader else "nobody leads it"
     text = f"{outcome}: {partition} cannot be asked, because {cause}; see `liftbridge cluster status`"
-    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+    return MetadataError(Reason.FAILED_PRECONDITION, text)
 
 
 def _limits_of(request: cluster_pb2.PurgeStreamRequest, partition_ids: Sequence[int]) -> _PurgeLimits:

@@ -13,9 +13,10 @@ import trio
 
 from liftbridge.broker.forwarding.callers import metadata_value
 from liftbridge.broker.periodic import next_check
-from liftbridge.net.rpc import Metadata, RpcRequest, StatusCode, rpc_error
+from liftbridge.net.rpc import Metadata, RpcRequest, rpc_error
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER, heartbeat_header, heartbeat_interval
+from liftbridge.protocol.reasons import Reason
 
 _FRAME = message_frame(HEARTBEAT)
 
@@ -41,7 +42,7 @@ class SubscriptionHeartbeats:
             self.confirmation = ((HEARTBEAT_HEADER, heartbeat_header(self._interval)),)
         elif header is not None:
             text = f"the metadata {HEARTBEAT_HEADER} needs a number of milliseconds, such as 5000"
-            raise rpc_error(StatusCode.INVALID_ARGUMENT, text)
+            raise rpc_error(Reason.INVALID_ARGUMENT, text)
 
     def __enter__(self) -> None:
         if self._interval is not None:

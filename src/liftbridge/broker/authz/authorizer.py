@@ -48,12 +48,13 @@ from liftbridge.native._wire import PermittedRoutes
 from liftbridge.net.rpc import (
     AdmissionPendingException,
     CallContext,
+    ErrorStatus,
     RpcFailedError,
     Status,
-    StatusCode,
     rpc_error,
 )
 from liftbridge.protocol.credentials import HEADER
+from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.token_file import NEVER, TokenFileError
 
 logger = logging.getLogger("liftbridge.authz")
@@ -198,7 +199,7 @@ class RpcAuthorizer:
         if self.client_of(running.context) != client:
             check, resource = running.needs[0]
             self.audit.denied(client, check.action, resource, peer, WRONG)
-            return Status(StatusCode.UNAUTHENTICATED, WRONG)
+            return ErrorStatus(Reason.UNAUTHENTICATED, WRONG)
         for check, resource in running.needs:
             if not self._allows(client, check, resource):
                 self.audit.denied(client, check.action, resource, peer)
@@ -214,7 +215,7 @@ class RpcAuthorizer:
             name = self._tokens.identify(context)
             if name is None and context.peer_certificate is None:
                 text = f"this server needs a token in the metadata `{HEADER}`, or a client certificate"
-                raise rpc_error(StatusCode.UNAUTHENTICATED, text)
+                raise rpc_error(Reason.UNAUTHENTICATED, text)
         except RpcFailedError as error:
             self.audit.denied("", action, resource, context.peer, error.status.status_message)
             raise
@@ -313,8 +314,7 @@ class RpcAuthorizer:
 
     def _deny(self, client: str, action: str, resource: str, peer: str) -> NoReturn:
         self.audit.denied(client, action, resource, peer)
-        status = _refused(action, resource)
-        raise rpc_error(status.status_code, status.status_message)
+        raise RpcFailedError(_refused(action, resource))
 
     def permit(self, context: CallContext) -> Callable[[bytes], bytes | None]:
         """Return the permission check that a `PublishCall` runs once per stream, rather than per message."""
@@ -372,4 +372,4 @@ class _AuthorizedCall:
 def _refused(action: str, resource: str) -> Any:
     # Clients recognize this error by the prefix "The client is not authorized to call". Do not change it.
     text = f"The client is not authorized to call {action} on resource {shown(resource)}"
-    return Status(StatusCode.PERMISSION_DENIED, text)
+    return ErrorStatus(Reason.PERMISSION_DENIED, text)

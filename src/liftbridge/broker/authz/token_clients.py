@@ -27,8 +27,9 @@ from pathlib import Path
 
 import trio
 
-from liftbridge.net.rpc import AdmissionPendingException, CallContext, StatusCode, rpc_error
+from liftbridge.net.rpc import AdmissionPendingException, CallContext, rpc_error
 from liftbridge.protocol.credentials import HEADER, MAX_CHARACTERS
+from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.token_file import NEVER, TokenEntry, digest_of, read
 
 _SCHEME = "Bearer "
@@ -115,10 +116,10 @@ class TokenAuthenticator:
         secret = text[len(_SCHEME) :]
         if not secret or len(text) > _MAX_HEADER_CHARACTERS:
             raise rpc_error(
-                StatusCode.UNAUTHENTICATED, f"the metadata `{HEADER}` is not `Bearer` followed by a token"
+                Reason.UNAUTHENTICATED, f"the metadata `{HEADER}` is not `Bearer` followed by a token"
             )
         if text in self._wrong:
-            raise rpc_error(StatusCode.UNAUTHENTICATED, WRONG)
+            raise rpc_error(Reason.UNAUTHENTICATED, WRONG)
         digest = digest_of(secret)
         for entry in self._tokens.get(digest[:_INDEX_BYTES], ()):
             if hmac.compare_digest(entry.digest, digest) and entry.expires > time.time():
@@ -129,7 +130,7 @@ class TokenAuthenticator:
                 partial(self._check, text, secret, context.peer.rpartition(":")[0])
             )
         self._reject(text)
-        raise rpc_error(StatusCode.UNAUTHENTICATED, WRONG)
+        raise rpc_error(Reason.UNAUTHENTICATED, WRONG)
 
     async def _check(self, text: str, secret: str, address: str) -> None:
         """Verify a password and cache the result. Concurrent calls with the same password share one check."""
@@ -139,7 +140,7 @@ class TokenAuthenticator:
             return
         if len(self._checks) >= _MAX_WAITING or self._checks_of[address] >= _MAX_WAITING_PER_ADDRESS:
             reason = "too many passwords are being checked; try again in a moment"
-            raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, reason)
+            raise rpc_error(Reason.RESOURCE_EXHAUSTED, reason)
         done = self._checks[text] = trio.Event()
         self._checks_of[address] += 1
         try:

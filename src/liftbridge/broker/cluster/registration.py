@@ -23,7 +23,8 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.periodic import next_check
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -63,7 +64,7 @@ class BrokerRegistrationTask:
                 try:
                     await self._controller.register(self._record)
                 except MetadataError as error:
-                    if error.code is MetadataErrorCode.FAILED_PRECONDITION:
+                    if error.code is Reason.FAILED_PRECONDITION:
                         if self._record.ended is ShutdownKind.LOST and not self._record.returns:
                             self._record = replace(self._record, returns=True)
                             continue

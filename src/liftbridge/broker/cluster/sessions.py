@@ -61,7 +61,8 @@ from liftbridge.core.metadata.stalled import StalledLeaderTracker
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 HEARTBEAT = "session.heartbeat"
 FORCE = "leaders.force"
@@ -386,7 +387,7 @@ class BrokerSessionManager:
                 await carry_out(operation)
             except MetadataError as error:
                 logger.warning("%s was refused: %s", type(operation).__name__, error.text)
-                if error.code is MetadataErrorCode.INTERNAL:
+                if error.code is Reason.INTERNAL:
                     continue  # the result is unknown
             control.resolved(operation, trio.current_time())
 

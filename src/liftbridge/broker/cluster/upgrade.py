@@ -41,7 +41,8 @@ from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.proto import cluster_pb2
 from liftbridge.proto.internal_pb2 import UpgradeReport, UpgradeRequest
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.durable_files import replace_file
 
 UPGRADE = "cluster.upgrade"
@@ -343,4 +344,4 @@ def _remaining(reports: Iterable[UpgradeReport]) -> float:
 
 
 def _refusal(text: str) -> MetadataError:
-    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+    return MetadataError(Reason.FAILED_PRECONDITION, text)

@@ -5,8 +5,8 @@ Tests: tests/system/clustering/test_forwarded_calls.py.
 
 from __future__ import annotations
 
-from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
-from liftbridge.protocol.reasons import NOT_LEADER_PHRASE, Reason
+from liftbridge.net.rpc import ErrorStatus, RpcFailedError
+from liftbridge.protocol.reasons import Reason
 
 
 class WrongServerError(RpcFailedError):  # type: ignore[misc]  # purerpc is untyped
@@ -17,14 +17,14 @@ class WrongServerError(RpcFailedError):  # type: ignore[misc]  # purerpc is unty
     while it is not ready.
     """
 
-    def __init__(self, server: str, text: str, reason: str = "") -> None:
-        super().__init__(rpc_error(StatusCode.FAILED_PRECONDITION, text, reason).status)
+    def __init__(self, server: str, reason: Reason, text: str) -> None:
+        super().__init__(ErrorStatus(reason, text))
         self.server = server
 
 
 def not_leader(leader: str, explanation: str) -> WrongServerError:
     """Return the error for a partition that this server does not lead.
 
-    Clients recognize the error by its prefix, NOT_LEADER_PHRASE.
+    The original's clients and older ones recognize the error by how its text begins.
     """
-    return WrongServerError(leader, f"{NOT_LEADER_PHRASE}: {explanation}", Reason.NOT_LEADER)
+    return WrongServerError(leader, Reason.NOT_LEADER, f"Server not partition leader: {explanation}")

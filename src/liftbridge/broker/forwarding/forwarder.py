@@ -43,10 +43,9 @@ from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     RpcFailedError,
     RpcRequest,
-    StatusCode,
-    rpc_error,
 )
 from liftbridge.net.rpc import Metadata as CallMetadata
+from liftbridge.net.rpc.errors import relayed_error
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.reasons import Reason
@@ -193,10 +192,10 @@ class RpcForwarder:
 
     def _status_of(self, error: RpcError, server: str) -> RpcFailedError:
         """Convert the error of a forwarded call to the status for the client."""
-        code, text = StatusCode(error.code.value), error.message
-        if code is StatusCode.UNAVAILABLE:
+        text = error.message
+        if error.code.name == Reason.UNAVAILABLE:
             text = f"{text} (server {self._broker} forwards this call to server {server})"
-        return rpc_error(code, text, error.reason)
+        return relayed_error(error.code, text, error.reason)
 
     def add_metrics(self, found: MetricFamilies) -> None:
         text = "Calls of clients that were forwarded to another server."
@@ -220,7 +219,7 @@ def forwarded(handler: Handler) -> Handler:
 
 def _is_temporary(error: RpcError) -> bool:
     """Return whether a failed call may succeed once the servers agree on a live leader."""
-    return error.code.name == StatusCode.UNAVAILABLE.name or error.reason == Reason.NOT_LEADER
+    return error.code.name == Reason.UNAVAILABLE or error.reason == Reason.NOT_LEADER
 
 
 def _own_metadata(headers: Mapping[str, str]) -> CallMetadata:

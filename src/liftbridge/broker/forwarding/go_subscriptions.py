@@ -26,7 +26,8 @@ import trio
 from liftbridge.broker.cluster.cluster import ClusterMembershipManager
 from liftbridge.broker.forwarding.callers import FORWARDED, is_go_program, metadata_value
 from liftbridge.broker.metadata.forwarding import NoResponseError
-from liftbridge.net.rpc import RpcRequest, Status, StatusCode, rpc_error
+from liftbridge.net.rpc import ErrorStatus, RpcRequest, rpc_error
+from liftbridge.protocol.reasons import Reason
 
 INTERRUPT = "forwarding.interrupt"
 # The timeout for asking other servers to end their Go subscriptions, and how long each server then waits for
@@ -74,7 +75,7 @@ class GoClientSubscriptionRegistry:
         """Track a subscription while it is forwarded. Raises UNAVAILABLE if the server is stopping."""
         if self._servers_dialled(request) == 1:
             if self._stopping:
-                raise rpc_error(StatusCode.UNAVAILABLE, _STOPPING)
+                raise rpc_error(Reason.UNAVAILABLE, _STOPPING)
             self._forwarded.add(request)
         try:
             yield
@@ -118,4 +119,4 @@ class GoClientSubscriptionRegistry:
 
 def _interrupt(requests: Collection[RpcRequest]) -> None:
     for request in tuple(requests):
-        request.abort(Status(StatusCode.UNAVAILABLE, _STOPPING))
+        request.abort(ErrorStatus(Reason.UNAVAILABLE, _STOPPING))

@@ -23,7 +23,8 @@ import trio
 from liftbridge.broker.forwarding.callers import is_go_program, is_python_client, metadata_value
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.client._connections.relays import UNREACHABLE
-from liftbridge.net.rpc import CallContext, StatusCode, rpc_error
+from liftbridge.net.rpc import CallContext, rpc_error
+from liftbridge.protocol.reasons import Reason
 
 # How long an interrupted subscription is remembered. go-liftbridge resubscribes immediately.
 RESUBSCRIBE_WINDOW = 5.0
@@ -64,4 +65,4 @@ class RedirectPolicy:
             if is_python_client(context):
                 raise refusal
             if self._interrupted.pop((context.peer, partition), 0.0) > trio.current_time():
-                raise rpc_error(StatusCode.UNAVAILABLE, f"{refusal.status.status_message}; subscribe again")
+                raise rpc_error(Reason.UNAVAILABLE, f"{refusal.status.status_message}; subscribe again")

@@ -30,9 +30,10 @@ from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import ACTIVITY_STREAM, CURSORS_STREAM
-from liftbridge.net.rpc import StatusCode, rpc_error
+from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 # At startup the server reads all of `__cursors`. The active segment is never compacted, so small segments
 # keep the log short and the startup fast.
@@ -163,7 +164,7 @@ class InternalPartitionAccessor:
             await self._ready(CURSORS_STREAM, partition_id)
         except (MetadataError, PartitionLimitError) as error:
             text = f"partition {partition_id} of stream {CURSORS_STREAM} does not receive messages: {error}"
-            raise rpc_error(StatusCode.UNAVAILABLE, text) from error
+            raise rpc_error(Reason.UNAVAILABLE, text) from error
 
     async def leading(self, name: str, partition_id: int) -> PartitionReplica:
         """Wait until a locally led partition receives messages from NATS, resuming it if it is paused.

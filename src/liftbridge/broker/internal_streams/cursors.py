@@ -54,8 +54,9 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.log import LogClosedError, LogError
-from liftbridge.net.rpc import Metadata, RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import Metadata, RpcFailedError, rpc_error
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import GROUP_CURSORS
 
 # The timeout of a call without a deadline.
@@ -223,7 +224,7 @@ class CursorStore:
         await self._refresh_metadata()
         if created is not None and created != self._created(name):
             text = f"the position belongs to a stream {shown(name)} that was deleted"
-            raise rpc_error(StatusCode.NOT_FOUND, text)
+            raise rpc_error(Reason.STREAM_DELETED, text)
 
     async def _check_member(self, group_id: str, instance: str) -> None:
         """Raise ABORTED if a group member has been replaced by another instance with the same consumer id.
@@ -239,7 +240,7 @@ class CursorStore:
                 f"this consumer instance is no longer a member of group {shown(group_id)}; another instance "
                 "may have replaced it, or it was silent for too long"
             )
-            raise rpc_error(StatusCode.ABORTED, text)
+            raise rpc_error(Reason.ABORTED, text)
 
     def _may_store(self, group_id: str, instance: str) -> bool:
         group: ConsumerGroupRecord | None = self._state.groups.get(group_id)
@@ -256,7 +257,7 @@ class CursorStore:
             await self._refresh.ask()
         except MetadataError as error:
             text = f"cannot confirm that this server still leads the cursor's partition: {error.text}"
-            raise rpc_error(StatusCode.UNAVAILABLE, text) from error
+            raise rpc_error(Reason.UNAVAILABLE, text) from error
 
     async def read(self, number: int, use: Callable[[CursorIndex], Awaitable[T]]) -> T:
         """Call `use` with the index of a locally led partition of `__cursors`. Raises RpcFailedError.
@@ -274,7 +275,7 @@ class CursorStore:
             except LogClosedError:
                 continue  # the partition was paused, or the server is stopping
             except (CursorsDamagedError, LogError, OSError) as error:
-                raise rpc_error(StatusCode.INTERNAL, f"the cursor could not be read: {error}") from error
+                raise rpc_error(Reason.INTERNAL, f"the cursor could not be read: {error}") from error
 
     async def warm(self) -> None:
         """Build the indexes of all partitions, so that the first fetch after a start is fast."""
@@ -295,7 +296,7 @@ class CursorStore:
         cursors = self._state.streams.get(CURSORS_STREAM)
         if cursors is None:
             raise rpc_error(
-                StatusCode.INTERNAL,
+                Reason.CURSORS_DISABLED,
                 f"cursors are off, there is no stream {CURSORS_STREAM}; {ENABLE_CURSORS_ADVICE}",
             )
         return cursors, zlib.crc32(key) % len(cursors.partitions)
@@ -304,7 +305,7 @@ class CursorStore:
         try:
             leader = await self._partitions.leading(CURSORS_STREAM, number)
         except LookupError as error:
-            raise rpc_error(StatusCode.INTERNAL, str(error)) from error
+            raise rpc_error(Reason.INTERNAL, str(error)) from error
         except NotPartitionLeaderError as error:
             raise not_leader(self._state.partition(CURSORS_STREAM, number).leader, str(error)) from error
         if leader.cut_off:
@@ -342,7 +343,7 @@ class CursorStore:
                     if current is not None and current.partitions[number].paused:
                         continue  # it was paused meanwhile, and `wait_ready` resumes it
                     text = f"the cursor could not be stored: {error}"
-                    raise rpc_error(StatusCode.INTERNAL, text) from error
+                    raise rpc_error(Reason.INTERNAL, text) from error
                 assert ack is not None, "a message with the policy ALL has an ack"
                 return ack.offset
 
@@ -386,14 +387,14 @@ def partition_of_cursor(stream: str, partition: int, cursor_id: str, count: int)
 def cursor_key(stream: str, partition: int, cursor_id: str) -> bytes:
     """Return the key of a cursor, as clients compute it. Raises RpcFailedError INVALID_ARGUMENT."""
     if not stream or not cursor_id:
-        raise rpc_error(StatusCode.INVALID_ARGUMENT, "a cursor needs a stream and a cursorId")
+        raise rpc_error(Reason.INVALID_ARGUMENT, "a cursor needs a stream and a cursorId")
     if "," in stream:
         # No stream can have such a name, and the key could collide with that of another cursor.
-        raise rpc_error(StatusCode.INVALID_ARGUMENT, f"the stream {shown(stream)} has a comma in its name")
+        raise rpc_error(Reason.INVALID_ARGUMENT, f"the stream {shown(stream)} has a comma in its name")
     key = f"{cursor_id},{stream},{partition}".encode()
     if len(key) > MAX_KEY_BYTES:
         raise rpc_error(
-            StatusCode.INVALID_ARGUMENT,
+            Reason.INVALID_ARGUMENT,
             f"stream and cursorId take {len(key)} bytes together; at most {MAX_KEY_BYTES} are allowed",
         )
     return key
@@ -406,4 +407,4 @@ async def _bounded(deadline: bool, done: str) -> AsyncIterator[None]:
         yield
     if scope.cancelled_caught:
         text = f"the cursor could not be {done} within {DEFAULT_TIMEOUT:g} seconds"
-        raise rpc_error(StatusCode.INTERNAL, text)
+        raise rpc_error(Reason.INTERNAL, text)

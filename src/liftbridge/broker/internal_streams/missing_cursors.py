@@ -21,8 +21,9 @@ from liftbridge.broker.metadata.forwarding import NoResponseError, ResponseLostE
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
-from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import internal_pb2
+from liftbridge.protocol.reasons import Reason
 
 STORE_MISSING = "cursors.store-missing"
 # The maximum number of cursors in a request.
@@ -70,22 +71,22 @@ class CursorInitializer:
                 try:
                     answer = await self._ask(leader, STORE_MISSING, page.SerializeToString())
                 except ResponseLostError as error:
-                    raise rpc_error(StatusCode.UNAVAILABLE, f"{leader} is gone: {error}") from error
+                    raise rpc_error(Reason.UNAVAILABLE, f"{leader} is gone: {error}") from error
                 except NoResponseError as error:
                     # The fallback below is for old servers that do not support this request. A cluster with
                     # mirrors has none, so here the leader is really unreachable.
                     if copied:
                         raise rpc_error(
-                            StatusCode.UNAVAILABLE,
+                            Reason.UNAVAILABLE,
                             f"the leader of the cursors' partition ({leader or 'none'}) does not answer",
                         ) from error
                     await self._cursors.put_all(cursor_id, positions)
                     return
                 if problem := internal_pb2.CursorPage.FromString(answer).problem:
-                    raise rpc_error(StatusCode.INTERNAL, f"{leader}: {problem}")
+                    raise rpc_error(Reason.INTERNAL, f"{leader}: {problem}")
             if scope.cancelled_caught:
                 text = f"{leader} has not stored cursors within {RESPONSE_TIMEOUT:g} seconds"
-                raise rpc_error(StatusCode.INTERNAL, text)
+                raise rpc_error(Reason.INTERNAL, text)
 
     async def answer(self, payload: bytes) -> bytes:
         """Store initial positions for another server. Raises OperationError for an invalid request."""

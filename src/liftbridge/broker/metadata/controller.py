@@ -92,7 +92,8 @@ from liftbridge.core.metadata.validation import (
     resolve_replication_factor,
 )
 from liftbridge.core.raft import EntryKind, RaftMessageBase, RaftNodeOptions, RaftStateSnapshot
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 logger = logging.getLogger("liftbridge.metadata")
 
@@ -317,7 +318,7 @@ class MetadataController:
             except MetadataError as refusal:
                 if begun is None:
                     raise
-                if refusal.code is MetadataErrorCode.RESOURCE_EXHAUSTED:
+                if refusal.code is Reason.RESOURCE_EXHAUSTED:
                     break  # this refusal does not show whether an earlier attempt succeeded
                 # The operation may be refused because an earlier attempt succeeded.
                 await self.refresh(deadline - trio.current_time())
@@ -331,7 +332,7 @@ class MetadataController:
                 await self.consensus.wait_role_change(role)
             if trio.current_time() >= deadline:
                 raise _no_leader()
-        raise MetadataError(MetadataErrorCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+        raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
 
     def _needs_upgrade(self, operation: Operation) -> bool:
         """Whether an operation needs a feature level that all brokers support but that is not yet in
@@ -398,7 +399,7 @@ class MetadataController:
         try:
             return await self.consensus.read_index()
         except TooManyWaitersError as error:
-            raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, str(error)) from error
+            raise MetadataError(Reason.RESOURCE_EXHAUSTED, str(error)) from error
 
     async def _commit(self, operation: Operation) -> _AppliedOperation:
         """Check and commit an operation. Raises MetadataError, NotRaftLeaderError.
@@ -414,11 +415,11 @@ class MetadataController:
         try:
             applied = await self.consensus.propose(operation.encode())
         except TooManyWaitersError as error:
-            raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, str(error)) from error
+            raise MetadataError(Reason.RESOURCE_EXHAUSTED, str(error)) from error
         except JournalError as error:
             # The error message says everything that the operator needs, so log no traceback.
             logger.error("a metadata operation was not stored: %s", error)  # noqa: TRY400
-            raise MetadataError(MetadataErrorCode.INTERNAL, str(error)) from error
+            raise MetadataError(Reason.INTERNAL, str(error)) from error
         assert isinstance(applied, _AppliedOperation), applied
         return applied
 
@@ -469,7 +470,7 @@ class MetadataController:
         try:
             await self.propose(_registration(payload))
         except OperationError as error:
-            return answer_refused(MetadataError(MetadataErrorCode.FAILED_PRECONDITION, str(error)))
+            return answer_refused(MetadataError(Reason.FAILED_PRECONDITION, str(error)))
         except MetadataError as error:
             return answer_refused(error)
         return answer(self.consensus.applied)
@@ -484,13 +485,13 @@ class MetadataController:
                 applied = await self._commit(operation)
                 applied.take()
         except OperationError as error:
-            return answer_refused(MetadataError(MetadataErrorCode.FAILED_PRECONDITION, str(error)))
+            return answer_refused(MetadataError(Reason.FAILED_PRECONDITION, str(error)))
         except MetadataError as error:
             return answer_refused(error)
         except NotRaftLeaderError as error:
             if not error.begun:
                 return answer_not_controller()
-            return answer_refused(MetadataError(MetadataErrorCode.INTERNAL, OUTCOME_UNKNOWN_TEXT))
+            return answer_refused(MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT))
         return answer(applied.index)
 
     async def answer_read(self, payload: bytes) -> bytes:
@@ -515,7 +516,7 @@ class MetadataController:
         try:
             outcome = await self.change(lambda state: None if name in state.streams else creation(state))
         except MetadataError as error:
-            if error.code is not MetadataErrorCode.ALREADY_EXISTS:
+            if error.code is not Reason.ALREADY_EXISTS:
                 raise
             await self.refresh()  # another server's operation was committed after the decision here
             return False
@@ -600,7 +601,7 @@ class MetadataController:
             text = f"this server has no master key to encrypt the stream with: {self._encryption_refusal}"
             if is_copy:
                 text += f". To store {name!r} as plain text instead, give --no-encryption"
-            raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+            raise MetadataError(Reason.FAILED_PRECONDITION, text)
         return partitions
 
     def creation(
@@ -644,7 +645,7 @@ class MetadataController:
         brokers = self.serving_brokers
         if not brokers:
             raise MetadataError(
-                MetadataErrorCode.FAILED_PRECONDITION,
+                Reason.FAILED_PRECONDITION,
                 "no broker accepts new partitions: each is fenced, drained or being removed",
             )
         marked = sum(broker.alive and broker.marked for broker in self.state.brokers.values())
@@ -724,7 +725,7 @@ class _AppliedOperation:
     def take(self) -> Outcome:
         """Return the result. Raises the MetadataError of a refused operation."""
         if isinstance(self.outcome, MetadataError):
-            raise MetadataError(self.outcome.code, self.outcome.text)
+            raise MetadataError(*self.outcome.args)
         return self.outcome
 
 
@@ -751,7 +752,7 @@ class _MetadataStateMachine:
         """Return the result of a recently applied operation by its index. Raises MetadataError."""
         applied = self._recent.get(index)
         if applied is None:  # it arrived in a snapshot, or has been evicted
-            raise MetadataError(MetadataErrorCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+            raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
         return applied.take()
 
     def outcome_of(self, operation: Operation, since: int) -> Outcome | None:
@@ -763,7 +764,7 @@ class _MetadataStateMachine:
             if applied.operation == operation and not isinstance(applied.outcome, MetadataError):
                 return applied.outcome
         if since < self._complete_after:
-            raise MetadataError(MetadataErrorCode.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+            raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
         return None
 
     def apply(self, index: int, data: bytes) -> _AppliedOperation:
@@ -845,7 +846,7 @@ def _registration(payload: bytes) -> RegisterBrokerOperation:
 
 
 def _no_leader() -> MetadataError:
-    return MetadataError(MetadataErrorCode.INTERNAL, LEADER_UNKNOWN_TEXT)
+    return MetadataError(Reason.NO_CONTROLLER, LEADER_UNKNOWN_TEXT)
 
 
 def _stream(outcome: Outcome | None) -> StreamRecord:

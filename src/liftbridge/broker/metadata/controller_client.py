@@ -23,7 +23,8 @@ from liftbridge.broker.metadata.forwarding import (
 )
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, RaftNode
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 
 class ControllerClient:
@@ -62,4 +63,4 @@ async def _index(answer: Awaitable[bytes], *, changes: bool) -> int:
     except ResponseLostError:
         raise NotRaftLeaderError(begun=changes) from None
     except InvalidResponseError as error:
-        raise MetadataError(MetadataErrorCode.INTERNAL, str(error)) from error
+        raise MetadataError(Reason.INTERNAL, str(error)) from error

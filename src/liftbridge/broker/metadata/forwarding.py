@@ -39,8 +39,11 @@ from liftbridge.core.metadata.stream_operations import (
     PurgeStreamOperation,
 )
 from liftbridge.core.raft import NodeId
+from liftbridge.net.rpc import StatusCode
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.error_texts import reason_in_text
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 PROPOSE = "metadata.propose"
 READ = "metadata.read"
@@ -109,7 +112,8 @@ def answer(index: int) -> bytes:
 
 def answer_refused(error: MetadataError) -> bytes:
     """Encode a response that refuses the request."""
-    return internal_pb2.MetadataAnswer(code=error.code.value, text=error.text).SerializeToString()
+    code = StatusCode[error.code].value
+    return internal_pb2.MetadataAnswer(code=code, reason=error.reason, text=error.text).SerializeToString()
 
 
 def answer_not_controller() -> bytes:
@@ -123,11 +127,13 @@ def decode_answer(data: bytes) -> int:
     message = internal_pb2.MetadataAnswer()
     try:
         message.ParseFromString(data)
-        code = MetadataErrorCode(message.code) if message.code else None
+        code = Reason[StatusCode(message.code).name] if message.code else None
     except (DecodeError, ValueError) as error:
         raise InvalidResponseError(f"the answer of the controller is not readable: {error}") from error
     if code is not None:
-        raise MetadataError(code, message.text)
+        # An older controller sends no reason, and a newer one may send an unknown one.
+        reason = message.reason or reason_in_text(code, message.text)
+        raise MetadataError(Reason.__members__.get(reason, code), message.text, code)
     if message.not_controller:
         raise NotControllerError
     if not message.index:

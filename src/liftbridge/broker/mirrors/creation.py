@@ -54,7 +54,8 @@ from liftbridge.core.metadata.validation import (
     shown,
 )
 from liftbridge.proto import backup_pb2, cluster_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 OLDER_SOURCE = (
@@ -105,11 +106,9 @@ class MirrorCreator:
         except MirrorError as error:
             problem = error.problem
             if problem.cause is PartitionProblemCause.MIRROR_SOURCE_GONE:
-                raise MetadataError(MetadataErrorCode.NOT_FOUND, problem.reason) from error
+                raise MetadataError(Reason.NOT_FOUND, problem.reason) from error
             text = str(problem) if problem.cause is PartitionProblemCause.MIRROR_REFUSED else problem.reason
-            raise MetadataError(
-                MetadataErrorCode.FAILED_PRECONDITION, f"no mirror was created: {text}"
-            ) from error
+            raise MetadataError(Reason.FAILED_PRECONDITION, f"no mirror was created: {text}") from error
         await self._controller.refresh()
         description = exported.description
         wanted = self._define(
@@ -299,7 +298,7 @@ class MirrorCreator:
 
     def _check_room(self, partitions: int) -> None:
         if lack := self._streams.lack_of_room(partitions):
-            raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, lack)
+            raise MetadataError(Reason.RESOURCE_EXHAUSTED, lack)
 
 
 def _copies(stream: StreamRecord | None, wanted: MirrorRecord) -> bool:

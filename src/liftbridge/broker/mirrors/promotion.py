@@ -42,7 +42,8 @@ from liftbridge.core.metadata.model import MirrorSyncState, PartitionKey, Stream
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.validation import dead_letter_namespace
 from liftbridge.proto import cluster_pb2, internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 COPY_STATE = "mirrors.copy-state"
@@ -108,7 +109,7 @@ class MirrorPromoter:
     def _current(self, stream: StreamRecord) -> StreamRecord:
         found = self._controller.state.stream_by_id(stream.stream_id)
         if found is None:
-            raise MetadataError(MetadataErrorCode.NOT_FOUND, f"No such stream: {stream.name!r} was deleted")
+            raise MetadataError(Reason.STREAM_DELETED, f"No such stream: {stream.name!r} was deleted")
         return found
 
     async def _prepare(self, stream: StreamRecord, catch_up_seconds: float) -> list[str]:
@@ -163,7 +164,7 @@ class MirrorPromoter:
         if deadline is None:
             return result
         text = f"stream {stream.name!r} cannot catch up, and is still a mirror: {result.problem}"
-        raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+        raise MetadataError(Reason.FAILED_PRECONDITION, text)
 
     async def _answer_copy_state(self, payload: bytes) -> bytes:
         """Handle a request to copy the consumer state now. Raises OperationError if it is invalid."""
@@ -219,7 +220,7 @@ class MirrorPromoter:
         try:
             await self._controller.propose(operation)
         except MetadataError as error:
-            if error.code is not MetadataErrorCode.FAILED_PRECONDITION:
+            if error.code is not Reason.FAILED_PRECONDITION:
                 raise
             await self._controller.refresh()
             return False
@@ -233,7 +234,7 @@ class MirrorPromoter:
                     return await source.ends()
         except MirrorError as error:
             text = f"stream {stream.name!r} cannot catch up, and is still a mirror: {error.problem.reason}"
-            raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text) from error
+            raise MetadataError(Reason.FAILED_PRECONDITION, text) from error
 
     async def _wait_for_ends(
         self,
@@ -263,7 +264,7 @@ class MirrorPromoter:
                 return ends
             if trio.current_time() >= until:
                 text = f"{hindrance}; see `liftbridge stream info {stream.name}`. The stream {outcome}"
-                raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+                raise MetadataError(Reason.FAILED_PRECONDITION, text)
             await trio.sleep(POLL_INTERVAL)
 
     async def _resume(self, stream: StreamRecord) -> None:
@@ -272,7 +273,7 @@ class MirrorPromoter:
                 try:
                     await self._partitions.pausing.resumed(stream.name, model.id)
                 except PartitionLimitError as error:
-                    raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, str(error)) from error
+                    raise MetadataError(Reason.RESOURCE_EXHAUSTED, str(error)) from error
 
 
 def _hindrance(stream: StreamRecord, ends: Mapping[int, PartitionEnd], goals: Mapping[int, int]) -> str:

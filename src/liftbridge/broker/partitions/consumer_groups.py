@@ -52,9 +52,10 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.metadata.validation import shown
-from liftbridge.net.rpc import StatusCode, rpc_error
+from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 REPORT = "group.report"
 # The maximum number of queued joins, leaves and coordinator changes.
@@ -187,15 +188,15 @@ class ConsumerGroupManager:
         group = self._group(group_id)
         if group.coordinator != self._controller.broker:
             text = f"this server is not the coordinator of group {shown(group_id)}; ask {group.coordinator!r}"
-            raise WrongServerError(group.coordinator, text)
-        if instance and consumer_id in group.members:
-            _member(group, consumer_id, instance)  # this error takes precedence over a stale epoch
-        _check_epoch(group, epoch)
+            raise WrongServerError(group.coordinator, Reason.NOT_COORDINATOR, text)
+        _check_member(group, consumer_id, epoch)
         member = _member(group, consumer_id, instance)
+        _check_epoch(group, epoch)
         if (group_id, consumer_id) not in self._liveness:  # the member has expired and is being removed
             raise refused(
+                Reason.NOT_A_MEMBER,
                 f"consumer {shown(consumer_id)} was silent for too long and leaves group {shown(group_id)}; "
-                "join it again"
+                "join it again",
             )
         self._liveness.renew((group_id, consumer_id), trio.current_time())
         return member
@@ -212,7 +213,7 @@ class ConsumerGroupManager:
             await self._refresh.ask()
         except MetadataError as error:
             text = f"the epoch of group {shown(group_id)} cannot be verified: {error.text}"
-            raise rpc_error(StatusCode.UNAVAILABLE, text) from error
+            raise rpc_error(Reason.UNAVAILABLE, text) from error
 
     async def report(self, group_id: str, consumer_id: str, coordinator: str, epoch: int) -> None:
         """Record a member's report that its coordinator is unresponsive. Once most members have reported it,
@@ -244,15 +245,15 @@ class ConsumerGroupManager:
         def check() -> ConsumerGroupRecord:
             group = self._controller.state.groups.get(group_id)
             if group is None:
-                raise refused(no_such_group(group_id).text)
+                raise refused(Reason.GROUP_NOT_FOUND, no_such_group(group_id).text)
             if group.coordinator != coordinator:
                 raise refused(
+                    Reason.WRONG_GROUP_EPOCH,
                     f"the coordinator of group {shown(group_id)} is {group.coordinator!r}, "
-                    f"not {shown(coordinator)}"
+                    f"not {shown(coordinator)}",
                 )
+            _check_member(group, consumer_id, epoch)
             _check_epoch(group, epoch)
-            if consumer_id not in group.members:
-                raise not_a_member(group, consumer_id)
             return group
 
         def make() -> ChangeCoordinatorOperation:
@@ -260,8 +261,9 @@ class ConsumerGroupManager:
             others = [broker for broker in self._brokers if broker != group.coordinator]
             if not others:
                 raise refused(
+                    Reason.FAILED_PRECONDITION,
                     f"group {shown(group_id)} keeps its coordinator {group.coordinator!r}: the cluster has "
-                    "no other server"
+                    "no other server",
                 )
             return ChangeCoordinatorOperation(
                 group_id, choose_coordinator(others, self._controller.state.coordinated), group.epoch
@@ -380,7 +382,7 @@ class ConsumerGroupManager:
             self._controller.state.check(make())
         if self._gate.statistics().tasks_waiting >= MAX_WAITING:
             text = f"{MAX_WAITING} consumers wait to join or leave their groups; try again in a moment"
-            raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, text)
+            raise MetadataError(Reason.RESOURCE_EXHAUSTED, text)
         async with self._gate:
             outcome = await self._controller.change(lambda _: make())
         assert isinstance(outcome, ConsumerGroupRecord), outcome
@@ -395,8 +397,16 @@ def _member(group: ConsumerGroupRecord, consumer_id: str, instance: str) -> Grou
     return member
 
 
+def _check_member(group: ConsumerGroupRecord, consumer_id: str, epoch: int) -> None:
+    """Refuse a consumer that is not a member. If its epoch is newer, its join may not be applied here yet."""
+    if consumer_id not in group.members:
+        _check_epoch(group, max(epoch, group.epoch))
+        raise not_a_member(group, consumer_id)
+
+
 def _check_epoch(group: ConsumerGroupRecord, epoch: int) -> None:
     if epoch != group.epoch:
         raise refused(
-            f"the epoch of group {shown(group.group_id)} is {group.epoch}, not {epoch}; use the current one"
+            Reason.WRONG_GROUP_EPOCH,
+            f"the epoch of group {shown(group.group_id)} is {group.epoch}, not {epoch}; use the current one",
         )

@@ -34,8 +34,9 @@ from liftbridge.core.metadata.groups import ConsumerGroupRecord
 from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import shown
-from liftbridge.net.rpc import EncodedGrpcMessages, StatusCode, rpc_error
+from liftbridge.net.rpc import EncodedGrpcMessages, rpc_error
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.reasons import Reason
 
 # An epoch that is lower than that of any subscription.
 _NO_EPOCH = -1
@@ -67,7 +68,7 @@ class GroupSubscriptionFencer:
         holder = self._holders.get(consumer.groupId, {}).get(key_of(partition))
         if holder is not None and holder.epoch > consumer.groupEpoch:
             raise rpc_error(
-                StatusCode.FAILED_PRECONDITION,
+                Reason.WRONG_GROUP_EPOCH,
                 f"group {shown(consumer.groupId)} reads partition {partition} with epoch {holder.epoch} "
                 f"already, which is newer than {consumer.groupEpoch}; fetch the assignments again",
             )
@@ -76,13 +77,13 @@ class GroupSubscriptionFencer:
             return
         if consumer.groupEpoch > group.epoch:
             raise rpc_error(
-                StatusCode.FAILED_PRECONDITION,
+                Reason.WRONG_GROUP_EPOCH,
                 f"the epoch of group {shown(group.group_id)} is {group.epoch}, not {consumer.groupEpoch}; "
                 "fetch the assignments again",
             )
         if not group.owns(consumer.consumerId, partition.stream.name, partition.model.id):
             raise rpc_error(
-                StatusCode.FAILED_PRECONDITION,
+                Reason.WRONG_GROUP_EPOCH if consumer.consumerId in group.members else Reason.NOT_A_MEMBER,
                 f"partition {partition} is not assigned to consumer {shown(consumer.consumerId)} of group "
                 f"{shown(group.group_id)} in its epoch {group.epoch}; fetch the assignments again",
             )

@@ -33,7 +33,8 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 # How long a pause request waits for partitions to release their resources. After that, the request returns
 # and the release continues in the background.
@@ -127,9 +128,7 @@ class PartitionPauseManager:
         await self._wait_led(name, partition_id)
         partition = self._streams.partition(name, partition_id)
         if partition is not None and partition.subscription_refused:
-            raise MetadataError(
-                MetadataErrorCode.UNKNOWN, f"{partition} stores nothing now: {partition.refusal}"
-            )
+            raise MetadataError(Reason.UNKNOWN, f"{partition} stores nothing now: {partition.refusal}")
 
     async def _wait_led(self, name: str, partition_id: int) -> None:
         """Wait until a leaderless partition has a new leader, because a message sent earlier would be lost.
@@ -145,7 +144,7 @@ class PartitionPauseManager:
             model = state.partition(name, partition_id)
             advice = leaderless_problem(state.stream(name), model).advice
             text = f"nobody leads partition {partition_id} of stream {name!r}; {advice}"
-            raise MetadataError(MetadataErrorCode.UNKNOWN, text + PUBLISH_AGAIN)
+            raise MetadataError(Reason.PUBLISH_AGAIN, text + PUBLISH_AGAIN)
         # Stop blocking publishers now. Otherwise, calls with short deadlines could all time out before the
         # leader responds, and no publish would ever succeed.
         self._streams.found_leader(key)

@@ -27,10 +27,11 @@ from liftbridge.broker.partitions.frame_cache import Read
 from liftbridge.log import LogOptions
 from liftbridge.log.search import FilteredLogReader
 from liftbridge.native._wire import TrafficMeter
-from liftbridge.net.rpc import StatusCode, rpc_error
+from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, message_frame
+from liftbridge.protocol.reasons import Reason
 
 REPORT_SECONDS = 1.0
 REPORT_OFFSETS = 65_536
@@ -61,11 +62,11 @@ def scan_of(request: api_pb2.SubscribeRequest, options: LogOptions, partitions: 
     if not (request.subjects or request.keys or request.headers or request.headerNames or request.newestOnly):
         return None
     if request.newestOnly and not request.reverse:
-        raise rpc_error(StatusCode.INVALID_ARGUMENT, "newestOnly searches from the end; set reverse, too")
+        raise rpc_error(Reason.INVALID_ARGUMENT, "newestOnly searches from the end; set reverse, too")
     try:
         wanted = SubscriptionFilter.of_request(request)
     except ValueError as error:
-        raise rpc_error(StatusCode.INVALID_ARGUMENT, str(error)) from error
+        raise rpc_error(Reason.INVALID_ARGUMENT, str(error)) from error
     partition = request.partition if partitions > 1 else None
     scan = FilteredScan(wanted, partition, reports=request.reportSkipped, newest_only=request.newestOnly)
     if request.newestOnly:

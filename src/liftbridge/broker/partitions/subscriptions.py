@@ -41,12 +41,11 @@ from liftbridge.net.rpc import (
     EncodedGrpcMessages,
     NonblockingResponseSender,
     RpcFailedError,
-    StatusCode,
     rpc_error,
 )
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
-from liftbridge.protocol.reasons import Reason
+from liftbridge.protocol.reasons import DAMAGED_OFFSETS_TRAILER, Reason
 
 # The request metadata key with which a client asks to be notified of messages that it has missed.
 GAPS = "liftbridge-gaps"
@@ -109,7 +108,7 @@ async def confirm_leader(partition: PartitionReplica, *, established: bool = Fal
         raise ended(partition)
     if partition.leads and not await data.services.confirmer.confirm([data]) and partition.leads:
         text = f"this server cannot confirm that it still leads {partition}; try again"
-        raise rpc_error(StatusCode.UNAVAILABLE, text)
+        raise rpc_error(Reason.UNAVAILABLE, text)
     while established and partition.leads and not partition.established:
         if partition.cut_off:
             raise ended(partition)
@@ -150,9 +149,7 @@ async def resolve(
         )
     if stop is not None and stop < start:
         raise rpc_error(
-            StatusCode.INVALID_ARGUMENT,
-            f"the subscription would stop at {stop}, before it starts at {start}",
-            Reason.EMPTY_RANGE,
+            Reason.EMPTY_RANGE, f"the subscription would stop at {stop}, before it starts at {start}"
         )
     return SubscriptionRange(start, stop, reverse=False, replica=replica, due=due, scan=scan)
 
@@ -186,7 +183,7 @@ async def _start(partition: PartitionReplica, request: api_pb2.SubscribeRequest)
     elif position == api_pb2.TIMESTAMP:
         start = await _search(partition, partition.data.log.reader.offset_at_or_after, request.startTimestamp)
     else:
-        raise rpc_error(StatusCode.INVALID_ARGUMENT, f"unknown start position {position}")
+        raise rpc_error(Reason.INVALID_ARGUMENT, f"unknown start position {position}")
     # Clamp the start offset to the bounds of the log. The exception is an explicit offset that is read from a
     # follower: the follower may be lagging, so the subscription waits for that offset.
     if not (position == api_pb2.OFFSET and request.readISRReplica):
@@ -202,16 +199,16 @@ async def _stop(partition: PartitionReplica, request: api_pb2.SubscribeRequest) 
         return None if request.stopOffset == -1 else request.stopOffset
     if position == api_pb2.STOP_LATEST:
         if partition.data.newest_offset == -1:
-            raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the partition is empty", Reason.STOP_REACHED)
+            raise rpc_error(Reason.STOP_REACHED, "the partition is empty")
         return partition.data.newest_offset
     if position == api_pb2.STOP_TIMESTAMP:
         stop = await _search(partition, partition.data.log.reader.offset_at_or_before, request.stopTimestamp)
         if stop < partition.data.start_offset:
             raise rpc_error(
-                StatusCode.INTERNAL, "the stop timestamp is before the first message", Reason.EMPTY_RANGE
+                Reason.EMPTY_RANGE, "the stop timestamp is before the first message", Reason.INTERNAL
             )
         return stop
-    raise rpc_error(StatusCode.INVALID_ARGUMENT, f"unknown stop position {position}")
+    raise rpc_error(Reason.INVALID_ARGUMENT, f"unknown stop position {position}")
 
 
 class _TimestampSearch(Protocol):
@@ -235,7 +232,7 @@ def _reversed(partition: PartitionReplica, start: int, stop: int | None) -> Subs
     start = min(start, partition.data.high_watermark)
     if stop is not None and stop > start:
         raise rpc_error(
-            StatusCode.INVALID_ARGUMENT,
+            Reason.EMPTY_RANGE,
             f"a reverse subscription would stop at {stop}, before it reaches its start at {start}",
         )
     floor = max(partition.data.oldest_offset, 0 if stop is None else stop)
@@ -267,7 +264,7 @@ async def deliver(
         if wanted.readonly and wanted.ended:
             raise _readonly_end()
         if wanted.ended:
-            raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "there is nothing to deliver", Reason.STOP_REACHED)
+            raise rpc_error(Reason.STOP_REACHED, "there is nothing to deliver")
         batches = (
             _backward(partition, wanted) if wanted.reverse else _forward(partition, wanted, shared, outlet)
         )
@@ -275,7 +272,7 @@ async def deliver(
             yield frames
         if wanted.readonly:
             raise _readonly_end()
-        raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, "the stop position is reached", Reason.STOP_REACHED)
+        raise rpc_error(Reason.STOP_REACHED, "the stop position is reached")
     except RpcFailedError:
         if wanted.scan is not None and (report := wanted.scan.report()):
             yield EncodedGrpcMessages(report)
@@ -510,15 +507,18 @@ def _unreadable(partition: PartitionReplica, where: str, error: Exception) -> Rp
     if partition.state not in (ReplicaState.LEADING, ReplicaState.FOLLOWING):
         return interrupted(partition)
     if isinstance(error, LogClosedError):  # the server is stopping
-        return rpc_error(StatusCode.UNAVAILABLE, f"partition {partition} is closing; try again")
+        return rpc_error(Reason.UNAVAILABLE, f"partition {partition} is closing; try again")
     _logger.error("%s: reading %s failed: %s", partition, where, error)
     if isinstance(error, CorruptBatchError):
-        return rpc_error(StatusCode.DATA_LOSS, f"the log is damaged {where}: {error}")
-    return rpc_error(StatusCode.INTERNAL, f"reading {where} failed: {error}")
+        failure = rpc_error(Reason.DATA_LOSS, f"the log is damaged {where}: {error}")
+        if error.first_offset >= 0:
+            failure.status.details[DAMAGED_OFFSETS_TRAILER] = f"{error.first_offset}-{error.next_offset - 1}"
+        return failure
+    return rpc_error(Reason.INTERNAL, f"reading {where} failed: {error}")
 
 
 def _readonly_end() -> RpcFailedError:
-    return rpc_error(StatusCode.RESOURCE_EXHAUSTED, "End of readonly partition", Reason.END_OF_READONLY)
+    return rpc_error(Reason.END_OF_READONLY, "End of readonly partition")
 
 
 def _check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> None:
@@ -535,21 +535,19 @@ def ended(partition: PartitionReplica) -> RpcFailedError:
     """Return the status that explains to a client why this server cannot serve the partition."""
     name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
     if partition.state is ReplicaState.DELETED:
-        return rpc_error(
-            StatusCode.NOT_FOUND, f"stream {partition.stream.name!r} was deleted", Reason.STREAM_DELETED
-        )
+        return rpc_error(Reason.STREAM_DELETED, f"stream {partition.stream.name!r} was deleted")
     if partition.cut_off:
-        return rpc_error(StatusCode.UNAVAILABLE, f"{name} may have another leader: {partition.cut_off}")
+        return rpc_error(Reason.UNAVAILABLE, f"{name} may have another leader: {partition.cut_off}")
     leader = partition.model.leader
     if partition.state in (ReplicaState.FOLLOWING, ReplicaState.MOVED) or (
         partition.state is ReplicaState.OFFLINE and leader in partition.successors
     ):
         return led_elsewhere(leader, name)
     if partition.state is ReplicaState.PAUSED:
-        return rpc_error(StatusCode.FAILED_PRECONDITION, f"{name} is paused", Reason.PARTITION_PAUSED)
+        return rpc_error(Reason.PARTITION_PAUSED, f"{name} is paused")
     if partition.state is ReplicaState.OFFLINE:
-        return rpc_error(StatusCode.INTERNAL, f"{name} is offline: {partition.reason}")
-    return rpc_error(StatusCode.UNAVAILABLE, f"{name} is {partition.state.value}; try again")
+        return rpc_error(Reason.INTERNAL, f"{name} is offline: {partition.reason}")
+    return rpc_error(Reason.UNAVAILABLE, f"{name} is {partition.state.value}; try again")
 
 
 def interrupted(partition: PartitionReplica) -> RpcFailedError:
@@ -560,7 +558,7 @@ def interrupted(partition: PartitionReplica) -> RpcFailedError:
         or (partition.state is ReplicaState.OFFLINE and partition.successors)
     ):
         name = f"partition {partition.model.id} of stream {partition.stream.name!r}"
-        return rpc_error(StatusCode.UNAVAILABLE, f"{name} has another leader now; subscribe again")
+        return rpc_error(Reason.UNAVAILABLE, f"{name} has another leader now; subscribe again")
     return ended(partition)
 
 

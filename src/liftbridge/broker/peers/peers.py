@@ -26,8 +26,9 @@ from liftbridge.broker.metadata.forwarding import UnreachableError
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.raft import RaftMessageBase
-from liftbridge.net.rpc import RawGrpcCall, RawGrpcService, StatusCode, rpc_error
+from liftbridge.net.rpc import RawGrpcCall, RawGrpcService, rpc_error
 from liftbridge.net.sockets import ReadCycle
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
 
 from . import link_limits
@@ -55,12 +56,12 @@ _FAILURE_LOG_INTERVAL = 30.0
 # as `localhost` in a container.
 _WRONG_SERVER = (LinkRefusalReason.ITSELF, LinkRefusalReason.SERVER)
 _STATUS = {
-    LinkRefusalReason.SECRET: StatusCode.UNAUTHENTICATED,
-    LinkRefusalReason.CERTIFICATE: StatusCode.UNAUTHENTICATED,
-    LinkRefusalReason.MALFORMED: StatusCode.INVALID_ARGUMENT,
-    LinkRefusalReason.NO_CLUSTER: StatusCode.UNAVAILABLE,
-    LinkRefusalReason.DUPLICATE: StatusCode.ALREADY_EXISTS,
-    LinkRefusalReason.TOO_MANY: StatusCode.RESOURCE_EXHAUSTED,
+    LinkRefusalReason.SECRET: Reason.UNAUTHENTICATED,
+    LinkRefusalReason.CERTIFICATE: Reason.UNAUTHENTICATED,
+    LinkRefusalReason.MALFORMED: Reason.INVALID_ARGUMENT,
+    LinkRefusalReason.NO_CLUSTER: Reason.UNAVAILABLE,
+    LinkRefusalReason.DUPLICATE: Reason.ALREADY_EXISTS,
+    LinkRefusalReason.TOO_MANY: Reason.RESOURCE_EXHAUSTED,
 }
 
 
@@ -430,9 +431,9 @@ class PeerLinkManager:
             self._links.make_room(link)  # other links may have been accepted since the last check
         except HandshakeError as error:
             self._record_failure(address, error)
-            raise rpc_error(_STATUS.get(error.reason, StatusCode.FAILED_PRECONDITION), str(error)) from error
+            raise rpc_error(_STATUS.get(error.reason, Reason.FAILED_PRECONDITION), str(error)) from error
         except LinkError as error:
-            raise rpc_error(StatusCode.CANCELLED, str(error)) from error
+            raise rpc_error(Reason.CANCELLED, str(error)) from error
         finally:
             self._handshakes[address] -= 1
             if not self._handshakes[address]:
@@ -443,7 +444,7 @@ class PeerLinkManager:
             assert self._accept is not None, "`_accept_link` refuses data links without a handler"
             work = partial(self._accept, link)
         await self._run(link, work, answered=True)
-        raise rpc_error(StatusCode.UNAVAILABLE, f"the link is closed: {link.lost}")
+        raise rpc_error(Reason.UNAVAILABLE, f"the link is closed: {link.lost}")
 
     def _check_handshakes(self, address: str) -> None:
         """Limit the number of concurrent handshakes, so that an unauthenticated client cannot

@@ -30,10 +30,12 @@ from liftbridge.core.queues import commands
 from liftbridge.core.queues.state import QueueState
 from liftbridge.core.queues.stored import FORMAT_LEVEL, HEAD, decode
 from liftbridge.core.queues.table import Request
-from liftbridge.net.rpc import RpcFailedError, Status, StatusCode, rpc_error
+from liftbridge.net.rpc import RpcFailedError, Status, rpc_error
+from liftbridge.net.rpc.errors import reason_of, relayed_error
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.proto.queue_state_pb2 import Changed, Name, PartitionRequest
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 DESCRIBE, CHANGE = "queues.describe", "queues.change"
@@ -135,7 +137,7 @@ class QueueAdmin:
             queue.check()
         if partition.data.bounds is None:
             text = f"{partition} is paused, and was not open since its server started; a worker resumes it"
-            raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
+            raise rpc_error(Reason.PARTITION_PAUSED, text)
         answer = pb.QueueDescription(**vars(state.settings) if state else {})
         shown_jobs = open_jobs(state) if state else []
         answer.partitions.append(
@@ -148,7 +150,7 @@ class QueueAdmin:
         """List the dead jobs of a queue, in the order of their dead letters."""
         if request.limit > MAX_LISTED:
             raise rpc_error(
-                StatusCode.INVALID_ARGUMENT, f"the limit is {request.limit}; at most {MAX_LISTED} is allowed"
+                Reason.INVALID_ARGUMENT, f"the limit is {request.limit}; at most {MAX_LISTED} is allowed"
             )
         limit = request.limit or DEFAULT_LISTED
         request.limit = limit + 1
@@ -171,7 +173,7 @@ class QueueAdmin:
         """Drop open or dead jobs, delete the queue, or clear its count of lost jobs."""
         if request.what not in _PURGES:
             text = f"`what` is {request.what}, not OPEN, DEAD, QUEUE or LOST"
-            raise rpc_error(StatusCode.INVALID_ARGUMENT, text)
+            raise rpc_error(Reason.INVALID_ARGUMENT, text)
         done = await self._ask_all(request, _PURGES[request.what], Changed)
         return pb.PurgeQueueResponse(purged=sum(each.jobs for each in done))
 
@@ -194,11 +196,9 @@ class QueueAdmin:
         """Move a queue to another position in its stream."""
         target = request.WhichOneof("target")
         if target is None or (target in ("earliest", "latest") and not getattr(request, target)):
-            raise rpc_error(StatusCode.INVALID_ARGUMENT, "give one of earliest, latest, offset and time")
+            raise rpc_error(Reason.INVALID_ARGUMENT, "give one of earliest, latest, offset and time")
         if request.offset < 0:
-            raise rpc_error(
-                StatusCode.INVALID_ARGUMENT, f"an offset cannot be negative, got {request.offset}"
-            )
+            raise rpc_error(Reason.INVALID_ARGUMENT, f"an offset cannot be negative, got {request.offset}")
         positions = await self._ask_all(request, PartitionRequest.SEEK, pb.QueuePosition, request.partitions)
         positions.sort(key=lambda each: each.partition)
         return pb.SeekQueueResponse(positions=positions)
@@ -213,10 +213,10 @@ class QueueAdmin:
         """Send an operator's request to the leaders of the given partitions of its queue, by default all."""
         stream, group = request.stream, request.group
         if not stream or not group:
-            raise rpc_error(StatusCode.INVALID_ARGUMENT, "a queue is named by a stream and a group")
+            raise rpc_error(Reason.INVALID_ARGUMENT, "a queue is named by a stream and a group")
         if not await self.names(stream, group):
             text = f"stream {shown(stream)} has no queue {shown(group)}; `liftbridge queue list` shows all"
-            raise rpc_error(StatusCode.NOT_FOUND, text)
+            raise rpc_error(Reason.QUEUE_NOT_FOUND, text)
         numbers = chosen_partitions(self._leaders.state.stream(stream), partitions)
         await self._check_level(kind, dry_run=getattr(request, "dry_run", False))
         done: list[Answer] = []
@@ -241,7 +241,7 @@ class QueueAdmin:
             first, text = failed[min(failed)], f"partition {min(failed)}"
             if kind != PartitionRequest.LIST_DEAD and len(numbers) > 1:
                 text = f"{len(done)} partitions are changed, and {len(failed)} may not be; {text}"
-            raise rpc_error(first.status_code, f"{text}: {first.status_message}")
+            raise relayed_error(first.int_value, f"{text}: {first.status_message}", reason_of(first))
         return done
 
     async def _check_level(self, kind: PartitionRequest.Kind, *, dry_run: bool) -> None:
@@ -255,7 +255,7 @@ class QueueAdmin:
         if kind == PartitionRequest.LIST_DEAD:
             return await self._list_dead(name, pb.ListDeadJobsRequest.FromString(request.request))
         if kind not in PartitionRequest.Kind.values():
-            raise rpc_error(StatusCode.UNIMPLEMENTED, f"this server does not know request {kind} for queues")
+            raise rpc_error(Reason.UNIMPLEMENTED, f"this server does not know request {kind} for queues")
         key = name.stream, name.partition, name.group
         if kind in _NEW_FORMATS and self._leaders.state.stream(name.stream).mirror is not None:
             # These changes would load the queue, and a loaded queue no longer receives updates from the
@@ -266,7 +266,7 @@ class QueueAdmin:
                     f"stream {name.stream!r} is a mirror, and this queue follows its source; change it "
                     "there, or run `liftbridge mirror promote` first"
                 )
-                raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
+                raise rpc_error(Reason.FAILED_PRECONDITION, text)
         elif (queue := await self._queues.get(key, create=kind not in _NEED_NO_STATE)) is None:
             return Changed()
         if kind == PartitionRequest.RETRY:

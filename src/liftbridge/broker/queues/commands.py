@@ -14,8 +14,9 @@ from liftbridge.broker.queues.description import count_unread
 from liftbridge.broker.queues.running import RunningQueue, now, read_jobs
 from liftbridge.core.queues import commands
 from liftbridge.log import LogError
-from liftbridge.net.rpc import StatusCode, rpc_error
+from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import queue_pb2 as pb
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.quantities import INT64_MAX
 
 
@@ -108,4 +109,4 @@ async def _target(queue: RunningQueue, request: pb.SeekQueueRequest) -> int:
     except (OSError, LogError) as error:
         queue.check()
         text = f"{queue.partition} cannot be searched by time: {error}"
-        raise rpc_error(StatusCode.INTERNAL, text) from error
+        raise rpc_error(Reason.INTERNAL, text) from error

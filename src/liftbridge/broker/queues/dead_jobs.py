@@ -27,11 +27,12 @@ from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.queues.dead_letters import MAX_BYTES, DeadLetterStore, job_of, letter_of, queue_id
 from liftbridge.core.metadata.validation import shown
 from liftbridge.core.queues.core import MAX_READ_GAP, QueueStateMachine
-from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.net.rpc.errors import status_of
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 # The delay before retrying after dead letters could not be stored or read.
@@ -59,7 +60,7 @@ class DeadLettersUnavailableError(RpcFailedError):  # type: ignore[misc]
     """Retried jobs cannot be delivered now, because the dead letters with their content are unreadable."""
 
     def __init__(self, text: str, offsets: Sequence[int]) -> None:
-        super().__init__(rpc_error(StatusCode.UNAVAILABLE, text).status)
+        super().__init__(rpc_error(Reason.UNAVAILABLE, text).status)
         self.offsets = offsets
 
 

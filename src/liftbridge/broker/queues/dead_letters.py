@@ -36,9 +36,10 @@ from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.core.metadata.validation import dead_letter_namespace, dead_letter_subject
 from liftbridge.core.queues.state import DeadLetterRange
 from liftbridge.log import BatchBuilder
-from liftbridge.net.rpc import StatusCode, rpc_error
+from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
 LETTERS = "queues.letters"
@@ -242,7 +243,7 @@ class DeadLetterStore:
     async def _answer(self, request: pb.LettersRequest) -> pb.LettersAnswer:
         partition, leading = await self._leaders.leading(request.stream, 0)
         if partition.stream.stream_id.bytes != request.stream_id:
-            raise rpc_error(StatusCode.ABORTED, f"stream {request.stream!r} was deleted and created again")
+            raise rpc_error(Reason.ABORTED, f"stream {request.stream!r} was deleted and created again")
         if request.offsets:
             return await self._read(partition, request)
         if not request.letters:
@@ -273,7 +274,7 @@ class DeadLetterStore:
                 )
         if builder.count and partition.model.readonly:
             text = f"stream {partition.stream.name!r} is readonly; SetStreamReadonly makes it writable"
-            raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
+            raise rpc_error(Reason.READONLY, text)
         if builder.count:
             append(partition, leading, builder)
 

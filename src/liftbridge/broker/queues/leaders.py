@@ -28,10 +28,11 @@ from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError
 from liftbridge.net.rpc import RpcFailedError, Status, StatusCode, rpc_error
-from liftbridge.net.rpc.errors import Reason, reason_of, status_of
+from liftbridge.net.rpc.errors import reason_of, relayed_error, status_of
 from liftbridge.proto import api_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 # How long a request is retried while there is no leader. An election takes a few seconds.
 REQUEST_TIMEOUT = 10.0
@@ -74,7 +75,7 @@ class PartitionLeaderClient:
             except (RpcFailedError, MetadataError) as error:
                 status = error_status(error)
                 return pb.Envelope(
-                    code=status.status_code.value, text=status.status_message
+                    code=status.status_code.value, reason=reason_of(status), text=status.status_message
                 ).SerializeToString()
             return pb.Envelope(answer=result.SerializeToString()).SerializeToString()
 
@@ -101,7 +102,7 @@ class PartitionLeaderClient:
                     problem = error.status.status_message
                 await trio.sleep(RETRY_DELAY)
         text = f"no answer from the leader of partition {where[1]} of stream {where[0]!r} in {seconds:g} s"
-        raise rpc_error(StatusCode.UNAVAILABLE, f"{text}: {problem}")
+        raise rpc_error(Reason.UNAVAILABLE, f"{text}: {problem}")
 
     async def _ask_once(
         self, where: tuple[str, int], kind: str, request: Message, answer_type: type[Answer]
@@ -116,10 +117,10 @@ class PartitionLeaderClient:
         try:
             payload = await self._cluster.ask_broker(leader, kind, request.SerializeToString())
         except NoResponseError as error:
-            raise rpc_error(StatusCode.UNAVAILABLE, f"{leader} cannot be reached: {error}") from error
+            raise rpc_error(Reason.UNAVAILABLE, f"{leader} cannot be reached: {error}") from error
         envelope = pb.Envelope.FromString(payload)
         if envelope.code:
-            raise rpc_error(StatusCode(envelope.code), envelope.text)
+            raise relayed_error(envelope.code, envelope.text, envelope.reason)
         return answer_type.FromString(envelope.answer)
 
     async def leading(self, name: str, number: int) -> tuple[PartitionReplica, LeaderRole]:
@@ -132,7 +133,7 @@ class PartitionLeaderClient:
             try:
                 await self._pausing.resumed(name, number)
             except PartitionLimitError as error:
-                raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, str(error)) from error
+                raise rpc_error(Reason.RESOURCE_EXHAUSTED, str(error)) from error
             partition = self.streams.partition(name, number)
         if partition is None:
             leader = self.state.partition(name, number).leader
@@ -146,7 +147,7 @@ class PartitionLeaderClient:
         ):
             raise ended(partition)
         if partition.state is not ReplicaState.LEADING or partition.leading is None:
-            raise rpc_error(StatusCode.UNAVAILABLE, ended(partition).status.status_message)
+            raise rpc_error(Reason.UNAVAILABLE, ended(partition).status.status_message)
         return partition, partition.leading
 
     async def refresh(self) -> None:
@@ -154,12 +155,12 @@ class PartitionLeaderClient:
         try:
             await self.controller.refresh()
         except MetadataError as error:
-            raise rpc_error(StatusCode.UNAVAILABLE, error.text) from error
+            raise rpc_error(Reason.NO_CONTROLLER, error.text, Reason.UNAVAILABLE) from error
 
 
 def deposed(partition: PartitionReplica) -> RpcFailedError:
     """Return the error for a request that was interrupted by a leader change."""
-    return rpc_error(StatusCode.UNAVAILABLE, f"the leader of {partition} has changed; call again")
+    return rpc_error(Reason.UNAVAILABLE, f"the leader of {partition} has changed; call again")
 
 
 def append(partition: PartitionReplica, leading: LeaderRole, builder: BatchBuilder) -> None:
@@ -168,7 +169,7 @@ def append(partition: PartitionReplica, leading: LeaderRole, builder: BatchBuild
         if not leading.append_own(builder):
             raise deposed(partition)
     except (OSError, LogError) as error:
-        raise rpc_error(StatusCode.UNAVAILABLE, f"{partition} cannot store messages: {error}") from error
+        raise rpc_error(Reason.UNAVAILABLE, f"{partition} cannot store messages: {error}") from error
 
 
 async def committed(partition: PartitionReplica, leading: LeaderRole) -> int:
@@ -192,14 +193,12 @@ async def scan(
             )
         except CorruptBatchError as error:
             if not await partition.repaired(max(offset, error.first_offset), "reader"):
-                raise rpc_error(
-                    StatusCode.DATA_LOSS, f"the log of {partition} is damaged: {error}"
-                ) from error
+                raise rpc_error(Reason.DATA_LOSS, f"the log of {partition} is damaged: {error}") from error
             continue
         except LogClosedError as error:
             raise deposed(partition) from error
         except (OSError, LogError) as error:
-            raise rpc_error(StatusCode.INTERNAL, f"{partition} cannot be read: {error}") from error
+            raise rpc_error(Reason.INTERNAL, f"{partition} cannot be read: {error}") from error
         for message in messages_in(frames):
             yield message
         limit = min(limit, partition.data.written_offset + 1)  # the log may have been truncated meanwhile

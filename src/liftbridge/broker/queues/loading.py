@@ -13,7 +13,8 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.net.rpc import StatusCode, rpc_error
+from liftbridge.net.rpc import rpc_error
+from liftbridge.protocol.reasons import Reason
 
 
 @dataclass
@@ -38,7 +39,7 @@ class BackgroundLoader:
         is_own = running is None
         if running is None:
             if self._tasks.cancel_scope.cancel_called:
-                raise rpc_error(StatusCode.UNAVAILABLE, "the server is shutting down; call the next leader")
+                raise rpc_error(Reason.UNAVAILABLE, "the server is shutting down; call the next leader")
             running = self._running[key] = _BackgroundLoadState()
             self._tasks.start_soon(self._run, key, load)
         await running.ended.wait()

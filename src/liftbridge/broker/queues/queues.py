@@ -39,10 +39,11 @@ from liftbridge.core.queues.state import QueueState
 from liftbridge.core.queues.stored import HEAD, decode
 from liftbridge.core.queues.table import MAX_GROUPS, Answer, Request
 from liftbridge.core.queues.transfer import is_copy
-from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.prometheus import MetricFamilies
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
@@ -84,7 +85,7 @@ class QueueManager:
         for broker in self.leaders.state.brokers.values():
             if broker.feature_level < QUEUES_LEVEL and broker.state is not BrokerState.REMOVED:
                 raise rpc_error(
-                    StatusCode.FAILED_PRECONDITION,
+                    Reason.FAILED_PRECONDITION,
                     f"broker {broker.id!r} runs a version of liftbridge that has no queues; start a newer "
                     "one there first",
                 )
@@ -119,7 +120,7 @@ class QueueManager:
         answer = await self.store.ask(Request(kind=Request.CREATE if create else Request.OPEN, fence=fence))
         if answer.outcome == Answer.TOO_MANY:
             text = f"{partition} has {MAX_GROUPS} queues; delete those that are not needed"
-            raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, text)
+            raise rpc_error(Reason.RESOURCE_EXHAUSTED, text)
         if answer.outcome == Answer.FENCED or leading.ended or partition.state is not ReplicaState.LEADING:
             raise deposed(partition)
         if HEAD in answer.parts:
@@ -157,7 +158,7 @@ class QueueManager:
         stream = self.leaders.state.stream(partition.stream.name)
         if create and is_unfinished(stream):
             text = f"stream {stream.name!r} is being restored; its queues begin when the restore has ended"
-            raise rpc_error(StatusCode.UNAVAILABLE, text)
+            raise rpc_error(Reason.UNAVAILABLE, text)
         if create or stream.mirror is None:
             return not is_unfinished(stream)
         answer = await self.store.ask(Request(kind=Request.READ, fence=fence))
@@ -283,4 +284,4 @@ async def _new_state(partition: PartitionReplica, *, new_only: bool) -> QueueSta
 
 
 def _stopping() -> RpcFailedError:
-    return rpc_error(StatusCode.UNAVAILABLE, "the server is shutting down; call the next leader")
+    return rpc_error(Reason.UNAVAILABLE, "the server is shutting down; call the next leader")

@@ -46,7 +46,7 @@ from liftbridge.core.queues.stored import FORMAT_LEVEL
 from liftbridge.core.queues.table import Answer, Request
 from liftbridge.log import LogError
 from liftbridge.native._wire import jobs_in
-from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.reasons import Reason
@@ -159,7 +159,7 @@ class RunningQueue:
         except Exception:  # a bug in one queue must not stop the server
             logger.exception("%s has failed", self)
         finally:
-            self.end(rpc_error(StatusCode.UNAVAILABLE, f"{self} has stopped here; call again"))
+            self.end(rpc_error(Reason.UNAVAILABLE, f"{self} has stopped here; call again"))
 
     async def _until_failure(self, task: Callable[[], Awaitable[None]]) -> None:
         try:
@@ -177,11 +177,7 @@ class RunningQueue:
 
     def _why_ended(self) -> RpcFailedError:
         if self.partition.state is ReplicaState.DELETED:
-            return rpc_error(
-                StatusCode.NOT_FOUND,
-                f"stream {self.partition.stream.name!r} was deleted",
-                Reason.STREAM_DELETED,
-            )
+            return rpc_error(Reason.STREAM_DELETED, f"stream {self.partition.stream.name!r} was deleted")
         return ended(self.partition) if self.partition.cut_off else deposed(self.partition)
 
     def check(self) -> None:
@@ -241,7 +237,7 @@ class RunningQueue:
             if (sender := self._senders.get(call)) is None:
                 continue
             if call.ended:
-                sender.fail(rpc_error(StatusCode.ABORTED, call.ended))
+                sender.fail(rpc_error(Reason.ABORTED, call.ended))
             elif sender.has_room and not sender.send_status(leased=leased):
                 core.block(call, blocked=True)
         if core.urgent or (core.changed and self._write_at == math.inf):
@@ -464,7 +460,7 @@ class RunningQueue:
 
     async def delete(self) -> None:
         """Stop the queue and delete its stored state."""
-        self.end(rpc_error(StatusCode.NOT_FOUND, f"{self} was deleted", Reason.QUEUE_NOT_FOUND))
+        self.end(rpc_error(Reason.QUEUE_NOT_FOUND, f"{self} was deleted"))
         answer = await self._services.store.ask(Request(kind=Request.DELETE, fence=self._fence))
         if answer.outcome == Answer.FENCED:
             raise deposed(self.partition)

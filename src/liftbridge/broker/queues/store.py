@@ -29,9 +29,10 @@ from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.core.queues.table import Answer, QueueStateTable, Record, Request
 from liftbridge.log import BatchBuilder
-from liftbridge.net.rpc import RpcFailedError, StatusCode, rpc_error
+from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 STORE = "queues.store"
 
@@ -58,7 +59,7 @@ class QueueStateStore:
         stream = self._leaders.state.streams.get(CURSORS_STREAM)
         if stream is None:
             text = f"queues store their state with the cursors, and cursors are off; {ENABLE_CURSORS_ADVICE}"
-            raise rpc_error(StatusCode.FAILED_PRECONDITION, text)
+            raise rpc_error(Reason.FAILED_PRECONDITION, text)
         return stream
 
     def partition_of(self, stream: str) -> int:

@@ -27,9 +27,10 @@ import trio
 from liftbridge.broker.config import ServerConfig
 from liftbridge.broker.quotas.buckets import TokenBucketQuota
 from liftbridge.native._wire import QuotaMeter
-from liftbridge.net.rpc import CallContext, RpcFailedError, RpcRequest, StatusCode, rpc_error
+from liftbridge.net.rpc import CallContext, RpcFailedError, RpcRequest, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.reasons import Reason
 
 # The request metadata key with which a PublishAsync client asks to be notified of throttling.
 DELAYS = "liftbridge-delays"
@@ -119,8 +120,8 @@ class PublishQuotas:
 
     def _refusal(self, charge: Charge, why: str) -> RpcFailedError:
         self.refused += 1
-        # Clients match the suffix "publish again" to learn that nothing was stored.
-        return rpc_error(StatusCode.RESOURCE_EXHAUSTED, f"{_explain(charge)}, and {why}; publish again")
+        text = f"{_explain(charge)}, and {why}; publish again"
+        return rpc_error(Reason.PUBLISH_AGAIN, text, Reason.RESOURCE_EXHAUSTED)
 
 
 def _explain(charge: Charge) -> str:

@@ -35,7 +35,8 @@ from liftbridge.core.metadata.broker_operations import (
 )
 from liftbridge.core.metadata.operation_format import OperationError, decode_uuid
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 
 REMOVED_KEPT = 1024
 
@@ -98,7 +99,7 @@ class BrokerRegistry:
         """Return the record of a broker. Raises MetadataError NOT_FOUND if there is none."""
         record = self._by_id.get(broker)
         if record is None:
-            raise MetadataError(MetadataErrorCode.NOT_FOUND, f"No such broker: {broker!r}")
+            raise MetadataError(Reason.SERVER_NOT_FOUND, f"No such broker: {broker!r}")
         return record
 
     def alive(self, broker: str) -> bool:
@@ -139,7 +140,7 @@ class BrokerRegistry:
         if record.state is BrokerState.REMOVED:
             if isinstance(operation, SetMaintenanceFlagOperation):
                 text = f"No such broker: {operation.broker!r} was removed from the cluster"
-                raise MetadataError(MetadataErrorCode.NOT_FOUND, text)
+                raise MetadataError(Reason.SERVER_NOT_FOUND, text)
             raise _failed(f"broker {operation.broker!r} was removed from the cluster")
         if isinstance(operation, SetMaintenanceFlagOperation):
             self._check_mark(operation)
@@ -265,4 +266,4 @@ class BrokerRegistry:
 
 
 def _failed(text: str) -> MetadataError:
-    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+    return MetadataError(Reason.FAILED_PRECONDITION, text)

@@ -19,7 +19,8 @@ from dataclasses import replace
 
 from liftbridge.core.metadata.model import ErasedOffsetList, PartitionRecord, StreamRecord
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.quantities import INT64_MAX
 
 # Never change these limits: all versions must get the same result when they apply an operation.
@@ -43,7 +44,7 @@ def check_room(stream: StreamRecord, operation: EraseMessagesOperation) -> None:
     partition = stream.partitions[operation.partition]
     if len(_after(partition, operation).offsets) > MAX_REMEMBERED:
         raise MetadataError(
-            MetadataErrorCode.RESOURCE_EXHAUSTED,
+            Reason.RESOURCE_EXHAUSTED,
             f"nothing was erased: partition {partition.id} of stream {stream.name!r} can track at most "
             f"{MAX_REMEMBERED} erasures that some replica has not completed yet; start or remove the servers "
             "that `liftbridge cluster status` reports problems for",

@@ -50,7 +50,8 @@ from liftbridge.core.metadata.stream_operations import (
     EraseMessagesOperation,
     PurgeStreamOperation,
 )
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 
 # The feature level of this version.
@@ -206,4 +207,4 @@ def _is_removed(operation: Operation, broker: RegisteredBroker) -> bool:
 
 
 def _failed(text: str) -> MetadataError:
-    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+    return MetadataError(Reason.FAILED_PRECONDITION, text)

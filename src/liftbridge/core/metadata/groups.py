@@ -34,7 +34,8 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 
 MAX_ID_BYTES = 256
 MAX_MEMBER_STREAMS = 500
@@ -120,14 +121,15 @@ def choose_coordinator(brokers: Collection[str], coordinated: Mapping[str, int])
 
 def no_such_group(group_id: str) -> MetadataError:
     return MetadataError(
-        MetadataErrorCode.NOT_FOUND,
+        Reason.GROUP_NOT_FOUND,
         f"there is no consumer group {shown(group_id)}; the first consumer that joins creates it",
     )
 
 
 def not_a_member(group: ConsumerGroupRecord, consumer_id: str) -> MetadataError:
     return refused(
-        f"consumer {shown(consumer_id)} is not a member of group {shown(group.group_id)}; join it first"
+        Reason.NOT_A_MEMBER,
+        f"consumer {shown(consumer_id)} is not a member of group {shown(group.group_id)}; join it first",
     )
 
 
@@ -143,14 +145,12 @@ def check_instance(group: ConsumerGroupRecord, member: GroupMemberRecord, instan
         f"another run of consumer {shown(member.consumer_id)} has taken its place in group "
         f"{shown(group.group_id)}; stop this process, or give each process a consumerId of its own"
     )
-    raise MetadataError(
-        MetadataErrorCode.ABORTED if instance else MetadataErrorCode.FAILED_PRECONDITION, text
-    )
+    raise MetadataError(Reason.MEMBER_REPLACED, text, None if instance else Reason.FAILED_PRECONDITION)
 
 
-def refused(text: str) -> MetadataError:
+def refused(reason: Reason, text: str) -> MetadataError:
     """Return the error for a request that conflicts with the current state of a group."""
-    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+    return MetadataError(reason, text, Reason.FAILED_PRECONDITION)
 
 
 class ConsumerGroupTable:
@@ -188,13 +188,15 @@ class ConsumerGroupTable:
                 raise not_a_member(group, operation.consumer_id)
         elif operation.epoch != group.epoch:
             raise refused(
+                Reason.WRONG_GROUP_EPOCH,
                 f"group {shown(group.group_id)} has changed: its epoch is {group.epoch}, "
-                f"not {operation.epoch}"
+                f"not {operation.epoch}",
             )
         elif not operation.coordinator or operation.coordinator == group.coordinator:
             raise refused(
+                Reason.FAILED_PRECONDITION,
                 f"group {shown(group.group_id)} needs a new coordinator that differs from its current one, "
-                f"{group.coordinator!r}"
+                f"{group.coordinator!r}",
             )
 
     def apply(
@@ -256,19 +258,23 @@ class ConsumerGroupTable:
         member = None if group is None else group.members.get(operation.consumer_id)
         if operation.replaced and (member is None or member.joined != operation.replaced):
             raise refused(
+                Reason.FAILED_PRECONDITION,
                 f"the membership of consumer {shown(operation.consumer_id)} in group "
-                f"{shown(operation.group_id)} changed while this join was in progress; try again"
+                f"{shown(operation.group_id)} changed while this join was in progress; try again",
             )
         if member is not None and not operation.replaced:
             raise refused(
+                Reason.ALREADY_MEMBER,
                 f"consumer {shown(operation.consumer_id)} is a member of group "
-                f"{shown(operation.group_id)} already; leave first, or choose another consumerId"
+                f"{shown(operation.group_id)} already; leave first, or choose another consumerId",
             )
         if group is None and not operation.coordinator:
             raise invalid(f"group {shown(operation.group_id)} needs a coordinator")
         for name in operation.streams:
             if name not in streams:
-                raise refused(f"there is no stream {shown(name)} to consume; create it first")
+                raise refused(
+                    Reason.STREAM_NOT_FOUND, f"there is no stream {shown(name)} to consume; create it first"
+                )
         if group is None and len(self._groups) >= MAX_GROUPS:
             raise _exhausted(f"there are {MAX_GROUPS} consumer groups already, which is the limit")
         if group is not None and member is None and len(group.members) >= MAX_MEMBERS:
@@ -323,7 +329,7 @@ class ConsumerGroupTable:
 
 
 def _exhausted(text: str) -> MetadataError:
-    return MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, text)
+    return MetadataError(Reason.RESOURCE_EXHAUSTED, text)
 
 
 def _wanted(group: ConsumerGroupRecord) -> dict[str, None]:

@@ -33,7 +33,8 @@ from liftbridge.core.metadata.model import (
 )
 from liftbridge.core.metadata.pausing import no_such_partition
 from liftbridge.core.metadata.stream_operations import EditStreamOperation
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 
 
@@ -47,7 +48,7 @@ def mirror_of(stream: StreamRecord) -> MirrorRecord:
     """Return a stream's mirror state. Raises MetadataError FAILED_PRECONDITION if it is not a mirror."""
     if stream.mirror is None:
         text = f"stream {stream.name!r} is not a mirror; `liftbridge mirror list` shows all mirrors"
-        raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+        raise MetadataError(Reason.FAILED_PRECONDITION, text)
     return stream.mirror
 
 
@@ -55,7 +56,7 @@ def refuse_mirror(stream: StreamRecord, consequence: str) -> None:
     """Raise MetadataError FAILED_PRECONDITION if a stream is a mirror."""
     if stream.mirror is not None:
         raise MetadataError(
-            MetadataErrorCode.FAILED_PRECONDITION,
+            Reason.FAILED_PRECONDITION,
             f"stream {stream.name!r} is a mirror of {stream.mirror.source}, so {consequence}; "
             f"`liftbridge mirror promote {stream.name}` turns it into an ordinary stream",
         )
@@ -74,7 +75,7 @@ def check_change(stream: StreamRecord, operation: MirrorOperation) -> None:
         epochs = tuple(each.leader_epoch for each in stream.partitions)
         if not mirror.stopped or epochs != operation.leader_epochs:
             text = f"the leaders of mirror {stream.name!r} have changed during the promotion; try again"
-            raise MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+            raise MetadataError(Reason.FAILED_PRECONDITION, text)
 
 
 def changed(index: int, stream: StreamRecord, operation: MirrorOperation) -> StreamRecord:

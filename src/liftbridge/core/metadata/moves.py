@@ -31,7 +31,8 @@ from liftbridge.core.metadata.replica_operations import (
 )
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 
 # The maximum number of replicas being copied to one broker at a time. Copying competes with live traffic.
 MOVES_PER_BROKER = 2
@@ -299,7 +300,7 @@ def _check_can_end(
 
 
 def _failed(text: str) -> MetadataError:
-    return MetadataError(MetadataErrorCode.FAILED_PRECONDITION, text)
+    return MetadataError(Reason.FAILED_PRECONDITION, text)
 
 
 def _check_commits(stream: StreamRecord, replicas: int, what: str) -> None:

@@ -25,7 +25,8 @@ from liftbridge.core.metadata.operations import (
     ResumeStreamOperation,
     SetStreamReadonlyOperation,
 )
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 
 PartitionsOperation = PauseStreamOperation | ResumeStreamOperation | SetStreamReadonlyOperation
 
@@ -60,7 +61,7 @@ def named_partition(stream: StreamRecord, partition_id: int | None) -> Partition
 
 def no_such_partition(stream: StreamRecord, partition_id: int) -> MetadataError:
     return MetadataError(
-        MetadataErrorCode.NOT_FOUND,
+        Reason.PARTITION_NOT_FOUND,
         f"No such partition: {partition_id} of stream {stream.name!r}, which has {len(stream.partitions)}",
     )
 

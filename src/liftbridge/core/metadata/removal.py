@@ -21,7 +21,8 @@ from liftbridge.core.metadata.brokers import BrokerRegistry, BrokerState
 from liftbridge.core.metadata.elections import recoverable
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.validation import RESERVED_NAMES
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 # From this feature level on, an internal stream may have fewer replicas than the minimum ISR. It then commits
 # only while all its replicas are in sync.
@@ -46,9 +47,7 @@ def check_removal(
 
 
 def refusal(broker: str, reason: str) -> MetadataError:
-    return MetadataError(
-        MetadataErrorCode.FAILED_PRECONDITION, f"broker {broker!r} cannot be removed: {reason}"
-    )
+    return MetadataError(Reason.FAILED_PRECONDITION, f"broker {broker!r} cannot be removed: {reason}")
 
 
 def hindrance(broker: str, streams: Iterable[StreamRecord], brokers: BrokerRegistry) -> str:

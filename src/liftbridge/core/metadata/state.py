@@ -84,7 +84,8 @@ from liftbridge.core.metadata.stream_changes import check_change
 from liftbridge.core.metadata.stream_operations import StreamOperation
 from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.proto import internal_pb2
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 
 SNAPSHOT_VERSION = 1
 # The number of deleted streams whose UUIDs are remembered, so that a broker that was down can remove their
@@ -387,7 +388,7 @@ class ClusterState:
     def _check_create(self, operation: CreateStreamOperation) -> None:
         if operation.name in self._streams:
             raise MetadataError(
-                MetadataErrorCode.ALREADY_EXISTS,
+                Reason.ALREADY_EXISTS,
                 f"stream {operation.name!r} exists already; delete it first or choose another name",
             )
         if operation.stream_id in self._by_id or operation.stream_id in self._deleted:
@@ -406,7 +407,7 @@ class ClusterState:
         count = len(stream.partitions)
         if operation.first != count:
             raise MetadataError(
-                MetadataErrorCode.FAILED_PRECONDITION,
+                Reason.FAILED_PRECONDITION,
                 f"stream {operation.name!r} has {count} partitions by now, not {operation.first} as the "
                 "request assumed, because another request added partitions first",
             )
@@ -430,7 +431,7 @@ class ClusterState:
                 )
             if self._brokers.known_dead(placement.leader):
                 raise MetadataError(
-                    MetadataErrorCode.FAILED_PRECONDITION,
+                    Reason.FAILED_PRECONDITION,
                     f"leader {placement.leader!r} of partition {partition_id} of stream {operation.name!r} "
                     "is fenced or was removed; place it on another broker",
                 )
@@ -546,7 +547,7 @@ class ClusterState:
 
 
 def _no_such_stream(name: str) -> MetadataError:
-    return MetadataError(MetadataErrorCode.NOT_FOUND, f"No such stream: {name!r}")
+    return MetadataError(Reason.STREAM_NOT_FOUND, f"No such stream: {name!r}")
 
 
 def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:

@@ -27,7 +27,8 @@ from liftbridge.core.metadata.stream_operations import (
     StreamOperation,
 )
 from liftbridge.core.metadata.stream_subjects import edited_subjects
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode, invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 
 
@@ -53,7 +54,7 @@ def _check_offsets_hold(stream: StreamRecord, partition: int, leader_epoch: int)
         raise no_such_partition(stream, partition)
     if stream.partitions[partition].unclean_epoch > leader_epoch:
         raise MetadataError(
-            MetadataErrorCode.FAILED_PRECONDITION,
+            Reason.FAILED_PRECONDITION,
             f"partition {partition} of stream {stream.name!r} has lost messages in an unclean "
             "election since this request was made, and other messages may have their offsets now; try again",
         )

@@ -19,7 +19,8 @@ import uuid
 from collections.abc import Collection, Sequence
 
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
-from liftbridge.protocol.metadata_errors import invalid
+from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 from liftbridge.util.words import ACTIVITY_STREAM as ACTIVITY_STREAM
 from liftbridge.util.words import CURSORS_STREAM as CURSORS_STREAM
@@ -158,7 +159,9 @@ def check_edit_stream(
     check_subject_count(added)
     check_subject_count(removed)
     if not (changed or added or removed):
-        raise invalid(f"no setting of stream {stream.name!r} is to be changed")
+        raise MetadataError(
+            Reason.NOTHING_TO_CHANGE, f"no setting of stream {stream.name!r} is to be changed"
+        )
     for name in changed:
         if name not in FIELDS:
             raise invalid(f"there is no setting {shown(name)}")
@@ -194,7 +197,7 @@ def _check_not_reserved(name: str, why: str) -> None:
 def check_stream_subject(subject: str) -> None:
     """Raise INVALID_ARGUMENT unless `subject` is a valid NATS subject. Wildcards are allowed."""
     if not subject:
-        raise invalid("the stream needs a NATS subject")
+        raise MetadataError(Reason.SUBJECT_MISSING, "the stream needs a NATS subject")
     unfit = _FORBIDDEN_CHARACTER.search(subject)
     if unfit:
         raise invalid(

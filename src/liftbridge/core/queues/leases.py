@@ -26,7 +26,8 @@ from liftbridge.core.queues.jobs import DEFERRING_RELEASES
 from liftbridge.core.queues.state import MILLISECOND, ClockReading, QueueState, WorkerCallState, WorkerState
 from liftbridge.core.queues.stored import encode
 from liftbridge.proto import queue_pb2 as pb
-from liftbridge.protocol.metadata_errors import MetadataError, MetadataErrorCode
+from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 DEFAULT_LEASE_MS = 10_000
 MAX_WORKERS = 2000
@@ -197,7 +198,7 @@ class JobLeaseTracker:
                 text = (
                     f"the group has {MAX_WORKERS} workers in this partition; let each worker take more jobs"
                 )
-                raise MetadataError(MetadataErrorCode.RESOURCE_EXHAUSTED, text)
+                raise MetadataError(Reason.RESOURCE_EXHAUSTED, text)
             worker = self._workers[name] = WorkerState(name, lease_ms, now.steady, now.steady)
             self._workers_changed = self.changed = True
         # Never shorten a lease: the worker may still start prefetched jobs based on the longer one.

@@ -8,7 +8,7 @@ peer, and `context` what a handler knows about its call. `inline_calls` serves c
 
 from .call import AdmissionPendingException, inline, raw_requests
 from .context import CallContext, EncodedGrpcMessages, Metadata, NonblockingResponseSender, RpcRequest
-from .errors import RpcFailedError, Status, StatusCode, rpc_error
+from .errors import ErrorStatus, RpcFailedError, Status, StatusCode, rpc_error
 from .health import HealthServicer
 from .inline_calls import InlineUnaryCall
 from .limits import RpcLimits
@@ -25,6 +25,7 @@ __all__ = [
     "NonblockingResponseSender",
     "RpcRequest",
     "Status",
+    "ErrorStatus",
     "StatusCode",
     "RpcFailedError",
     "rpc_error",

@@ -17,10 +17,11 @@ from google.protobuf.message import DecodeError, Message
 from purerpc import Cardinality
 
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.reasons import Reason
 
 from .context import CallContext, EncodedGrpcMessages, RpcRequest
 from .deadlines import DeadlineScheduler
-from .errors import Status, StatusCode, rpc_error
+from .errors import ErrorStatus, Status, rpc_error
 from .inline_calls import InlineHandler, InlineUnaryCall
 from .peer_calls import RawGrpcCall, RawGrpcService, RawHandler
 from .stream import Http2ServerStream
@@ -182,14 +183,14 @@ class RpcMethod:
         with trio.move_on_after(timeout):
             return self._decode(await self._only_data(stream))
         text = f"the request of {self._name} had not arrived completely after {timeout:g} seconds"
-        raise rpc_error(StatusCode.RESOURCE_EXHAUSTED, text)
+        raise rpc_error(Reason.RESOURCE_EXHAUSTED, text)
 
     async def _only_data(self, stream: Http2ServerStream) -> bytes:
         data = await stream.receive_message()
         if data is None:
-            raise rpc_error(StatusCode.INTERNAL, f"{self._name} takes one request message and got none")
+            raise rpc_error(Reason.INTERNAL, f"{self._name} takes one request message and got none")
         if await stream.receive_message() is not None:
-            raise rpc_error(StatusCode.INTERNAL, f"{self._name} takes one request message and got more")
+            raise rpc_error(Reason.INTERNAL, f"{self._name} takes one request message and got more")
         return data
 
     async def _messages(self, stream: Http2ServerStream) -> AsyncIterator[Message]:
@@ -209,7 +210,7 @@ class RpcMethod:
             message.ParseFromString(data)
         except DecodeError as error:
             text = f"the request of {self._name} is not a {message.DESCRIPTOR.full_name}: {error}"
-            raise rpc_error(StatusCode.INTERNAL, text) from None
+            raise rpc_error(Reason.INTERNAL, text) from None
         return message
 
 
@@ -267,8 +268,10 @@ class RpcMethodTable:
     def refusal(self, path: str) -> Status:
         """Return the status for a call of an unknown method."""
         if self.starting:
-            return Status(StatusCode.UNAVAILABLE, f"this server is starting and has no {path} yet; try again")
-        return Status(StatusCode.UNIMPLEMENTED, f"{path} is not a method of this server")
+            return ErrorStatus(
+                Reason.UNAVAILABLE, f"this server is starting and has no {path} yet; try again"
+            )
+        return ErrorStatus(Reason.UNIMPLEMENTED, f"{path} is not a method of this server")
 
     def add(self, services: Sequence[Any], guard: Guard | None = None) -> None:
         """Add the methods of purerpc servicers, and of `RawGrpcService`s.

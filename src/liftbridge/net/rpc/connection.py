@@ -27,12 +27,13 @@ from liftbridge.net.sockets import SocketConnection, wait_sent
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode, Http2StreamFailure
+from liftbridge.protocol.reasons import Reason
 
 from . import headers
 from .call import RpcMethod, RpcMethodTable
 from .context import CallContext
 from .deadlines import DeadlineScheduler
-from .errors import Status, StatusCode
+from .errors import ErrorStatus
 from .inline_calls import InlineUnaryCall
 from .limits import Http2FloodDetector, RpcLimits, SharedBufferBudget
 from .stream import Http2ServerStream
@@ -178,14 +179,14 @@ class GrpcServerConnection:
         self.flow.write(http2.goaway(self._highest_stream, Http2ErrorCode.NO_ERROR, reason))
         for stream in list(self._streams.values()):
             if stream.streaming:
-                stream.abort(Status(StatusCode.UNAVAILABLE, _SHUTTING_DOWN))
+                stream.abort(ErrorStatus(Reason.UNAVAILABLE, _SHUTTING_DOWN))
         if not self._streams:
             self._read_scope.cancel()
 
     def end_calls(self) -> None:
         """End all calls with UNAVAILABLE; the second step after `shut_down`."""
         for stream in list(self._streams.values()):
-            stream.abort(Status(StatusCode.UNAVAILABLE, _SHUTTING_DOWN))
+            stream.abort(ErrorStatus(Reason.UNAVAILABLE, _SHUTTING_DOWN))
 
     def _forget_calls(self) -> None:
         """Abort the inline calls, which have no task that could be cancelled."""
@@ -556,12 +557,12 @@ class GrpcServerConnection:
 
     def _refuse_client(self, stream: Http2ServerStream) -> None:
         if self._over_limit is None:
-            stream.refuse(Status(StatusCode.UNAVAILABLE, _ONLY_SERVERS))
+            stream.refuse(ErrorStatus(Reason.UNAVAILABLE, _ONLY_SERVERS))
             return
         # Use RESOURCE_EXHAUSTED, because every client shows it to the user. After UNAVAILABLE, a GOAWAY or a
         # closed connection, clients would retry until their deadline and then report a different error.
         reason = self._over_limit()
-        stream.refuse(Status(StatusCode.RESOURCE_EXHAUSTED, reason))
+        stream.refuse(ErrorStatus(Reason.RESOURCE_EXHAUSTED, reason))
         self.shut_down(reason)
 
     def _start(self, method: RpcMethod, stream: Http2ServerStream) -> None:

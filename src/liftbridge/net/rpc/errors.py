@@ -10,50 +10,47 @@ trailer.
 
 from collections.abc import Iterator
 
-import purerpc
 import trio
 from purerpc import RpcFailedError, Status, StatusCode
 
+from liftbridge.protocol.error_texts import reason_in_text
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.protocol.reasons import Reason, reason_in_text
+from liftbridge.protocol.reasons import Reason
 
-__all__ = ["Reason", "RpcFailedError", "Status", "StatusCode", "reason_of", "rpc_error", "status_of"]
+__all__ = ["ErrorStatus", "RpcFailedError", "Status", "StatusCode", "rpc_error", "status_of"]
 
 
-class _StatusWithReason(Status):  # type: ignore[misc]  # purerpc is untyped
-    def __init__(self, code: StatusCode, message: str, reason: str) -> None:
-        super().__init__(code, message)
-        self.reason = str(reason)
+class ErrorStatus(Status):  # type: ignore[misc]  # purerpc is untyped
+    """A status other than OK. The arguments are those of `rpc_error`, and `details` are further trailers."""
+
+    def __init__(self, reason: Reason, message: str, code: Reason | None = None) -> None:
+        super().__init__(StatusCode[code or reason.code], message)
+        self.reason: str = reason
+        self.details: dict[str, str] = {}
 
 
 def reason_of(status: Status) -> str:
-    """Return the machine-readable reason of an error status. If none was set, derive it from
-    the error message."""
-    given = status.reason if isinstance(status, _StatusWithReason) else ""
-    return given or reason_in_text(status.status_code.name, status.status_message)
+    """Return the reason of an error status. The statuses that purerpc creates have only a code."""
+    return str(status.reason if isinstance(status, ErrorStatus) else status.status_code.name)
 
 
-def _error_class(code: StatusCode) -> type[RpcFailedError]:
-    name = "".join(word.capitalize() for word in code.name.split("_")) + "Error"
-    found: type[RpcFailedError] = getattr(purerpc, name)
-    return found
+def rpc_error(reason: Reason, message: str, code: Reason | None = None) -> RpcFailedError:
+    """Return the exception that ends a call.
 
-
-_ERRORS = {code: _error_class(code) for code in StatusCode if code is not StatusCode.OK}
-
-
-def rpc_error(code: StatusCode, message: str, reason: str = "") -> RpcFailedError:
-    """Return the exception that ends a call with `code`.
-
-    `message` is for people and should suggest a next step. `reason` is for programs: a `Reason`, or the
-    reason that another server has sent.
+    `reason` is for programs. `message` is for people and should suggest a next step. `code` is needed only if
+    clients expect another status code than the usual one of the reason.
     """
-    if code is StatusCode.OK:
-        raise ValueError("rpc_error needs an error code; to end a call with OK, return from the handler")
-    error = _ERRORS[code](message)
-    # Set the status through the base class, since the constructors of its subclasses accept only a message.
-    RpcFailedError.__init__(error, _StatusWithReason(code, message, reason))
-    return error
+    return RpcFailedError(ErrorStatus(reason, message, code))
+
+
+def relayed_error(code: int, message: str, reason: str) -> RpcFailedError:
+    """Return the exception for the error of another server.
+
+    An older server sends no reason, and a newer one may send a reason that this server does not know.
+    """
+    status = ErrorStatus(Reason[StatusCode(code).name], message)
+    status.reason = reason or reason_in_text(status.reason, message)
+    return RpcFailedError(status)
 
 
 def status_of(error: BaseException) -> "Status | None":
@@ -64,7 +61,7 @@ def status_of(error: BaseException) -> "Status | None":
     statuses = []
     for leaf in leaves(error):
         if isinstance(leaf, MetadataError):
-            statuses.append(Status(StatusCode[leaf.code.name], leaf.text))
+            statuses.append(ErrorStatus(leaf.reason, leaf.text, leaf.code))
         elif isinstance(leaf, RpcFailedError):
             statuses.append(leaf.status)
         else:

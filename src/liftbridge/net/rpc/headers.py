@@ -22,11 +22,11 @@ from hpack import Decoder, HPACKError, OversizedHeaderListError
 from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
-from liftbridge.protocol import reasons
 from liftbridge.protocol.http2 import NOT_RUN, Http2ConnectionFailure, Http2ErrorCode, header_text, literal
+from liftbridge.protocol.reasons import TRAILER, Reason
 
 from .context import Metadata
-from .errors import Status, StatusCode, reason_of
+from .errors import ErrorStatus, Status, StatusCode, reason_of
 
 _TIMEOUT = re.compile(r"([0-9]{1,8})([HMSmun])")
 _TIMEOUT_UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
@@ -290,10 +290,10 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Parsed
         raise MalformedHeadersError("a request needs :method, :scheme and :path")
     scheme, path = pseudo[b":scheme"].decode("latin-1"), pseudo[b":path"].decode("latin-1")
     if pseudo[b":method"] != b"POST":
-        return _refused(scheme, path, 405, StatusCode.INTERNAL, "gRPC calls use POST")
+        return _refused(scheme, path, 405, Reason.INTERNAL, "gRPC calls use POST")
     if size > max_size:
         message = f"the call's metadata take {size} bytes; the limit is {max_size}"
-        return _refused(scheme, path, 200, StatusCode.RESOURCE_EXHAUSTED, message)
+        return _refused(scheme, path, 200, Reason.RESOURCE_EXHAUSTED, message)
     content_type = timeout_text = None
     # nginx sends `host` instead of `:authority`.
     authority = pseudo.get(b":authority", b"").decode("latin-1")
@@ -314,28 +314,27 @@ def parse_request(headers: "list[tuple[bytes, bytes]]", max_size: int) -> Parsed
                 metadata += ((name.decode("latin-1"), item) for item in _binary_values(raw))
             except binascii.Error:
                 message = f"the value of {name.decode('latin-1')} is not base64"
-                return _refused(scheme, path, 200, StatusCode.INVALID_ARGUMENT, message)
+                return _refused(scheme, path, 200, Reason.INVALID_ARGUMENT, message)
         elif not name.startswith(b"grpc-") and name != b"te":
             metadata.append((name.decode("latin-1"), value))
     if content_type is None or not re.match(r"application/grpc($|[+;])", content_type):
         message = f"content-type {content_type!r} is not application/grpc"
-        return _refused(scheme, path, 415, StatusCode.UNKNOWN, message)
+        return _refused(scheme, path, 415, Reason.UNKNOWN, message)
     if encoding != "identity":
         message = f"messages compressed with {encoding!r} are not supported: send them uncompressed"
-        return _refused(scheme, path, 200, StatusCode.UNIMPLEMENTED, message)
+        return _refused(scheme, path, 200, Reason.UNIMPLEMENTED, message)
     timeout = None
     if timeout_text is not None:
         timeout = parse_timeout(timeout_text)
         if timeout is None:
             message = f"grpc-timeout {timeout_text!r} is not up to 8 digits and one of H, M, S, m, u, n"
-            return _refused(scheme, path, 200, StatusCode.INVALID_ARGUMENT, message)
+            return _refused(scheme, path, 200, Reason.INVALID_ARGUMENT, message)
     return ParsedRequestHeaders(scheme, path, timeout, tuple(metadata), None, authority)
 
 
-def _refused(
-    scheme: str, path: str, http_status: int, code: StatusCode, message: str
-) -> ParsedRequestHeaders:
-    return ParsedRequestHeaders(scheme, path, None, (), RequestRejection(Status(code, message), http_status))
+def _refused(scheme: str, path: str, http_status: int, reason: Reason, message: str) -> ParsedRequestHeaders:
+    rejection = RequestRejection(ErrorStatus(reason, message), http_status)
+    return ParsedRequestHeaders(scheme, path, None, (), rejection)
 
 
 def _split(
@@ -404,7 +403,9 @@ def trailers(status: Status, *, refused: bool = False) -> bytes:
     if status.status_message:
         block += literal("grpc-message", percent_encode(status.status_message))
     if status.status_code is not StatusCode.OK:
-        block += literal(reasons.TRAILER, reason_of(status))
+        block += literal(TRAILER, reason_of(status))
+    if isinstance(status, ErrorStatus):
+        block += b"".join(literal(*detail) for detail in status.details.items())
     if refused:
         block += literal(NOT_RUN, "1")
     return block

@@ -10,9 +10,10 @@ from collections.abc import AsyncIterator, Callable
 import trio
 
 from liftbridge.proto import health_grpc, health_pb2
+from liftbridge.protocol.reasons import Reason
 
 from .context import RpcRequest
-from .errors import StatusCode, rpc_error
+from .errors import rpc_error
 from .reflection import SERVICES
 
 Serving = health_pb2.HealthCheckResponse.ServingStatus
@@ -60,7 +61,7 @@ class HealthServicer(health_grpc.HealthServicer):
         """Return the status of one service; NOT_FOUND for an unknown one."""
         status = self._status(input_message.service)
         if status == health_pb2.HealthCheckResponse.SERVICE_UNKNOWN:
-            raise rpc_error(StatusCode.NOT_FOUND, f"unknown service {input_message.service!r}")
+            raise rpc_error(Reason.NOT_FOUND, f"unknown service {input_message.service!r}")
         return health_pb2.HealthCheckResponse(status=status)
 
     async def Watch(  # noqa: N802

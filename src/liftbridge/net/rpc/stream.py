@@ -22,10 +22,11 @@ from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.http2 import Http2ErrorCode, Http2StreamFailure
+from liftbridge.protocol.reasons import Reason
 
 from . import headers
 from .context import CallContext, Metadata
-from .errors import Status, StatusCode, failure_in, rpc_error, status_of
+from .errors import ErrorStatus, Status, StatusCode, failure_in, rpc_error, status_of
 from .limits import RpcLimits
 
 logger = logging.getLogger("liftbridge.rpc")
@@ -135,12 +136,12 @@ class Http2ServerStream(GrpcCallStream):
     def refuse_held(self) -> None:
         """Abort the call because its connection buffers too many request bytes."""
         text = "the server holds as many requests as it can: wait for answers before sending more"
-        self.abort(Status(StatusCode.RESOURCE_EXHAUSTED, text))
+        self.abort(ErrorStatus(Reason.RESOURCE_EXHAUSTED, text))
 
     def refuse_partial(self) -> None:
         """Abort the call because incomplete messages on its connection use too much memory."""
         text = "unfinished messages hold too much memory: send fewer large messages at a time"
-        self.abort(Status(StatusCode.RESOURCE_EXHAUSTED, text))
+        self.abort(ErrorStatus(Reason.RESOURCE_EXHAUSTED, text))
 
     def feed_end(self) -> None:
         """Record that the client has finished sending."""
@@ -203,15 +204,15 @@ class Http2ServerStream(GrpcCallStream):
     def _check_message(self, flag: int, length: int) -> None:
         if flag == 1:
             text = "compressed messages are not supported: send them uncompressed"
-            raise rpc_error(StatusCode.UNIMPLEMENTED, text)
+            raise rpc_error(Reason.UNIMPLEMENTED, text)
         if flag:
             raise rpc_error(
-                StatusCode.INTERNAL,
+                Reason.INTERNAL,
                 f"invalid compression flag: a message begins with {flag} where 0 is expected",
             )
         if length > self.max_message:
             raise rpc_error(
-                StatusCode.RESOURCE_EXHAUSTED,
+                Reason.MESSAGE_TOO_LARGE,
                 f"a request message of {length} bytes; the limit is {self.max_message} "
                 "(limits.request.max.bytes)",
             )
@@ -220,7 +221,7 @@ class Http2ServerStream(GrpcCallStream):
         """Wait until `needed` bytes have arrived. Return False if the client has ended the stream."""
         if self.ended:
             if self.waiting:
-                raise rpc_error(StatusCode.INTERNAL, "the request ends in the middle of a message")
+                raise rpc_error(Reason.INTERNAL, "the request ends in the middle of a message")
             return False
         self.needed = needed
         self.give_back_ahead()
@@ -337,12 +338,12 @@ class Http2ServerStream(GrpcCallStream):
         if (status := status_of(error)) is not None:
             return status
         logger.error("%s failed for %s", self.head.path, self.connection.peer, exc_info=error)
-        return Status(StatusCode.INTERNAL, f"{self.head.path} failed: {type(error).__name__}")
+        return ErrorStatus(Reason.INTERNAL, f"{self.head.path} failed: {type(error).__name__}")
 
     def deadline_status(self, reason: str = "") -> Status:
         """Return the status for a call whose deadline has passed."""
         text = f"{self.head.path} did not end before its deadline"
-        return Status(StatusCode.DEADLINE_EXCEEDED, f"{text}: {reason}" if reason else text)
+        return ErrorStatus(Reason.DEADLINE_EXCEEDED, f"{text}: {reason}" if reason else text)
 
     def refuse(self, status: Status, http_status: int = 200) -> None:
         """Reject a call, and report in the trailers that it had no effect."""

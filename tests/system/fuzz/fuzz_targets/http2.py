@@ -21,7 +21,7 @@ import trio.testing
 from hpack import Decoder, Encoder
 
 from fuzz_targets.script import Script, pieces, written
-from liftbridge.net.rpc import EncodedGrpcMessages, RpcLimits, StatusCode, raw_requests, rpc_error
+from liftbridge.net.rpc import EncodedGrpcMessages, RpcLimits, raw_requests, rpc_error
 from liftbridge.net.rpc.call import RpcMethodTable
 from liftbridge.net.rpc.connection import GrpcServerConnection
 from liftbridge.net.rpc.deadlines import DeadlineScheduler
@@ -29,6 +29,7 @@ from liftbridge.net.rpc.limits import SharedBufferBudget
 from liftbridge.net.sockets import ReadCycle, SocketConnection
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.protocol import http2
+from liftbridge.protocol.reasons import Reason
 
 INSTRUMENTED = ("liftbridge.net.rpc", "liftbridge.protocol.http2")
 MAX_LENGTH = 1024
@@ -58,7 +59,7 @@ class Api(api_grpc.APIServicer):
         if input_message.stream == "sleep":
             await trio.sleep_forever()
         if input_message.stream == "refuse":
-            raise rpc_error(StatusCode.FAILED_PRECONDITION, "not the leader: ask ünother 100% broker\n")
+            raise rpc_error(Reason.FAILED_PRECONDITION, "not the leader: ask ünother 100% broker\n")
         return api_pb2.PublishResponse(correlationId=input_message.correlationId)
 
     async def Subscribe(self, input_message, request):
