@@ -82,8 +82,8 @@ class Node:
         self.own = own
         self.map = Map(own.server_id if own else "")
         self.delivered: list[RaftMessageBase] = []
-        self.asked: list[tuple[str, str, bytes]] = []
-        self.answer: Callable[[str, str, bytes], Awaitable[bytes]] = self._echo
+        self.asked: list[tuple[str, bytes]] = []
+        self.answer: Callable[[str, bytes], Awaitable[bytes]] = self._echo
         self.changed = trio.Event()
         read_cycle = ReadCycle()
         self.peers = PeerLinkManager(
@@ -128,13 +128,13 @@ class Node:
         while not condition():
             await self.changed.wait()
 
-    async def _echo(self, server_id: str, kind: str, payload: bytes) -> bytes:
+    async def _echo(self, kind: str, payload: bytes) -> bytes:
         return payload
 
-    async def _answer(self, server_id: str, kind: str, payload: bytes) -> bytes:
-        self.asked.append((server_id, kind, payload))
+    async def _answer(self, kind: str, payload: bytes) -> bytes:
+        self.asked.append((kind, payload))
         self.notify()
-        return await self.answer(server_id, kind, payload)
+        return await self.answer(kind, payload)
 
 
 def own(number: int, **changes: Any) -> ServerIdentity:

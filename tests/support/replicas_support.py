@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, field
-from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 
 import trio
 from log_helpers import STREAM, numbered, numbers, open_log, read_all
 from repair_helpers import follow, spoil
+from routers import Routers
 
-from liftbridge.broker.metadata.forwarding import UnreachableError
-from liftbridge.broker.replication.range_transfer import LogRepairRequestHandler
+from liftbridge.broker.replication.range_transfer import READ_RANGE, LogRepairRequestHandler
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.log import Log
 
@@ -60,19 +59,15 @@ class Cluster:
             id=3, replicas=("s0", "s1", "s2"), isr=("s0", "s1", "s2"), leader="s0", leader_epoch=1
         )
         self.replicas = {name: Replica(log, self.model) for name, log in logs.items()}
-        self.repairers = {name: DamagedLogRepairer(name, partial(self.ask, name)) for name in logs}
+        self.routers = Routers(*logs)
+        self.asked, self.down = self.routers.asked, self.routers.down
+        self.repairers = {name: DamagedLogRepairer(self.routers[name]) for name in logs}
         self.sources = {
             name: LogRepairRequestHandler(name, lambda key, name=name: self.replicas[name], lambda *_: None)
             for name in logs
         }
-        self.asked = []
-        self.down = set()
-
-    async def ask(self, asker: str, broker: str, kind: str, payload: bytes) -> bytes:
-        self.asked.append(broker)
-        if broker in self.down:
-            raise UnreachableError(f"there is no link to {broker}")
-        return await self.sources[broker].answer(payload)
+        for name, source in self.sources.items():
+            self.routers[name].serve(READ_RANGE, source.answer)
 
     def place(self, name: str, offset: int) -> tuple[Path, int]:
         """Where the batch with an offset is stored. Nothing in front of it may be damaged yet."""

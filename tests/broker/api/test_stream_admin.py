@@ -10,7 +10,7 @@ import trio
 
 from liftbridge.broker.api.stream_admin import StreamAdmin
 from liftbridge.broker.config import ServerConfig
-from liftbridge.broker.metadata.forwarding import UnreachableError
+from liftbridge.broker.requests import RequestRouter, UnreachableError
 from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, StreamSettings
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -39,7 +39,10 @@ class FakeCluster:
         self.controller = self.cluster = self
         self.streams = self.pausing = self.readiness = None
         self.namespace = "liftbridge"
-        self.state = SimpleNamespace(stream=lambda _: self.stream, check=lambda _: None, applied_index=1)
+        self.state = SimpleNamespace(
+            stream=lambda _: self.stream, check=lambda _: None, applied_index=1, partition=self.partition
+        )
+        self.requests = RequestRouter("s0", self.send, tuple, lambda *where: self.partition(*where).leader)
 
     def __getitem__(self, _service):
         return self
@@ -56,9 +59,11 @@ class FakeCluster:
     async def change(self, _operation):
         raise EditProposedError
 
-    async def ask_any(self, leader, _kind, _payload):
-        if leader in self.faults:
-            await self.faults[leader]()
+    def partition(self, _stream, number):
+        return self.stream.partitions[number]
+
+    async def send(self, leader, _name, _payload):
+        await self.faults.get(leader, trio.lowlevel.checkpoint)()
         return b""
 
 

@@ -2,29 +2,23 @@
 
 import pytest
 import trio
+from routers import Routers
 
 from liftbridge.broker.cluster.clock_skew import ClockSkewMonitor
-from liftbridge.broker.metadata.forwarding import UnreachableError
 
 
 def servers(ahead: dict[str, float], delay: float = 0) -> dict[str, ClockSkewMonitor]:
     """Servers whose clocks are so many seconds ahead. One more, `old`, does not know the request."""
 
-    async def ask(server: str, kind: str, payload: bytes) -> bytes:
-        if server == "old":
-            raise UnreachableError
-        await trio.sleep(delay)
-        return await found[server].answer(payload)
-
-    found = {
+    routers = Routers(*ahead, "old")
+    routers.faults = dict.fromkeys(ahead, lambda: trio.sleep(delay))
+    return {
         name: ClockSkewMonitor(
-            lambda name=name: {*ahead, "old"} - {name},
-            ask,
+            routers[name],
             lambda name=name: round((trio.current_time() + ahead[name]) * 1e9),
         )
         for name in ahead
     }
-    return found
 
 
 @pytest.mark.parametrize(

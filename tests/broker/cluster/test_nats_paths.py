@@ -6,11 +6,11 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 from nats_connections import Inbox, connected, publish, start
+from routers import Routers
 from waiting import TIMEOUT, until_async
 
 from liftbridge.broker.cluster import nats_paths
 from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
-from liftbridge.broker.metadata.forwarding import UnreachableError
 from liftbridge.net.nats.gaps import DeliveryGapTracker
 
 
@@ -70,17 +70,8 @@ async def two_servers(tmp_path, nursery):
             yield first, second, network
 
 
-def paths(broker, connection, everybody, gaps):
-    async def ask(other, kind, payload):
-        assert kind == nats_paths.NATS_PATH
-        if everybody[other] is None:
-            raise UnreachableError
-        return await everybody[other].answer(payload)
-
-    def others():
-        return everybody.keys() - {broker}
-
-    return NatsRouteMonitor(broker, others, connection, connection, "a-b.ack", ask, gaps)
+def paths(router, connection, gaps):
+    return NatsRouteMonitor(router, connection, connection, "a-b.ack", gaps)
 
 
 async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, monkeypatch):
@@ -99,9 +90,11 @@ async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, mon
                 await one.send(publish("route", b"open"))
                 await trio.sleep(0.01)
         gaps = DeliveryGapTracker()
-        everybody = {"old": None}  # a server that does not know the request
-        everybody["s1"] = paths("s1", one, everybody, DeliveryGapTracker())
-        everybody["s2"] = paths("s2", two, everybody, gaps)
+        routers = Routers("s1", "s2", "old")  # the last one does not know the request
+        everybody = {
+            "s1": paths(routers["s1"], one, DeliveryGapTracker()),
+            "s2": paths(routers["s2"], two, gaps),
+        }
         for each in ("s1", "s2"):
             nursery.start_soon(everybody[each].run)
         await until_async(
@@ -126,6 +119,6 @@ async def test_lost_route_between_nats_servers_is_noticed(tmp_path, nursery, mon
 async def test_only_inboxes_get_a_message(tmp_path, subject):
     with start(tmp_path) as nats:
         async with connected(nats.url) as connection:
-            server = paths("s1", connection, {}, DeliveryGapTracker())
-            assert await server.answer(subject) == b""
-            assert await server.answer(b"a-b.ack.1") == connection.server_name.encode()
+            server = paths(Routers("s1")["s1"], connection, DeliveryGapTracker())
+            assert await server.answer(subject) == ""
+            assert await server.answer(b"a-b.ack.1") == connection.server_name

@@ -6,24 +6,27 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from routers import Routers
 
 from liftbridge.broker.cluster.stop_wait import SafeShutdownWaiter
-from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
+from liftbridge.broker.requests import RequestDeclinedError, ResponseLostError
 from liftbridge.core.metadata.brokers import BrokerState
 
 
 @pytest.mark.parametrize(
     ("error", "waited"),
-    [(ResponseLostError, 0), (UnreachableError, 20)],
+    [(ResponseLostError, 0), (RequestDeclinedError, 20)],
     ids=["the peer has gone", "the peer is an older release"],
 )
 async def test_server_waits_only_while_a_peer_stays(autojump_clock, caplog, error, waited):
-    async def ask_broker(broker: str, kind: str, payload: bytes) -> bytes:
+    async def fail():
         raise error
 
+    routers = Routers("s0", "s1")
+    routers.faults["s1"] = fail
     states = {"s0": BrokerState.ACTIVE, "s1": BrokerState.ACTIVE, "s2": BrokerState.FENCED}
     brokers = {name: SimpleNamespace(id=name, state=state) for name, state in states.items()}
-    cluster = SimpleNamespace(removal="", ask_broker=ask_broker, is_linked=lambda broker: broker == "s1")
+    cluster = SimpleNamespace(removal="", requests=routers["s0"])
     controller = SimpleNamespace(broker="s0", state=SimpleNamespace(brokers=brokers))
 
     began = trio.current_time()

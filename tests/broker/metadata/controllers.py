@@ -14,9 +14,10 @@ from liftbridge.broker.cluster.membership import RaftMembershipManager
 from liftbridge.broker.cluster.registration import BrokerRegistrationTask
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER, ResponseLostError, UnreachableError
+from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER
 from liftbridge.broker.metadata.initial_journal import JoinClusterDecision, create_initial_journal
 from liftbridge.broker.metadata.journal import MetadataJournal
+from liftbridge.broker.requests import ResponseLostError, UnreachableError
 from liftbridge.core.metadata.broker_operations import (
     RegisterBrokerOperation,
     ShutdownKind,
@@ -200,8 +201,9 @@ class _Links:
             READ: controller.answer_read,
             REGISTER: controller.answer_register,
         }
-        answer = await handlers[kind](payload)
-        if kind == PROPOSE and name in controllers.swallow:
+        (request,) = (each for each in handlers if each.name == kind)
+        answer = await request.handle(handlers[request], payload)
+        if request is PROPOSE and name in controllers.swallow:
             controllers.swallow.remove(name)
             await controllers.meanwhile()
             raise ResponseLostError

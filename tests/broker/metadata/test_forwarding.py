@@ -13,14 +13,9 @@ from metadata_cases import create
 
 from liftbridge.broker.metadata import controller as controller_module
 from liftbridge.broker.metadata.controller import LEADER_UNKNOWN_TEXT, OUTCOME_UNKNOWN_TEXT
-from liftbridge.broker.metadata.forwarding import (
-    PROPOSE,
-    InvalidResponseError,
-    NotControllerError,
-    answer,
-    answer_not_controller,
-    decode_answer,
-)
+from liftbridge.broker.metadata.controller_client import _index
+from liftbridge.broker.metadata.forwarding import PROPOSE
+from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import (
     DeleteStreamOperation,
@@ -29,6 +24,7 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.raft import RaftMembership, RaftStateSnapshot, SnapshotMeta
+from liftbridge.proto.internal_pb2 import MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -297,9 +293,9 @@ async def test_only_the_controller_applies_forwarded_operations(tmp_path):
     async with controllers_of(tmp_path) as controllers:
         follower = controllers.running[await controllers.follower()]
         leader = controllers.running[await controllers.leader()]
-        assert await follower.answer_read(b"") == answer_not_controller()
-        assert await follower.answer_propose(create("orders").encode()) == answer_not_controller()
-        assert decode_answer(await leader.answer_read(b"")) == leader.consensus.core.commit
+        assert await follower.answer_read(None) == MetadataAnswer(not_controller=True)
+        assert await follower.answer_propose(create("orders").encode()) == MetadataAnswer(not_controller=True)
+        assert decode_answer(await leader.answer_read(None)) == leader.consensus.core.commit
         with pytest.raises(MetadataError, match="No such stream"):
             decode_answer(
                 await leader.answer_propose(
@@ -377,10 +373,15 @@ async def test_server_without_cluster_can_only_register(tmp_path):
         assert "orders" not in controller.state.streams
 
 
+def decode_answer(answer):
+    return _index(answer, changes=False)
+
+
 def test_answer_has_an_index_or_a_reason():
-    assert decode_answer(answer(7)) == 7
-    with pytest.raises(NotControllerError):
-        decode_answer(answer_not_controller())
-    for garbage in (b"", b"\xff", b"\x10\x63"):
-        with pytest.raises(InvalidResponseError):
+    assert decode_answer(MetadataAnswer(index=7)) == 7
+    with pytest.raises(NotRaftLeaderError):
+        decode_answer(MetadataAnswer(not_controller=True))
+    for garbage in (MetadataAnswer(), MetadataAnswer(code=99)):
+        with pytest.raises(MetadataError) as raised:
             decode_answer(garbage)
+        assert raised.value.code is Reason.INTERNAL

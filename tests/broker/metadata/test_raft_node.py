@@ -390,9 +390,8 @@ async def test_wait_for_a_role_ends_when_it_begins(tmp_path):
         known = watcher.role
         assert known == RaftRole(old.core.term, old.core.node_id, leads=False)
         await nodes.stop(old.core.node_id)
-        while (known := await watcher.wait_role_change(known)).leader in (None, old.core.node_id):
-            pass
-        assert known.term > old.core.term or known.leads
+        await watcher.wait_until(lambda: watcher.role.leader not in (None, old.core.node_id))
+        assert watcher.role.term > old.core.term or watcher.role.leads
 
 
 async def test_closing_a_node_ends_all_waits(tmp_path):

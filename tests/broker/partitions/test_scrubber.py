@@ -10,7 +10,7 @@ from replicas_support import LIMITS, RECORDS, Cluster
 
 from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.broker.partitions.scrubber import LogScrubber
-from liftbridge.broker.replication.range_comparison import COMPARE_RANGE, ReplicaRangeComparator
+from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator
 from liftbridge.log import CleaningStoppedError, DiskBandwidthThrottle
 
 
@@ -22,9 +22,8 @@ class Compared(Cluster):
         self.damaged = []
         self.comparisons = {
             name: ReplicaRangeComparator(
-                name,
+                self.routers[name],
                 lambda key, name=name: self.replicas[name],
-                partial(self.ask, name),
                 lambda size: None,
                 lambda replica, offset: self.damaged.append(offset),
             )
@@ -34,11 +33,6 @@ class Compared(Cluster):
             replica.state = ReplicaState.LEADING if name == "s0" else ReplicaState.FOLLOWING
             replica.report_damage = lambda offset, finder: self.damaged.append((offset, finder))
             replica.differences_changed = partial(setattr, replica, "differences")
-
-    async def ask(self, asker, broker, kind, payload):
-        if kind == COMPARE_RANGE:
-            return await self.comparisons[broker].answer(payload)
-        return await super().ask(asker, broker, kind, payload)
 
     def replace_log(self, name, *changed):
         """Give a server a log with other messages at some offsets."""

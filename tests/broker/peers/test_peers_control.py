@@ -8,11 +8,11 @@ import pytest
 import trio
 from peers_support import Node, append, greet, linked, net, own, stranger, timeout_now, wait_idle
 
-from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
-from liftbridge.broker.peers import LinkError, RequestDeclinedError, link_limits
+from liftbridge.broker.peers import LinkError, link_limits
 from liftbridge.broker.peers.control import _REQUEST, _REQUEST_HEAD
 from liftbridge.broker.peers.model import PeerLinkKind
 from liftbridge.broker.peers.priority_queues import MessagePriority
+from liftbridge.broker.requests import RequestDeclinedError, ResponseLostError, UnreachableError
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.raft import SnapshotChunk, SnapshotMeta, encode_message
 from liftbridge.core.raft.messages import RaftMembership
@@ -105,9 +105,9 @@ async def test_response_goes_to_its_request():
     async with net() as made:
         one, other = await two(made)
 
-        async def answer(server_id, kind, payload):
+        async def answer(kind, payload):
             await trio.sleep(0.001 * (10 - payload[0]))
-            return server_id.encode() + kind.encode() + payload
+            return kind.encode() + payload
 
         other.answer = answer
         answers = {}
@@ -118,21 +118,21 @@ async def test_response_goes_to_its_request():
         async with trio.open_nursery() as nursery:
             for number in range(10):
                 nursery.start_soon(ask, number)
-        assert answers == {number: b"s1kind" + bytes((number,)) for number in range(10)}
+        assert answers == {number: b"kind" + bytes((number,)) for number in range(10)}
 
 
 async def test_failed_handler_is_reported_to_the_caller(caplog):
     async with net() as made:
         one, other = await two(made)
 
-        async def refuse(server_id, kind, payload):
+        async def refuse(kind, payload):
             raise RequestDeclinedError("not of that kind")
 
-        async def fail(server_id, kind, payload):
+        async def fail(kind, payload):
             raise KeyError("a secret of the server")
 
         other.answer = refuse
-        with pytest.raises(UnreachableError, match="not of that kind"):
+        with pytest.raises(RequestDeclinedError, match="not of that kind"):
             await one.peers.ask(2, "kind", b"")
         other.answer = fail
         with pytest.raises(ResponseLostError, match="KeyError") as caught:
@@ -157,14 +157,14 @@ async def test_request_to_any_server_goes_to_an_allowed_one():
         nodes[0].map.anybody = lambda: ["s3"]
         for _ in range(10):
             assert await nodes[0].peers.ask_anybody("anybody", b"x") == b"x"
-        assert [kind for _, kind, _ in nodes[1].asked].count("anybody") == 0
+        assert [kind for kind, _ in nodes[1].asked].count("anybody") == 0
 
 
 async def test_request_on_a_lost_link_has_an_unknown_outcome():
     async with net() as made:
         one, other = await two(made)
 
-        async def never(server_id, kind, payload):
+        async def never(kind, payload):
             await trio.sleep_forever()
 
         other.answer = never
@@ -175,7 +175,7 @@ async def test_request_on_a_lost_link_has_an_unknown_outcome():
                     await one.peers.ask(2, "kind", b"")
 
             nursery.start_soon(ask)
-            await other.until(lambda: ("s1", "kind", b"") in other.asked)
+            await other.until(lambda: ("kind", b"") in other.asked)
             made.stop(other)
 
 
@@ -184,7 +184,7 @@ async def test_cancelled_call_stops_the_other_side():
         one, other = await two(made)
         ended = trio.Event()
 
-        async def never(server_id, kind, payload):
+        async def never(kind, payload):
             try:
                 await trio.sleep_forever()
             finally:
@@ -193,7 +193,7 @@ async def test_cancelled_call_stops_the_other_side():
         other.answer = never
         async with trio.open_nursery() as nursery:
             nursery.start_soon(one.peers.ask, 2, "kind", b"")
-            await other.until(lambda: ("s1", "kind", b"") in other.asked)
+            await other.until(lambda: ("kind", b"") in other.asked)
             nursery.cancel_scope.cancel()
         await ended.wait()
         other.answer = other._echo
@@ -206,7 +206,7 @@ async def test_number_of_open_requests_is_limited(monkeypatch):
         one, other = await two(made)
         release = trio.Event()
 
-        async def wait(server_id, kind, payload):
+        async def wait(kind, payload):
             await release.wait()
             return payload
 
@@ -214,12 +214,12 @@ async def test_number_of_open_requests_is_limited(monkeypatch):
         async with trio.open_nursery() as nursery:
             for _ in range(3):
                 nursery.start_soon(one.peers.ask, 2, "kind", b"")
-            await other.until(lambda: len([kind for _, kind, _ in other.asked if kind == "kind"]) == 3)
+            await other.until(lambda: len([kind for kind, _ in other.asked if kind == "kind"]) == 3)
             with pytest.raises(UnreachableError, match="3 requests"):
                 await one.peers.ask(2, "kind", b"")
             monkeypatch.setattr(link_limits, "MAX_UNANSWERED", 4)
             nursery.start_soon(one.peers.ask, 2, "kind", b"")
-            await other.until(lambda: len([kind for _, kind, _ in other.asked if kind == "kind"]) == 4)
+            await other.until(lambda: len([kind for kind, _ in other.asked if kind == "kind"]) == 4)
             release.set()
 
 
@@ -227,7 +227,7 @@ async def test_server_with_too_many_requests_gets_an_error(monkeypatch):
     async with net() as made:
         node = await made.add(Node(own(2)), dials=False)
 
-        async def never(server_id, kind, payload):
+        async def never(kind, payload):
             await trio.sleep_forever()
 
         node.answer = never
@@ -320,7 +320,7 @@ async def test_request_read_after_the_link_closed_is_ignored():
         question = _REQUEST_HEAD.pack(_REQUEST, 1, 4) + b"late"
         link._take(MessagePriority.REQUESTS, question)
         await wait_idle()
-        assert ("s2", "late", b"") not in one.asked
+        assert ("late", b"") not in one.asked
 
 
 async def test_unexpected_response_is_ignored():

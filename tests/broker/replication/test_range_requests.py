@@ -8,14 +8,15 @@ from types import SimpleNamespace
 import pytest
 from replicas_support import RECORDS, Cluster
 
-from liftbridge.broker.metadata.forwarding import UnreachableError
 from liftbridge.broker.replication import range_transfer
 from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator
 from liftbridge.broker.replication.range_transfer import (
+    READ_RANGE,
     LogRepairRequestHandler,
     RangeRequestRefusedError,
     ask_range,
 )
+from liftbridge.broker.requests import BYTES, PeerRequest
 from liftbridge.proto import internal_pb2
 
 
@@ -32,10 +33,14 @@ def fail_to_read(*arguments):
 
 
 async def request_range(cluster: Cluster, respond) -> None:
-    async def ask(broker: str, kind: str, payload: bytes) -> bytes:
-        return respond if isinstance(respond, bytes) else await respond(payload)
+    async def send_bytes(_) -> bytes:
+        return respond
 
-    await ask_range(ask, "s1", cluster.replicas["s0"], 0, 3)
+    if isinstance(respond, bytes):
+        cluster.routers["s1"].serve(PeerRequest(READ_RANGE.name, BYTES, BYTES), send_bytes)
+    else:
+        cluster.routers["s1"].serve(READ_RANGE, respond)
+    await ask_range(cluster.routers["s0"], "s1", cluster.replicas["s0"], 0, 3)
 
 
 def response(*pieces: dict, **fields) -> bytes:
@@ -45,7 +50,7 @@ def response(*pieces: dict, **fields) -> bytes:
 @pytest.mark.parametrize(
     ("payload", "reason"),
     [
-        (b"\xff", "the answer of s1 is unreadable"),
+        (b"\xff", "the answer is unreadable"),
         (response(), "the answer of s1 is empty"),
         (response({"first": 1, "next": 3}), "does not cover the offsets 0 to 2"),
         (response({"first": 0, "next": 3}, size=10), "ends after 0 of 10 bytes"),
@@ -81,22 +86,28 @@ async def test_read_error_is_a_refusal(cluster, monkeypatch):
 async def test_replica_that_cannot_compare_is_not_a_difference(cluster, monkeypatch, fault, refusal):
     refusals, damaged = set(), []
 
-    async def ask(broker: str, kind: str, payload: bytes) -> bytes:
-        if (broker, fault) == ("s1", "unreachable"):
-            raise UnreachableError
-        answer = await comparators[broker].answer(payload)
+    dispatch = cluster.routers["s1"].dispatch
+
+    async def note_refusal(name: str, payload: bytes) -> bytes:
+        answer = await dispatch(name, payload)
         if text := internal_pb2.ComparedRange.FromString(answer).refusal:
             refusals.add(text.partition(":")[0])
         return answer
 
+    cluster.routers["s1"].dispatch = note_refusal
     comparators = {
         name: ReplicaRangeComparator(
-            name, lambda key, own=own: own, ask, lambda size: None, lambda *found: damaged.append(found)
+            cluster.routers[name],
+            lambda key, own=own: own,
+            lambda size: None,
+            lambda *found: damaged.append(found),
         )
         for name, own in cluster.replicas.items()
     }
     replica = cluster.replicas["s1"]
-    if fault == "behind":
+    if fault == "unreachable":
+        cluster.down.add("s1")
+    elif fault == "behind":
         replica.readable = False
     elif fault == "damaged":
         cluster.lose("s1", 3)

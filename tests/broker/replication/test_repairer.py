@@ -10,7 +10,7 @@ from repair_helpers import spoil
 from replicas_support import LIMITS, Cluster
 from waiting import until_async
 
-from liftbridge.broker.replication.range_transfer import RESPONSE_BYTES
+from liftbridge.broker.replication.range_transfer import READ_RANGE, RESPONSE_BYTES
 
 
 @pytest.fixture
@@ -37,13 +37,13 @@ async def test_reader_waits_for_the_repair(cluster, name, caplog):
 
 async def test_out_of_sync_replicas_are_not_asked(cluster):
     cluster.model.isr = ("s0", "s1")
-    cluster.down = {"s0"}
+    cluster.down.add("s0")
     cluster.lose("s1", 3)
     with trio.move_on_after(0.5):
         await cluster.repaired("s1", 3)
     await until_async(lambda: cluster.asked and "damaged" in cluster.replicas["s1"].text)
     assert set(cluster.asked) == {"s0"}
-    cluster.down = set()
+    cluster.down.clear()
     assert await cluster.repaired("s1", 3)
     cluster.check("s1")
 
@@ -62,7 +62,7 @@ async def test_replica_sends_only_committed_messages(cluster, change, reason):
     own.model = SimpleNamespace(**{**vars(cluster.model), **change})
     for name in {"high_watermark", "readable"} & set(change):
         setattr(own, name, change[name])
-    cluster.down = {"s0"}
+    cluster.down.add("s0")
     cluster.lose("s1", 3)
     fetched = await cluster.repairers["s1"]._fetch(
         cluster.replicas["s1"], cluster.replicas["s1"].log.reader.damage_at(3)
@@ -92,7 +92,7 @@ async def test_damage_during_a_repair_is_repaired_as_well(cluster):
         later.clear()
         return await answer(payload)
 
-    cluster.sources["s0"].answer = answer_while_more_is_damaged
+    cluster.routers["s0"].serve(READ_RANGE, answer_while_more_is_damaged)
     cluster.lose("s1", 3)
     assert await cluster.repaired("s1", 3)
     assert await cluster.repaired("s1", 9)

@@ -15,12 +15,10 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import suppress
 
 import trio
 
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.core.metadata.balance import plan
 from liftbridge.core.metadata.broker_operations import BrokerMaintenanceFlag, SetMaintenanceFlagOperation
@@ -92,7 +90,9 @@ class ClusterAdmin:
             SetMaintenanceFlagOperation(broker, BrokerMaintenanceFlag.DRAINED, end)
         )
         if not end:
-            await self._wait(lambda: not _has_movable_leadership(self._controller.state, broker))
+            await self._controller.wait_until(
+                lambda: not _has_movable_leadership(self._controller.state, broker), LEADER_CHANGE_TIMEOUT
+            )
 
     async def elect(self, stream: str, partitions: Sequence[int], leader: str) -> Sequence[ElectedLeader]:
         """Make `leader` the leader of partitions. If it is empty, each partition gets its preferred leader.
@@ -383,13 +383,6 @@ class ClusterAdmin:
     async def end_rebalancing(self) -> None:
         """Stop rebalancing. Moves that have already started continue."""
         await self._controller.propose(RebalanceOperation(end=True))
-
-    async def _wait(self, done: Callable[[], bool]) -> None:
-        """Wait until the metadata satisfies `done`, or until the timeout."""
-        consensus = self._controller.consensus
-        with trio.move_on_after(LEADER_CHANGE_TIMEOUT), suppress(NotRaftLeaderError):  # raised at shutdown
-            while not done():
-                await consensus.wait_applied(consensus.applied + 1)
 
 
 def _selected_partitions(

@@ -20,18 +20,18 @@ from collections.abc import Sequence
 
 import trio
 
-from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, RETRY_DELAY, leader_unavailable, resume
+from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, leader_unavailable, resume
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.requests import NoResponse, PeerRequest, answered
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.erasures import KEPT, MAX_AT_ONCE, check_offsets
 from liftbridge.core.metadata.features import check_level
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
-from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import named_partition
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
 from liftbridge.core.metadata.validation import check_purge_stream
@@ -41,8 +41,8 @@ from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
-PLAN_ERASURE = "streams.plan_erasure"
-ERASURE_STATE = "streams.erasure_state"
+PLAN_ERASURE = PeerRequest("streams.plan_erasure", internal_pb2.ErasureQuestion, internal_pb2.ErasurePlan)
+ERASURE_STATE = PeerRequest("streams.erasure_state", internal_pb2.ErasureQuestion, internal_pb2.ErasureAnswer)
 # How long a call waits for the replicas to finish erasing. A client repeats the call to wait longer.
 ERASE_TIMEOUT = 2.0
 # A replica waits for its erasure to finish before it responds. This is the extra time allowed for the
@@ -57,11 +57,13 @@ class EraseHandler:
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._controller = services[MetadataService].controller
-        self._ask = services[MetadataService].cluster.ask_any
+        self._requests = services[MetadataService].cluster.requests
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._eraser = services[PartitionService].eraser
         self._authorizer = services[AccessControlService].authorizer
+        self._requests.serve(PLAN_ERASURE, self._answer_plan)
+        self._requests.serve(ERASURE_STATE, self._answer_state)
 
     async def erase(
         self, request: cluster_pb2.DeleteMessagesRequest, context: CallContext
@@ -141,13 +143,26 @@ class EraseHandler:
         # Fail before sending any request if a server of the cluster is too old.
         operation = EraseMessagesOperation(stream.name, stream.stream_id, model.id, (), 0)
         check_level(operation, state.feature_level, state.brokers.values())
-        plan = internal_pb2.ErasurePlan()
-        with trio.move_on_after(LEADER_TIMEOUT):
-            while not (plan := await self._ask_leader(stream, model, offsets)).leads:
-                await trio.sleep(RETRY_DELAY)
-                stream, model = self._resolve(request)
-        if not plan.leads:
-            raise leader_unavailable("nothing was erased", where, model.leader)
+
+        async def prepare(_: object) -> None:
+            current = self._resolve(request)[1]
+            # Such a paused partition has closed its log, so resume it before asking about its offsets.
+            if current.paused and len(current.replicas) == 1 and not current.erasures.offsets:
+                await resume(self._pausing, stream.name, model.id)
+            question.applied = state.applied_index
+
+        question = self._question(stream, model, offsets, 0)
+        plan = await self._requests.ask_leader(
+            stream.name,
+            model.id,
+            PLAN_ERASURE,
+            question,
+            LEADER_TIMEOUT,
+            is_final=lambda plan: plan.leads,
+            prepare=prepare,
+        )
+        if isinstance(plan, NoResponse) or not plan.leads:
+            raise leader_unavailable("nothing was erased", where, self._resolve(request)[1].leader)
         if offsets[-1] > plan.high_watermark:
             last = (
                 f"the last one has offset {plan.high_watermark}"
@@ -157,20 +172,6 @@ class EraseHandler:
             text = f"nothing was erased: {where} has no committed message at offset {offsets[-1]}; {last}"
             raise MetadataError(Reason.NOT_FOUND, text)
         return plan
-
-    async def _ask_leader(
-        self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int]
-    ) -> internal_pb2.ErasurePlan:
-        # Such a paused partition has closed its log, so resume it before asking about its offsets.
-        if model.paused and len(model.replicas) == 1 and not model.erasures.offsets:
-            await resume(self._pausing, stream.name, model.id)
-            model = self._controller.state.partition(stream.name, model.id)
-        question = self._encode_request(stream, model, offsets, 0)
-        try:
-            raw = await self._ask(model.leader, PLAN_ERASURE, question)
-        except NoResponseError:
-            raw = b""
-        return internal_pb2.ErasurePlan.FromString(raw)
 
     async def _operation(
         self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int], leader_epoch: int
@@ -192,50 +193,35 @@ class EraseHandler:
         self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int], wait: float
     ) -> dict[str, internal_pb2.ErasureAnswer]:
         """Ask all replicas for their progress. Each waits up to `wait` seconds for its erasure to finish."""
-        question = self._encode_request(stream, model, offsets, wait)
-        found = dict.fromkeys(model.replicas, internal_pb2.ErasureAnswer(hindrance="it does not answer"))
+        question = self._question(stream, model, offsets, wait)
+        responses = await self._requests.ask_all(
+            model.replicas, ERASURE_STATE, question, wait + RESPONSE_TIMEOUT
+        )
+        silent = internal_pb2.ErasureAnswer(hindrance="it does not answer")
+        return dict.fromkeys(model.replicas, silent) | answered(responses)
 
-        async def ask(broker: str) -> None:
-            try:
-                raw = await self._ask(broker, ERASURE_STATE, question)
-            except NoResponseError:
-                return
-            found[broker] = internal_pb2.ErasureAnswer.FromString(raw)
-
-        with trio.move_on_after(wait + RESPONSE_TIMEOUT):
-            async with trio.open_nursery() as nursery:
-                for broker in model.replicas:
-                    nursery.start_soon(ask, broker)
-        return found
-
-    def _encode_request(
+    def _question(
         self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int], wait: float
-    ) -> bytes:
+    ) -> internal_pb2.ErasureQuestion:
         return internal_pb2.ErasureQuestion(
             stream_id=stream.stream_id.bytes,
             partition=model.id,
             offsets=offsets,
             applied=self._controller.state.applied_index,
             wait=wait,
-        ).SerializeToString()
+        )
 
-    # -- requests from other servers; the handlers raise OperationError for an invalid one -----------------
-
-    async def _decode_request(self, payload: bytes) -> internal_pb2.ErasureQuestion:
-        """Decode a request, and wait until this server's metadata is as new as the sender's."""
-        question = decode_message(internal_pb2.ErasureQuestion, payload, "a request about an erasure")
-        await self._controller.consensus.wait_applied(question.applied)
-        return question
+    # -- requests from other servers
 
     def _replica(self, question: internal_pb2.ErasureQuestion) -> PartitionReplica | None:
         return self._streams.replica((decode_stream_id(question.stream_id), question.partition))
 
-    async def answer_plan(self, payload: bytes) -> bytes:
+    async def _answer_plan(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasurePlan:
         """Report the high watermark of a partition and which offsets are empty, if this server leads it."""
-        question = await self._decode_request(payload)
+        await self._controller.consensus.wait_applied(question.applied)
         partition = self._replica(question)
         if partition is None or partition.leading is None or not partition.established:
-            return b""
+            return internal_pb2.ErasurePlan()
         plan = internal_pb2.ErasurePlan(
             leads=True,
             leader_epoch=partition.model.leader_epoch,
@@ -246,12 +232,13 @@ class EraseHandler:
                 await trio.to_thread.run_sync(_empty_offsets, partition.data.log, question.offsets)
             )
         except (OSError, LogError):
-            return b""  # the log is closing or has failed; the sender retries at the next leader
-        return plan.SerializeToString()
+            return internal_pb2.ErasurePlan()  # the log is closing or has failed, so the sender retries
+        return plan
 
-    async def answer_state(self, payload: bytes) -> bytes:
+    async def _answer_state(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasureAnswer:
         """Report the erasure progress of the local replica."""
-        question, answer = await self._decode_request(payload), internal_pb2.ErasureAnswer()
+        await self._controller.consensus.wait_applied(question.applied)
+        answer = internal_pb2.ErasureAnswer()
         with trio.move_on_after(min(question.wait, ERASE_TIMEOUT)):
             while True:
                 if (partition := self._replica(question)) is not None:
@@ -260,7 +247,7 @@ class EraseHandler:
                     if answer.erased:
                         break
                 await self._eraser.wait_changed()
-        return answer.SerializeToString()
+        return answer
 
 
 def _empty_offsets(log: Log, offsets: Sequence[int]) -> list[int]:

@@ -23,9 +23,10 @@ from liftbridge.broker.api.stream_admin import resume
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.requests import NoResponse, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
-from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import named_partition
 from liftbridge.log import CorruptBatchError, Log, LogError
 from liftbridge.log.layout import LogFormatError, parse_batch_header
@@ -36,9 +37,8 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.util.quantities import INT64_MAX
 from liftbridge.util.words import ADDED_HEADERS
 
-EXPLAIN = "replicas.explain"
-
 _Response = cluster_pb2.ExplainMessageResponse
+EXPLAIN = PeerRequest("replicas.explain", internal_pb2.ExplainQuestion, _Response)
 
 
 class ExplainHandler:
@@ -49,6 +49,7 @@ class ExplainHandler:
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._health = health
+        services[MetadataService].cluster.requests.serve(EXPLAIN, self._answer)
 
     async def explain(self, request: cluster_pb2.ExplainMessageRequest) -> _Response:
         """Return the history of a message. Raises MetadataError."""
@@ -79,25 +80,19 @@ class ExplainHandler:
     ) -> dict[str, _Response]:
         question = internal_pb2.ExplainQuestion(
             stream_id=stream.stream_id.bytes, partition=model.id, offset=offset
-        ).SerializeToString()
-        raw, silent = await self._health.ask_others(EXPLAIN, question, model.replicas)
-        if self._controller.broker in model.replicas:
-            raw[self._controller.broker] = await self.answer(question)
-        answers = {}
-        for broker in model.replicas:
-            record = self._controller.state.brokers.get(broker)
-            alive = record is not None and record.alive
-            reason = silent.get(broker, "its version is too old" if alive else "it sends no heartbeats")
-            answers[broker] = _Response.FromString(raw[broker]) if broker in raw else _unknown(reason)
-        return answers
+        )
+        responses = await self._health.ask_live(model.replicas, EXPLAIN, question)
+        return {
+            broker: _unknown(each.reason) if isinstance(each, NoResponse) else each
+            for broker, each in responses.items()
+        }
 
-    async def answer(self, payload: bytes) -> bytes:
-        """Report what the local replica holds at an offset. Raises OperationError for an invalid request."""
-        question = decode_message(internal_pb2.ExplainQuestion, payload, "a request about a message")
+    async def _answer(self, question: internal_pb2.ExplainQuestion) -> _Response:
+        """Report what the local replica holds at an offset."""
         partition = self._streams.replica((decode_stream_id(question.stream_id), question.partition))
         if partition is None:
-            return _unknown("it has not opened the partition yet").SerializeToString()
-        return (await _describe_local(partition, question.offset)).SerializeToString()
+            return _unknown("it has not opened the partition yet")
+        return await _describe_local(partition, question.offset)
 
 
 def _unknown(reason: str) -> _Response:

@@ -19,12 +19,14 @@ from dataclasses import dataclass
 from liftbridge.broker.authz.authorizer import RpcAuthorizer, identity_of
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.subscriptions import SubscriptionRange
+from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.net.rpc import CallContext
 from liftbridge.proto import api_pb2, cluster_pb2
 
-SUBSCRIPTIONS = "subscriptions.list"
+SUBSCRIPTIONS = PeerRequest(
+    "subscriptions.list", cluster_pb2.DescribeReadersRequest, cluster_pb2.DescribeReadersResponse
+)
 # The maximum number of subscriptions that one server lists.
 MAX_SUBSCRIPTIONS = 10_000
 _AGENT_CHARACTERS = 100
@@ -85,11 +87,6 @@ class SubscriptionRegistry:
             entries.remove(entry)
             if not entries:
                 del self._by_stream[name]
-
-    async def answer(self, payload: bytes) -> bytes:
-        """List local subscriptions for another server. Raises OperationError for an invalid request."""
-        request = decode_message(cluster_pb2.DescribeReadersRequest, payload, "a request about readers")
-        return (await self.describe(request)).SerializeToString()
 
     async def describe(
         self, request: cluster_pb2.DescribeReadersRequest

@@ -18,14 +18,14 @@ from dataclasses import dataclass
 
 import trio
 
-from liftbridge.broker.internal_streams.cursor_listing import Ask, StreamPartition
+from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.pausing import PartitionLimitError, PartitionPauseManager
 from liftbridge.broker.partitions.streams import ReplicaManager
+from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.validation import shown
 from liftbridge.log import Log, LogError
 from liftbridge.log.counting import count_messages
@@ -33,8 +33,8 @@ from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
-FIND_TIME = "partitions.find-time"
-COUNT = "partitions.count"
+FIND_TIME = PeerRequest("partitions.find-time", internal_pb2.OffsetQuery, internal_pb2.OffsetAnswer)
+COUNT = PeerRequest("partitions.count", internal_pb2.CursorPage, internal_pb2.CursorPage)
 # How long another server may take to count messages, before the lag falls back to a difference of offsets.
 COUNT_TIMEOUT = 3.0
 # The maximum number of partitions in one count request.
@@ -63,8 +63,7 @@ class OffsetRange:
 class PartitionOffsetLookup:
     """Cluster-wide queries for offset ranges, message counts and offsets by time.
 
-    `describe` returns the offsets of partitions from their leaders. `ask` sends a request to any server,
-    including this one.
+    `describe` returns the offsets of partitions from their leaders.
     """
 
     def __init__(
@@ -73,14 +72,15 @@ class PartitionOffsetLookup:
         streams: ReplicaManager,
         pausing: PartitionPauseManager,
         describe: Describe,
-        ask: Ask,
+        requests: RequestRouter,
     ) -> None:
-        self._controller = controller
         self._state = controller.state
         self._streams = streams
         self._pausing = pausing
         self._describe = describe
-        self._ask = ask
+        self._requests = requests
+        requests.serve(COUNT, self._answer_count)
+        requests.serve(FIND_TIME, self._find_own)
 
     async def bounds(self, streams: Iterable[str]) -> dict[StreamPartition, OffsetRange]:
         """Return the offset ranges of all partitions of the given streams whose leaders respond."""
@@ -142,31 +142,19 @@ class PartitionOffsetLookup:
     ) -> None:
         for first in range(0, len(positions), PARTITIONS_PER_REQUEST):
             part = positions[first : first + PARTITIONS_PER_REQUEST]
-            if leader == self._controller.broker:
-                found |= await self._count(part)
-                continue
-            query = _encoded((position, position[1]) for position in part)
-            with trio.move_on_after(COUNT_TIMEOUT) as scope:
-                try:
-                    raw = await self._ask(leader, COUNT, query)
-                except NoResponseError:
-                    return  # the leader's version cannot count, or it has just died
-                counts = internal_pb2.CursorPage.FromString(raw).cursors
-                for position, each in zip(part, counts, strict=True):
-                    if each.offset >= 0:
-                        found[position] = each.offset
-            if scope.cancelled_caught:
-                return
+            query = _page((position, position[1]) for position in part)
+            counts = await self._requests.ask(leader, COUNT, query, COUNT_TIMEOUT)
+            if isinstance(counts, NoResponse):
+                return  # the leader's version cannot count, or it has just died
+            for position, each in zip(part, counts.cursors, strict=True):
+                if each.offset >= 0:
+                    found[position] = each.offset
 
-    async def answer_count(self, payload: bytes) -> bytes:
-        """Count the messages after each position for another server, with -1 where the count is unknown.
-
-        Raises OperationError for an invalid request.
-        """
-        query = decode_message(internal_pb2.CursorPage, payload, "a request about positions")
+    async def _answer_count(self, query: internal_pb2.CursorPage) -> internal_pb2.CursorPage:
+        """Count the messages after each position, with -1 where the count is unknown."""
         positions = [((each.stream, each.partition), each.offset) for each in query.cursors]
         counts = await self._count(positions)
-        return _encoded((position, counts.get(position, -1)) for position in positions)
+        return _page((position, counts.get(position, -1)) for position in positions)
 
     async def _count(self, positions: Iterable[ReaderPosition]) -> dict[ReaderPosition, int]:
         """Count the messages after each position, in the partitions that this server leads."""
@@ -200,23 +188,16 @@ class PartitionOffsetLookup:
         stream = self._state.stream(name)
         leader = stream.partitions[number].leader
         query = internal_pb2.OffsetQuery(stream_id=stream.stream_id.bytes, partition=number, time=time)
-        try:
-            raw = await self._ask(leader, FIND_TIME, query.SerializeToString())
-        except NoResponseError as error:
+        answer = await self._requests.ask(leader, FIND_TIME, query)
+        if isinstance(answer, NoResponse):
             text = (
                 f"{leader}, which leads partition {number} of stream {shown(name)}, cannot search by "
                 "time: it cannot be reached, or its version is too old; give an offset instead"
             )
-            raise MetadataError(Reason.FAILED_PRECONDITION, text) from error
-        answer = internal_pb2.OffsetAnswer.FromString(raw)
+            raise MetadataError(Reason.FAILED_PRECONDITION, text)
         if answer.refusal:
             raise MetadataError(Reason.INTERNAL, answer.refusal)
         return answer.offset
-
-    async def answer_find_time(self, payload: bytes) -> bytes:
-        """Handle a server's request to find an offset by timestamp. Raises OperationError if malformed."""
-        query = decode_message(internal_pb2.OffsetQuery, payload, "a request about a time")
-        return (await self._find_own(query)).SerializeToString()
 
     async def _find_own(self, query: internal_pb2.OffsetQuery) -> internal_pb2.OffsetAnswer:
         partition = self._streams.replica((decode_stream_id(query.stream_id), query.partition))
@@ -241,7 +222,7 @@ def _range(partition: PartitionReplica, position: int) -> tuple[Log, int, int] |
     )
 
 
-def _encoded(positions: Iterable[tuple[ReaderPosition, int]]) -> bytes:
+def _page(positions: Iterable[tuple[ReaderPosition, int]]) -> internal_pb2.CursorPage:
     """Encode a count request or response as a `CursorPage`, with one `Cursor` per position.
 
     The integer paired with each position is stored in `Cursor.offset`. It is the reader's offset in a
@@ -252,4 +233,4 @@ def _encoded(positions: Iterable[tuple[ReaderPosition, int]]) -> bytes:
             internal_pb2.Cursor(stream=stream, partition=partition, offset=number)
             for ((stream, partition), _), number in positions
         ]
-    ).SerializeToString()
+    )

@@ -13,9 +13,7 @@ Tests: tests/cli/clusters/test_cli_health.py.
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
-
-import trio
+from collections.abc import Iterable, Sequence
 
 from liftbridge import __version__
 from liftbridge.broker.api.stream_description import add_partition
@@ -23,18 +21,19 @@ from liftbridge.broker.api.stream_settings import settings_in_effect
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.datadir.service import StorageService
-from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
 from liftbridge.broker.partition_health import PartitionHealthProblem, PartitionProblemCause, metadata_problem
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.service import QuotaService
+from liftbridge.broker.requests import NOTHING, Answer, NoResponse, PeerRequest, Question, answered
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
-from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.proto import cluster_pb2
 
-HEALTH = "server.health"
-DESCRIBE = "streams.describe"
+HEALTH = PeerRequest("server.health", NOTHING, cluster_pb2.BrokerHealth)
+DESCRIBE = PeerRequest(
+    "streams.describe", cluster_pb2.DescribeStreamsRequest, cluster_pb2.DescribeStreamsResponse
+)
 # The cause that is reported for a server that does not respond.
 SILENT = "silent"
 # The maximum number of partition problems in a response.
@@ -53,7 +52,7 @@ def write_problem(entry: cluster_pb2.Problem, problem: PartitionHealthProblem) -
     entry.since = problem.since_ns
 
 
-def _add_silence(
+def _add_unknown_offsets(
     response: cluster_pb2.DescribeStreamsResponse, stream: str, partition_id: int, reason: str, broker: str
 ) -> None:
     """Report that the offsets of a partition are unknown."""
@@ -66,25 +65,22 @@ class ClusterHealthCollector:
     """The collector of problems and partition descriptions from this server and all others."""
 
     def __init__(self, services: ServiceRegistry) -> None:
-        cluster = services[MetadataService].cluster
         self._services, self._access = services, services[AccessControlService]
         self._broker = services.data.server_id
         self._state = services[MetadataService].controller.state
-        self._ask, self._linked = cluster.ask_broker, cluster.is_linked
+        self._requests = services[MetadataService].cluster.requests
         self._confirmer = services[PartitionService].confirmer
         self._flusher = services[StorageService].flusher
         self._streams, self._scrubber = (
             services[PartitionService].streams,
             services[PartitionService].scrubber,
         )
+        self._requests.serve(HEALTH, self._own_health)
+        self._requests.serve(DESCRIBE, self._describe_own)
 
     # -- this server
 
-    async def answer_health(self, payload: bytes) -> bytes:
-        """Report the problems of this server to another one."""
-        return (await self.own_health()).SerializeToString()
-
-    async def own_health(self) -> cluster_pb2.BrokerHealth:
+    async def _own_health(self, _: None) -> cluster_pb2.BrokerHealth:
         health = cluster_pb2.BrokerHealth(version=__version__, notices=self._access.notices())
         health.notices.extend(self._streams.zero_subject_warnings(self._state.streams.values()))
         health.quotas.extend(self._services[QuotaService].reached())
@@ -108,7 +104,7 @@ class ClusterHealthCollector:
                 health.failing += failing
                 found.append((not failing, partition, problem))
         found.sort(key=lambda each: each[0])
-        for _, partition, problem in found[:MAX_LISTED]:
+        for _rank, partition, problem in found[:MAX_LISTED]:
             self._add_problem(health.partitions.add(), partition.stream.name, partition.model.id, problem)
         return health
 
@@ -122,11 +118,6 @@ class ClusterHealthCollector:
         entry.stream, entry.partition = stream, partition_id
         write_problem(entry.problem, problem)
         entry.problem.broker = self._broker
-
-    async def answer_describe(self, payload: bytes) -> bytes:
-        """Describe the locally led partitions to another server. Raises OperationError for a bad request."""
-        request = decode_message(cluster_pb2.DescribeStreamsRequest, payload, "a request about streams")
-        return (await self._describe_own(request)).SerializeToString()
 
     async def _describe_own(
         self, request: cluster_pb2.DescribeStreamsRequest
@@ -145,7 +136,7 @@ class ClusterHealthCollector:
                     continue
                 if partition in doubtful:
                     reason = f"{self._broker} cannot confirm that it still leads the partition"
-                    _add_silence(response, name, model.id, reason, self._broker)
+                    _add_unknown_offsets(response, name, model.id, reason, self._broker)
                     continue
                 if not entry.partitions:
                     entry.settings.CopyFrom(settings_in_effect(stream, partition.settings))
@@ -168,19 +159,16 @@ class ClusterHealthCollector:
 
     async def of_all(self) -> tuple[dict[str, cluster_pb2.BrokerHealth], dict[str, str]]:
         """Return the health reports by server id, and the reason for each server that did not respond."""
-        answers, silent = await self.ask_others(HEALTH, b"")
-        found = {broker: cluster_pb2.BrokerHealth.FromString(each) for broker, each in answers.items()}
-        found[self._broker] = await self.own_health()
-        return found, silent
+        return await self._ask_members(HEALTH, None)
 
     async def describe(
         self, request: cluster_pb2.DescribeStreamsRequest
     ) -> cluster_pb2.DescribeStreamsResponse:
         """Describe the partitions of the requested streams by querying all their leaders."""
-        response = await self._describe_own(request)
-        answers, silent = await self.ask_others(DESCRIBE, request.SerializeToString())
+        response = cluster_pb2.DescribeStreamsResponse()
+        answers, silent = await self._ask_members(DESCRIBE, request)
         for each in answers.values():
-            response.MergeFromString(each)
+            response.MergeFrom(each)
         for name in request.streams or list(self._state.streams):
             stream = self._state.streams.get(name)
             async for model in in_slices(() if stream is None else stream.partitions):
@@ -190,35 +178,33 @@ class ClusterHealthCollector:
                     self._add_problem(response.problems.add(), name, model.id, problem)
                 elif reason := silent.get(model.leader):
                     reason = f"its leader {model.leader} does not answer {self._broker}: {reason}"
-                    _add_silence(response, name, model.id, reason, self._broker)
+                    _add_unknown_offsets(response, name, model.id, reason, self._broker)
         return response
 
-    async def ask_others(
-        self, kind: str, payload: bytes, among: Container[str] | None = None
-    ) -> tuple[dict[str, bytes], dict[str, str]]:
-        """Send a request to the other live servers, or only to those in `among`.
+    async def _ask_members(
+        self, kind: PeerRequest[Question, Answer], question: Question
+    ) -> tuple[dict[str, Answer], dict[str, str]]:
+        """Return the answers of this server and the other live ones, and why some have not responded.
 
-        Returns the responses, and the reason for each server that did not respond. A server whose version
-        does not support the request appears in neither.
+        A server whose version does not support the request appears in neither.
         """
-        answers: dict[str, bytes] = {}
-        silent: dict[str, str] = {}
+        servers = dict.fromkeys([self._broker, *filter(self._state.registry.alive, self._state.brokers)])
+        responses = await self._requests.ask_all(servers, kind, question, RESPONSE_TIMEOUT)
+        return answered(responses), {
+            broker: each.reason
+            for broker, each in responses.items()
+            if isinstance(each, NoResponse) and not each.declined
+        }
 
-        async def ask(broker: str) -> None:
-            with trio.move_on_after(RESPONSE_TIMEOUT):
-                try:
-                    answers[broker] = await self._ask(broker, kind, payload)
-                except UnreachableError:
-                    if not self._linked(broker):
-                        silent[broker] = "there is no connection to it"
-                    # A connected server that raises this error is too old to support the request.
-                except ResponseLostError as error:
-                    silent[broker] = str(error)
-                return
-            silent[broker] = f"no answer within {RESPONSE_TIMEOUT:g} seconds"
-
-        async with trio.open_nursery() as nursery:
-            for each in self._state.brokers.values():
-                if each.alive and each.id != self._broker and (among is None or each.id in among):
-                    nursery.start_soon(ask, each.id)
-        return answers, silent
+    async def ask_live(
+        self, servers: Sequence[str], kind: PeerRequest[Question, Answer], question: Question
+    ) -> dict[str, Answer | NoResponse]:
+        """Ask those of `servers` that are alive, and return a response or a reason for every one."""
+        live = [each for each in servers if each == self._broker or self._state.registry.alive(each)]
+        responses: dict[str, Answer | NoResponse] = dict.fromkeys(
+            servers, NoResponse("it sends no heartbeats")
+        )
+        for broker, each in (await self._requests.ask_all(live, kind, question, RESPONSE_TIMEOUT)).items():
+            is_old = isinstance(each, NoResponse) and each.declined
+            responses[broker] = NoResponse("its version is too old") if is_old else each
+        return responses

@@ -16,19 +16,19 @@ import trio
 
 from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.broker.api.cluster_servicer import ClusterServicer
-from liftbridge.broker.api.erasing import ERASURE_STATE, PLAN_ERASURE, EraseHandler
-from liftbridge.broker.api.explaining import EXPLAIN, ExplainHandler
+from liftbridge.broker.api.erasing import EraseHandler
+from liftbridge.broker.api.explaining import ExplainHandler
 from liftbridge.broker.api.group_admin import GroupAdmin
 from liftbridge.broker.api.group_lag import GroupLagMonitor
 from liftbridge.broker.api.group_starts import GroupStartPositionWriter
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder
 from liftbridge.broker.api.open_subscriptions import SUBSCRIPTIONS, SubscriptionRegistry
-from liftbridge.broker.api.partition_offsets import COUNT, FIND_TIME, PartitionOffsetLookup
+from liftbridge.broker.api.partition_offsets import PartitionOffsetLookup
 from liftbridge.broker.api.queue_servicer import QueueServicer
 from liftbridge.broker.api.restoring import RestoreHandler
-from liftbridge.broker.api.server_health import DESCRIBE, HEALTH, ClusterHealthCollector
+from liftbridge.broker.api.server_health import ClusterHealthCollector
 from liftbridge.broker.api.state_stores import ClusterStateStores
-from liftbridge.broker.api.stream_admin import PLAN_PURGE, StreamAdmin
+from liftbridge.broker.api.stream_admin import StreamAdmin
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
@@ -38,9 +38,9 @@ from liftbridge.broker.forwarding.callers import GET_KEY, ForwardedIdentityVerif
 from liftbridge.broker.forwarding.forwarder import RpcForwarder
 from liftbridge.broker.internal_streams.activity import ActivityPublisher
 from liftbridge.broker.internal_streams.creation import InternalPartitionAccessor, create_internal_streams
-from liftbridge.broker.internal_streams.cursor_listing import LIST, ClusterCursorLister
+from liftbridge.broker.internal_streams.cursor_listing import ClusterCursorLister
 from liftbridge.broker.internal_streams.cursors import CursorStore
-from liftbridge.broker.internal_streams.missing_cursors import STORE_MISSING, CursorInitializer
+from liftbridge.broker.internal_streams.missing_cursors import CursorInitializer
 from liftbridge.broker.internal_streams.publisher import InternalStreamPublisher
 from liftbridge.broker.mirrors.service import MirrorService
 from liftbridge.broker.partitions.consumer_groups import REPORT, ConsumerGroupManager
@@ -81,17 +81,9 @@ class ApiService(BaseServerService):
             controller.broker, services[AccessControlService].authorizer
         )
         self._callers = ForwardedIdentityVerifier()
-        cluster.answers |= {
-            GET_KEY: self._callers.answer_key,
-            HEALTH: self._health.answer_health,
-            DESCRIBE: self._health.answer_describe,
-            PLAN_PURGE: self._stream_admin.answer_plan,
-            SUBSCRIPTIONS: self._subscriptions.answer,
-            EXPLAIN: self._explaining.answer,
-            PLAN_ERASURE: self._erasing.answer_plan,
-            ERASURE_STATE: self._erasing.answer_state,
-            REPORT: self._groups.answer_report,
-        }
+        cluster.requests.serve(GET_KEY, self._callers.answer_key)
+        cluster.requests.serve(SUBSCRIPTIONS, self._subscriptions.describe)
+        cluster.requests.serve(REPORT, self._groups.answer_report)
 
     async def start(self) -> None:
         """Join the cluster, and start serving clients as soon as this server can lead partitions.
@@ -128,25 +120,19 @@ class ApiService(BaseServerService):
         """Create the components that depend on the internal streams, and register the gRPC servicers."""
         config, controller, partitions = self._services.config, self._metadata.controller, self._partitions
         broker, state, streams = controller.broker, controller.state, partitions.streams
-        cluster, data, ask = self._metadata.cluster, self._services.data, self._metadata.cluster.ask_broker
+        data, requests = self._services.data, self._metadata.cluster.requests
         internal = InternalPartitionAccessor(state, streams, partitions.pausing.ready)
         cursors = CursorStore(
             state, controller.refresh, internal, publisher, config.cursors.index_max_bytes, data.path
         )
         self.tasks.start_soon(cursors.warm)
-        listing = ClusterCursorLister(broker, state, cursors, ask)
+        listing = ClusterCursorLister(state, cursors, requests)
         offsets = PartitionOffsetLookup(
-            controller, streams, partitions.pausing, self._health.describe, cluster.ask_any
+            controller, streams, partitions.pausing, self._health.describe, requests
         )
-        missing_cursors = CursorInitializer(broker, state, cursors, ask)
+        missing_cursors = CursorInitializer(state, cursors, requests)
         group_starts = GroupStartPositionWriter(state, cursors, missing_cursors, listing, offsets)
         controller.subscribe(group_starts.note)
-        cluster.answers |= {
-            LIST: listing.answer,
-            STORE_MISSING: missing_cursors.answer,
-            FIND_TIME: offsets.answer_find_time,
-            COUNT: offsets.answer_count,
-        }
         if config.http.listen is not None:
             self._group_lags = GroupLagMonitor(broker, state, listing, offsets)
             self.tasks.start_soon(self._group_lags.run)

@@ -14,26 +14,25 @@ Tests: tests/system/server/test_server_stream_changes.py.
 from __future__ import annotations
 
 import logging
-from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
+from functools import partial
 
 import trio
 
 from liftbridge.broker.api.stream_settings import requested_resets, requested_settings, settings_in_effect
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
-from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.partition import ReplicaState
 from liftbridge.broker.partitions.pausing import PartitionLimitError, PartitionPauseManager
-from liftbridge.broker.partitions.readiness import READY, ready_request
+from liftbridge.broker.partitions.readiness import READY, about_partitions
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.dead_letters import extend_retention
+from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
-from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.stream_changes import edited
@@ -49,11 +48,9 @@ from liftbridge.protocol.metadata_errors import MetadataError, invalid
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.quantities import INT64_MAX
 
-PLAN_PURGE = "streams.plan_purge"
+PLAN_PURGE = PeerRequest("streams.plan_purge", internal_pb2.PurgeQuestion, internal_pb2.PurgeAnswer)
 # How long a call waits for the leaders of the partitions.
 LEADER_TIMEOUT = 5.0
-# The delay before retrying leaders that were not ready.
-RETRY_DELAY = 0.1
 # How long a call waits until other servers have applied the change.
 APPLY_TIMEOUT = 2.0
 
@@ -86,10 +83,11 @@ class StreamAdmin:
     def __init__(self, services: ServiceRegistry) -> None:
         self._config = services.config
         self._controller = services[MetadataService].controller
-        self._ask = services[MetadataService].cluster.ask_any
+        self._requests = services[MetadataService].cluster.requests
         self._streams = services[PartitionService].streams
         self._pausing = services[PartitionService].pausing
         self._readiness = services[PartitionService].readiness
+        self._requests.serve(PLAN_PURGE, self._answer_plan)
 
     async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
         """Change the settings and subjects of a stream, and return those now in effect on this server.
@@ -170,28 +168,12 @@ class StreamAdmin:
         `LeaderReadinessWaiter.wait` is not enough, because it skips unreachable leaders. Paused and
         leaderless partitions need no confirmation: their next leader starts with the current metadata.
         """
-        state, confirmed = self._controller.state, set[str]()
-
-        def unconfirmed() -> dict[str, list[int]]:
-            by_leader = defaultdict(list)
-            for model in state.stream(stream.name).partitions:
-                if model.leader and not model.paused and model.leader not in confirmed:
-                    by_leader[model.leader].append(model.id)
-            return by_leader
-
-        async def ask(leader: str, partitions: list[int]) -> None:
-            with suppress(NoResponseError):  # the loop below retries
-                await self._ask(leader, READY, ready_request(stream, partitions, state.applied_index))
-                confirmed.add(leader)
-
-        with trio.move_on_after(LEADER_TIMEOUT):
-            while pending := unconfirmed():
-                async with trio.open_nursery() as nursery:
-                    for leader, partitions in pending.items():
-                        nursery.start_soon(ask, leader, partitions)
-                if unconfirmed():
-                    await trio.sleep(RETRY_DELAY)
-        return sorted(unconfirmed())
+        state = self._controller.state
+        stream = state.stream(stream.name)
+        active = [model.id for model in stream.partitions if not model.paused]
+        question = partial(about_partitions, state, stream)
+        found = await self._requests.ask_leaders(stream.name, active, READY, question, LEADER_TIMEOUT)
+        return sorted({state.partition(stream.name, number).leader for number in found.pending} - {""})
 
     async def _wait_applied(self, stream: StreamRecord) -> None:
         with trio.move_on_after(APPLY_TIMEOUT):
@@ -234,57 +216,39 @@ class StreamAdmin:
 
     async def _plan(self, stream: StreamRecord, limits: _PurgeLimits) -> Sequence[internal_pb2.PurgePosition]:
         """Ask the leaders up to which offset each partition can be purged. Paused partitions are resumed."""
-        found: dict[int, internal_pb2.PurgePosition] = {}
-        with trio.move_on_after(LEADER_TIMEOUT):
-            while True:
-                questions = await self._questions(stream, limits, found)
-                async with trio.open_nursery() as nursery:
-                    for leader, question in questions.items():
-                        nursery.start_soon(self._ask_leader, leader, question, found)
-                if len(found) == len(limits.by_partition):
-                    return [found[partition_id] for partition_id in sorted(found)]
-                await trio.sleep(RETRY_DELAY)
-                await self._controller.refresh()
-        missing = min(limits.by_partition.keys() - found.keys())
-        leader = self._controller.state.partition(stream.name, missing).leader
-        where = f"partition {missing} of stream {stream.name!r}"
-        raise leader_unavailable("nothing was removed", where, leader)
+        state = self._controller.state
 
-    async def _questions(
-        self, stream: StreamRecord, limits: _PurgeLimits, found: Mapping[int, internal_pb2.PurgePosition]
-    ) -> dict[str, internal_pb2.PurgeQuestion]:
-        """Build one request per leader for the partitions that are not in `found` yet."""
-        questions: dict[str, internal_pb2.PurgeQuestion] = {}
-        for partition_id in sorted(limits.by_partition.keys() - found.keys()):
-            model = self._controller.state.partition(stream.name, partition_id)
-            if model.paused:
-                await resume(self._pausing, stream.name, partition_id)
-                model = self._controller.state.partition(stream.name, partition_id)
-            if model.leader:
-                question = questions.setdefault(
-                    model.leader,
-                    internal_pb2.PurgeQuestion(stream_id=stream.stream_id.bytes, by_time=limits.by_time),
-                )
-                question.partitions.append(partition_id)
-                question.limits.append(limits.by_partition[partition_id])
-        for question in questions.values():
-            question.applied = self._controller.state.applied_index
-        return questions
+        async def resume_paused(numbers: Iterable[int]) -> None:
+            for number in numbers:
+                if state.partition(stream.name, number).paused:
+                    await resume(self._pausing, stream.name, number)
 
-    async def _ask_leader(
-        self,
-        leader: str,
-        question: internal_pb2.PurgeQuestion,
-        found: dict[int, internal_pb2.PurgePosition],
-    ) -> None:
-        with suppress(NoResponseError):  # the caller retries
-            payload = await self._ask(leader, PLAN_PURGE, question.SerializeToString())
-            answer = internal_pb2.PurgeAnswer.FromString(payload)
-            found.update((each.partition, each) for each in answer.partitions)
+        found = await self._requests.ask_leaders(
+            stream.name,
+            limits.by_partition,
+            PLAN_PURGE,
+            lambda numbers: internal_pb2.PurgeQuestion(
+                stream_id=stream.stream_id.bytes,
+                partitions=numbers,
+                limits=[limits.by_partition[number] for number in numbers],
+                by_time=limits.by_time,
+                applied=state.applied_index,
+            ),
+            LEADER_TIMEOUT,
+            is_final=lambda numbers, answer: len(answer.partitions) == len(numbers),
+            prepare=resume_paused,
+        )
+        if found.pending:
+            missing = min(found.pending)
+            where = f"partition {missing} of stream {stream.name!r}"
+            raise leader_unavailable(
+                "nothing was removed", where, state.partition(stream.name, missing).leader
+            )
+        positions = (each for answer in found.answers for each in answer.partitions)
+        return sorted(positions, key=lambda each: each.partition)
 
-    async def answer_plan(self, payload: bytes) -> bytes:
-        """Report the purge limits of locally led partitions. Raises OperationError if malformed."""
-        question = decode_message(internal_pb2.PurgeQuestion, payload, "a request about a purge")
+    async def _answer_plan(self, question: internal_pb2.PurgeQuestion) -> internal_pb2.PurgeAnswer:
+        """Report the purge limits of locally led partitions."""
         await self._controller.consensus.wait_applied(question.applied)
         stream_id = decode_stream_id(question.stream_id)
         answer = internal_pb2.PurgeAnswer()
@@ -305,7 +269,7 @@ class StreamAdmin:
                 continue
             before = max(first, min(limit, committed))
             answer.partitions.add(partition=partition_id, first=first, before=before, leader_epoch=epoch)
-        return answer.SerializeToString()
+        return answer
 
 
 async def resume(pausing: PartitionPauseManager, stream: str, partition: int) -> None:

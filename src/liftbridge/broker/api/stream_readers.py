@@ -25,6 +25,7 @@ from liftbridge.broker.internal_streams.cursor_listing import PAGE_SIZE, Cluster
 from liftbridge.broker.internal_streams.cursors import NO_POSITION
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.queues.admin import QueueAdmin
+from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.pausing import chosen_partitions
@@ -121,17 +122,15 @@ class DescribeReadersHandler:
         stream: StreamRecord,
         partitions: Collection[int],
     ) -> None:
-        response.MergeFrom(await self._subscriptions.describe(request))
-        others = {broker for number in partitions for broker in stream.partitions[number].replicas}
-        others.discard(self._controller.broker)
-        answers, silent = await self._health.ask_others(SUBSCRIPTIONS, request.SerializeToString(), others)
-        for answer in answers.values():
-            response.MergeFromString(answer)
-        for broker in others - answers.keys():
-            record = self._state.brokers.get(broker)
-            alive = record is not None and record.alive
-            reason = silent.get(broker, "its version is too old" if alive else "it sends no heartbeats")
-            response.incomplete.append(f"the subscriptions on {broker} are not known: {reason}")
+        servers = {broker for number in partitions for broker in stream.partitions[number].replicas}
+        responses = await self._health.ask_live(
+            sorted({self._controller.broker, *servers}), SUBSCRIPTIONS, request
+        )
+        for broker, each in responses.items():
+            if isinstance(each, NoResponse):
+                response.incomplete.append(f"the subscriptions on {broker} are not known: {each}")
+            else:
+                response.MergeFrom(each)
 
     async def _add_queues(self, response: _Response, stream: str, partitions: Collection[int]) -> None:
         try:

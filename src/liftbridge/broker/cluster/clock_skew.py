@@ -15,18 +15,25 @@ from __future__ import annotations
 
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable
-from contextlib import suppress
+from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from statistics import median_low
 
 import trio
 
-from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.services import ServerProblem
 from liftbridge.util.quantities import SECOND
 
-CLOCK = "server.clock"
+# Releases before 0.4.0 do not answer.
+CLOCK = PeerRequest(
+    "server.clock",
+    NOTHING,
+    Codec[int](
+        lambda ns: ns.to_bytes(8, "big", signed=True), partial(int.from_bytes, byteorder="big", signed=True)
+    ),
+)
 CHECK_INTERVAL = 5.0
 REQUEST_TIMEOUT = 2.0
 MAX_SKEW_NS = 5 * SECOND
@@ -38,28 +45,20 @@ class ClockSkewMonitor:
     """Periodically checks this server's clock against those of the other servers. Call `run`.
 
     Arguments:
-        others: returns the ids of the connected servers.
-        ask: sends a request to a server. Releases before 0.4.0 do not answer clock requests.
         clock: returns ns since the epoch.
 
     Attributes:
         problem: the result of the last check. None if the clocks agree or no server responded.
     """
 
-    def __init__(
-        self,
-        others: Callable[[], Iterable[str]],
-        ask: Callable[[str, str, bytes], Awaitable[bytes]],
-        clock: Callable[[], int] = time.time_ns,
-    ) -> None:
-        self._others = others
-        self._ask = ask
+    def __init__(self, requests: RequestRouter, clock: Callable[[], int] = time.time_ns) -> None:
+        self._requests = requests
         self._clock = clock
         self.problem: ServerProblem | None = None
+        requests.serve(CLOCK, self._answer)
 
-    async def answer(self, payload: bytes) -> bytes:
-        """Handle another server's request for the current time."""
-        return self._clock().to_bytes(8, "big", signed=True)
+    async def _answer(self, _: None) -> int:
+        return self._clock()
 
     async def run(self) -> None:
         """Compare the clocks until cancelled."""
@@ -72,13 +71,13 @@ class ClockSkewMonitor:
         ahead: dict[str, int] = {}
 
         async def measure(server: str) -> None:
-            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoResponseError):
-                sent = self._clock()
-                other = int.from_bytes(await self._ask(server, CLOCK, b""), "big", signed=True)
+            sent = self._clock()
+            other = await self._requests.ask(server, CLOCK, None, REQUEST_TIMEOUT)
+            if not isinstance(other, NoResponse):
                 ahead[server] = min(max(other, sent), self._clock()) - other
 
         async with trio.open_nursery() as nursery:
-            for server in self._others():
+            for server in self._requests.linked():
                 nursery.start_soon(measure, server)
         before, self.problem = self.problem, _problem(ahead)
         if self.problem is not None and before is None:

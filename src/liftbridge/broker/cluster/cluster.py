@@ -1,7 +1,6 @@
 """This server's cluster membership, from discovery at startup to the handover of its partitions at shutdown.
 
-The other modules of this package do the work. This one connects them, and routes requests between brokers to
-their handlers.
+The other modules of this package do the work. This one connects them.
 
 A single-server cluster runs the same code without peers.
 
@@ -57,7 +56,7 @@ from liftbridge.broker.datadir.identity import METADATA_DIRECTORY
 from liftbridge.broker.datadir.replica_inventory import ReplicaFileInventory
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
 from liftbridge.broker.metadata.controller import ControllerStartError, MetadataController
-from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER, UnreachableError
+from liftbridge.broker.metadata.forwarding import PROPOSE, READ, REGISTER
 from liftbridge.broker.metadata.initial_journal import (
     BootstrapError,
     create_initial_journal,
@@ -66,8 +65,9 @@ from liftbridge.broker.metadata.initial_journal import (
     refill_known,
 )
 from liftbridge.broker.metadata.journal import JournalDamagedError, JournalIncompleteError, MetadataJournal
-from liftbridge.broker.peers import PeerLinkManager, RequestDeclinedError, ServerIdentity
+from liftbridge.broker.peers import PeerLinkManager, ServerIdentity
 from liftbridge.broker.periodic import next_check
+from liftbridge.broker.requests import RequestRouter, UnreachableError
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, ShutdownKind
@@ -79,8 +79,6 @@ from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.net.nats.connection import NatsPermissionError
 from liftbridge.net.nats.presence import SubscriberPresenceProbe
 from liftbridge.util.quantities import SECOND
-
-RequestHandler = Callable[[bytes], Awaitable[bytes]]
 
 # The maximum number of partitions in a log line.
 MAX_LOGGED_PARTITIONS = 10
@@ -110,7 +108,7 @@ class ClusterMembershipManager:
 
     Attributes:
         peers: the connections to other servers. Their gRPC service must be available during startup.
-        answers: the handlers for requests from other brokers, by request kind. Other services add theirs.
+        requests: sends requests to servers. Other services register their handlers with it.
         lease: how long this broker may lead partitions without confirmation from the controller.
         timeouts: the timeouts derived from the session timeout.
         refill: why the local replicas may have been incomplete at startup. Empty if they were complete.
@@ -149,7 +147,12 @@ class ClusterMembershipManager:
             self._incarnation_at,
         )
         self._asked = 0.0  # when the initial discovery request was sent
-        self.answers: dict[str, RequestHandler] = {}
+        self.requests = RequestRouter(
+            data.server_id,
+            self._send,
+            lambda: self.peers.linked,
+            lambda stream, number: self.controller.state.partition(stream, number).leader,
+        )
         self.timeouts = FailureDetectionTimeouts(config.clustering.session_timeout / SECOND)
         self.lease = PartitionLeaderLease(self.timeouts.lease)
         self.peers = PeerLinkManager(
@@ -158,14 +161,12 @@ class ClusterMembershipManager:
             ssl_context=services[AccessControlService].peer_tls,
             whereabouts=self._known,
             deliver=self._deliver,
-            answer=self._answer,
+            answer=self.requests.dispatch,
             read_cycle=services.read_cycle,
             revisions=self._revisions,
             timeouts=self.timeouts,
         )
-        self._exchange = DataDirRevisionBroadcaster(
-            self._revisions, self.ask_broker, lambda: self.peers.linked
-        )
+        self._exchange = DataDirRevisionBroadcaster(self._revisions, self.requests)
 
     @property
     def controller(self) -> MetadataController:
@@ -372,14 +373,12 @@ class ClusterMembershipManager:
         )
         max_voters = self._config.clustering.raft_max_quorum_size
         membership = RaftMembershipManager(controller.consensus, controller.state, max_voters)
-        self.answers |= {
-            PROPOSE: controller.answer_propose,
-            READ: controller.answer_read,
-            REGISTER: controller.answer_register,
-            HEARTBEAT: sessions.answer_heartbeat,
-            FORCE: sessions.answer_force,
-            REVISION: self._exchange.answer,
-        }
+        self.requests.serve(PROPOSE, controller.answer_propose)
+        self.requests.serve(READ, controller.answer_read)
+        self.requests.serve(REGISTER, controller.answer_register)
+        self.requests.serve(HEARTBEAT, sessions.answer_heartbeat)
+        self.requests.serve(FORCE, sessions.answer_force)
+        self.requests.serve(REVISION, self._exchange.answer)
         async with trio.open_nursery() as nursery:
             await nursery.start(self.peers.run)
             await nursery.start(self._discovery.run)
@@ -521,14 +520,15 @@ class ClusterMembershipManager:
         """Wait until this server is a Raft member and no promotion to voter is pending."""
         consensus, state = self.controller.consensus, self.controller.state
         own, most = consensus.core.node_id, self._config.clustering.raft_max_quorum_size
-        while True:
+
+        def is_settled() -> bool:
             members = consensus.core.members
             pending = changes(members, state.brokers, most, own)
-            if own in members.voters | members.learners and not any(
+            return own in members.voters | members.learners and not any(
                 isinstance(each, PromoteLearnerAction) for each in pending
-            ):
-                return
-            await consensus.wait_moved()
+            )
+
+        await self.controller.wait_until(is_settled)
 
     # -- removal from the cluster
 
@@ -659,18 +659,11 @@ class ClusterMembershipManager:
             if server_id in brokers and brokers[server_id].alive
         }
 
-    async def ask_broker(self, broker: str, kind: str, payload: bytes) -> bytes:
-        """Send a request to a broker and return its answer. Raises NoResponseError."""
+    async def _send(self, broker: str, name: str, payload: bytes) -> bytes:
         record = self.controller.state.brokers.get(broker)
         if record is None:
-            raise UnreachableError
-        return await self.peers.ask(record.node_id, kind, payload)
-
-    async def ask_any(self, broker: str, kind: str, payload: bytes) -> bytes:
-        """Send a request like `ask_broker`, but handle it locally if `broker` is this server."""
-        if broker == self.controller.broker:
-            return await self.answers[kind](payload)
-        return await self.ask_broker(broker, kind, payload)
+            raise UnreachableError("it is not a member of the cluster")
+        return await self.peers.ask(record.node_id, name, payload)
 
     async def _identify(self, server_id: str) -> ServerIdentity | None:
         return await self.peers.identity_at(server_id, self._known.by_server(server_id))
@@ -715,12 +708,6 @@ class ClusterMembershipManager:
     def _deliver(self, message: RaftMessageBase) -> None:
         if self._controller is not None and not self._revisions.newer:
             self._controller.consensus.deliver(message)
-
-    async def _answer(self, asker: str, kind: str, payload: bytes) -> bytes:
-        """Dispatch another broker's request to its handler. Raises RequestDeclinedError if there is none."""
-        if kind not in self.answers:
-            raise RequestDeclinedError(f"this server has no handler for {kind!r}")
-        return await self.answers[kind](payload)
 
 
 async def _poll_until(condition: Callable[[], bool]) -> None:

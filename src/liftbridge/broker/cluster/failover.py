@@ -21,23 +21,22 @@ from __future__ import annotations
 
 import logging
 from collections.abc import Collection
-from contextlib import suppress
 
 import trio
 
 from liftbridge.broker.cluster.fitness import POLL_INTERVAL, FitnessService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.requests import NOTHING, TEXT, PeerRequest
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
 from liftbridge.core.metadata.broker_operations import WithdrawReplicasOperation
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # Version 0.4.0 answers this request with the state of its disk alone, and earlier versions do not answer.
-PROVE_FITNESS = "storage.problem"
+PROVE_FITNESS = PeerRequest("storage.problem", NOTHING, TEXT)
 PROOF_TIMEOUT = 1.0
 # How many polls a problem must last before work moves, and be over before this server takes that of others.
 GRACE_POLLS = 5
@@ -55,17 +54,17 @@ class FailoverService(BaseServerService):
         self._controller = services[MetadataService].controller
         self._proof = CoalescedCall(self._fitness.prove)
         self._unfit_polls, self._fit_polls = 0, GRACE_POLLS + 1
-        self._cluster.answers[PROVE_FITNESS] = self._answer
+        self._cluster.requests.serve(PROVE_FITNESS, self._answer)
 
     async def start(self) -> None:
         self.tasks.start_soon(self._run)
 
-    async def _answer(self, payload: bytes) -> bytes:
+    async def _answer(self, _: None) -> str:
         """Respond with the reason why this server cannot take over from another; empty if it can."""
         if self._fit_polls <= GRACE_POLLS:
             # After an outage of NATS, the asking server may just not have reconnected yet.
-            return b"it has a problem, or had one a moment ago"
-        return (await self._proof.ask()).encode()
+            return "it has a problem, or had one a moment ago"
+        return await self._proof.ask()
 
     async def _run(self) -> None:
         while not self._services.stopping:
@@ -87,7 +86,7 @@ class FailoverService(BaseServerService):
             self._services[ConnectionService].publishes.close_if_silent()
         if self._controller.failure:
             if not consensus.alone:
-                self._fall_silent(problem)
+                self._stop_heartbeats(problem)
         elif self._unfit_polls < GRACE_POLLS:
             return
         elif stuck is not None:
@@ -98,11 +97,11 @@ class FailoverService(BaseServerService):
 
     async def _leave(self, problem: ServerProblem) -> None:
         if fit := await self._fit_others():
-            self._fall_silent(problem)
+            self._stop_heartbeats(problem)
             brokers = self._controller.state.brokers
             await self._controller.consensus.transfer_leadership([brokers[each].node_id for each in fit])
 
-    def _fall_silent(self, problem: ServerProblem) -> None:
+    def _stop_heartbeats(self, problem: ServerProblem) -> None:
         sessions = self._cluster.sessions
         if not sessions.silent:
             logger.warning("leaving the work of this server to the others: %s", problem.reason)
@@ -135,15 +134,7 @@ class FailoverService(BaseServerService):
 
     async def _fit_others(self) -> Collection[str]:
         """Return the other servers that may lead partitions and prove that they are fit."""
-        fit: list[str] = []
-
-        async def ask(broker: str) -> None:
-            with trio.move_on_after(PROOF_TIMEOUT), suppress(NoResponseError):
-                if not await self._cluster.ask_broker(broker, PROVE_FITNESS, b""):
-                    fit.append(broker)
-
-        async with trio.open_nursery() as nursery:
-            for each in self._controller.state.brokers.values():
-                if each.serves and each.id != self._controller.broker:
-                    nursery.start_soon(ask, each.id)
-        return fit
+        brokers, own = self._controller.state.brokers.values(), self._controller.broker
+        others = [each.id for each in brokers if each.serves and each.id != own]
+        responses = await self._cluster.requests.ask_all(others, PROVE_FITNESS, None, PROOF_TIMEOUT)
+        return [broker for broker, problem in responses.items() if problem == ""]

@@ -159,9 +159,7 @@ class RaftMembershipManager:
         consensus = self._consensus
         with suppress(NotRaftLeaderError):  # raised when the server shuts down
             while True:
-                if not consensus.leads:
-                    await consensus.wait_role_change(consensus.role)
-                    continue
+                await consensus.wait_until(lambda: consensus.leads)
                 seen = consensus.applied
                 await self._give_way()
                 while await self._change_one():
@@ -169,7 +167,7 @@ class RaftMembershipManager:
                 await trio.sleep(CATCH_UP_POLL_INTERVAL)
                 if consensus.applied == seen and not self._catching_up:
                     with trio.move_on_at(next_check(MEMBERSHIP_POLL_INTERVAL)):
-                        await consensus.wait_moved()
+                        await consensus.wait_applied(seen + 1)
 
     async def _give_way(self) -> None:
         """Transfer the leadership if this broker is being drained or removed."""

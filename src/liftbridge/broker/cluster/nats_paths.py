@@ -18,17 +18,16 @@ import itertools
 import logging
 import secrets
 import time
-from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 
 import trio
 
-from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.requests import BYTES, TEXT, NoResponse, PeerRequest, RequestRouter
 from liftbridge.native._wire import MessageCollectingSink
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.gaps import DeliveryGap, DeliveryGapTracker
 
-NATS_PATH = "nats.path"
+NATS_PATH = PeerRequest("nats.path", BYTES, TEXT)
 PROBE_INTERVAL = 5.0
 PROBE_TIMEOUT = 3.0
 MAX_LOST_PROBES = 2  # consecutive lost probes until a path counts as broken
@@ -49,7 +48,6 @@ class NatsRouteMonitor:
     """Probes whether NATS delivers each broker's messages to this server. Call `run`.
 
     Arguments:
-        others: returns the ids of the other connected brokers.
         publishes, receives: the NATS connections for publishing and for the partitions' subscriptions.
         inboxes: the subject prefix of the probes.
         gaps: records the periods in which a path was broken.
@@ -57,34 +55,31 @@ class NatsRouteMonitor:
 
     def __init__(
         self,
-        broker: str,
-        others: Callable[[], Iterable[str]],
+        requests: RequestRouter,
         publishes: NatsConnection,
         receives: NatsConnection,
         inboxes: str,
-        ask: Callable[[str, str, bytes], Awaitable[bytes]],
         gaps: DeliveryGapTracker,
     ) -> None:
-        self._broker = broker
-        self._others = others
+        self._requests = requests
         self._publishes = publishes
         self._receives = receives
         self._inboxes = inboxes + "."
         self._inbox = f"{inboxes}.{secrets.token_hex(11)}"
-        self._ask = ask
         self._gaps = gaps
         self._paths: dict[str, _NatsRouteStatus] = {}
         self._sink = MessageCollectingSink(self)
         self._numbers = itertools.count(1)
         self._waiting: dict[bytes, trio.Event] = {}
+        requests.serve(NATS_PATH, self.answer)
 
     @property
     def broken(self) -> dict[str, str]:
         """The reason for each broken NATS route, keyed by the id of the broker at its far end."""
         return {broker: path.reason for broker, path in self._paths.items() if path.reason}
 
-    async def answer(self, payload: bytes) -> bytes:
-        """Publish a probe for another broker. Returns the NATS server's name, or b"" if nothing was sent."""
+    async def answer(self, payload: bytes) -> str:
+        """Publish a probe for another broker. Returns the NATS server's name, or "" if nothing was sent."""
         subject = payload.decode("ascii", "replace")
         sent = (
             subject.startswith(self._inboxes)
@@ -92,7 +87,7 @@ class NatsRouteMonitor:
             and self._publishes.connected
             and self._publishes.enqueue(f"PUB {subject} 0\r\n\r\n".encode())
         )
-        return self._publishes.server_name.encode() if sent else b""
+        return self._publishes.server_name if sent else ""
 
     def on_messages(self) -> None:
         """Wake the checks whose probes have arrived. The NATS connection calls this."""
@@ -105,7 +100,7 @@ class NatsRouteMonitor:
         await self._receives.subscribe(f"{self._inbox}.*", self._sink, on_change=lambda _: None)
         while True:
             await trio.sleep(PROBE_INTERVAL)
-            brokers = {self._broker, *self._others()}
+            brokers = {self._requests.own, *self._requests.linked()}
             for gone in self._paths.keys() - brokers:
                 del self._paths[gone]
             async with trio.open_nursery() as nursery:
@@ -121,20 +116,17 @@ class NatsRouteMonitor:
         subject = f"{self._inbox}.{next(self._numbers)}".encode()
         arrival = self._waiting[subject] = trio.Event()
         try:
-            own = broker == self._broker
-            server = await (self.answer(subject) if own else self._ask(broker, NATS_PATH, subject))
-            if not server:
+            server = await self._requests.ask(broker, NATS_PATH, subject)
+            if isinstance(server, NoResponse) or not server:
                 return
             with trio.move_on_after(PROBE_TIMEOUT):
                 await arrival.wait()
-        except NoResponseError:
-            return
         finally:
             del self._waiting[subject]
         if arrival.is_set():
             self._works(broker)
         elif receives.connected and not receives.silent and before == (receives.reconnects, receives.moves):
-            self._fails(broker, server.decode("utf-8", "replace"))
+            self._fails(broker, server)
 
     def _works(self, broker: str) -> None:
         now = time.time_ns()
@@ -151,7 +143,7 @@ class NatsRouteMonitor:
             return
         path.reason = (
             f"NATS does not deliver from {server}, the NATS server of {broker}, to "
-            f"{self._receives.server_name}, that of {self._broker}"
+            f"{self._receives.server_name}, that of {self._requests.own}"
         )
         logger.warning(
             "%s: messages that are published there are lost for partitions that this server leads; check the "

@@ -8,17 +8,15 @@ Tests: tests/broker/datadir/test_revision.py, tests/system/clustering/test_lost_
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Collection
-from contextlib import suppress
+from collections.abc import Callable
 
 import trio
 
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
-from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
-from liftbridge.core.metadata.operation_format import decode_message
+from liftbridge.broker.requests import NOTHING, PeerRequest, RequestRouter
 from liftbridge.proto import internal_pb2
 
-REVISION = "data.revision"
+REVISION = PeerRequest("data.revision", internal_pb2.NewRevision, NOTHING)
 # How often the revision increases while data is being written.
 REVISION_INTERVAL = 60.0
 POLL_INTERVAL = 5.0
@@ -27,17 +25,11 @@ logger = logging.getLogger("liftbridge.cluster")
 
 
 class DataDirRevisionBroadcaster:
-    """Keeps `revisions` up to date. Call `run`. `linked` returns the ids of the connected servers."""
+    """Keeps `revisions` up to date. Call `run`."""
 
-    def __init__(
-        self,
-        revisions: DataDirRevisionStore,
-        ask: Callable[[str, str, bytes], Awaitable[bytes]],
-        linked: Callable[[], Collection[str]],
-    ) -> None:
+    def __init__(self, revisions: DataDirRevisionStore, requests: RequestRouter) -> None:
         self._revisions = revisions
-        self._ask = ask
-        self._linked = linked
+        self._requests = requests
 
     async def run(self, stored: Callable[[], object]) -> None:
         """Periodically increase the data directory's revision if data was written. Runs until cancelled.
@@ -70,13 +62,9 @@ class DataDirRevisionBroadcaster:
         """Send the new revision to the connected servers."""
         revisions = self._revisions
         message = internal_pb2.NewRevision(server_id=revisions.server_id, revision=revisions.own)
-        for server_id in self._linked():
-            with suppress(UnreachableError, ResponseLostError):  # earlier versions do not respond
-                await self._ask(server_id, REVISION, message.SerializeToString())
+        await self._requests.ask_all(self._requests.linked(), REVISION, message)
 
-    async def answer(self, payload: bytes) -> bytes:
-        """Remember the revision that another server has. Raises OperationError for an invalid message."""
-        message = decode_message(internal_pb2.NewRevision, payload, "a revision")
-        if message.server_id in self._linked():
+    async def answer(self, message: internal_pb2.NewRevision) -> None:
+        """Remember the revision that another server has."""
+        if message.server_id in self._requests.linked():
             self._revisions.remember(message.server_id, message.revision)
-        return b""

@@ -12,10 +12,10 @@ from collections.abc import Iterable
 from functools import partial
 
 from liftbridge.broker.cluster.cluster import ClusterMembershipManager
-from liftbridge.broker.cluster.nats_paths import NATS_PATH, NatsRouteMonitor
+from liftbridge.broker.cluster.nats_paths import NatsRouteMonitor
 from liftbridge.broker.cluster.sessions import LocalPartitionCallbacks
-from liftbridge.broker.cluster.stop_wait import STOPS, SafeShutdownWaiter
-from liftbridge.broker.cluster.upgrade import UPGRADE, UpgradeManager
+from liftbridge.broker.cluster.stop_wait import SafeShutdownWaiter
+from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
 from liftbridge.broker.metadata.controller import MetadataController
@@ -45,12 +45,10 @@ class MetadataService(BaseServerService):
         self.cluster = cluster = ClusterMembershipManager(services)
         connections.rpc.add([cluster.peers.service], starting=True)
         self._nats_paths = NatsRouteMonitor(
-            services.data.server_id,
-            lambda: cluster.peers.linked,
+            cluster.requests,
             connections.publishes,
             connections.streams,
             connections.streams.inboxes,
-            cluster.ask_broker,
             connections.gaps,
         )
 
@@ -63,12 +61,7 @@ class MetadataService(BaseServerService):
         self.controller = await cluster.open()
         self.stop_wait = SafeShutdownWaiter(cluster, self.controller)
         delay = self._config.clustering.upgrade_finish_delay / 1e9
-        self.upgrade = UpgradeManager(self.controller, self._data, cluster.ask_any, delay)
-        cluster.answers |= {
-            NATS_PATH: self._nats_paths.answer,
-            STOPS: self.stop_wait.answer,
-            UPGRADE: self.upgrade.answer,
-        }
+        self.upgrade = UpgradeManager(self.controller, self._data, cluster.requests, delay)
         self._is_open = True
 
     async def join(self, partitions: LocalPartitionCallbacks, storage: StorageService) -> None:

@@ -32,28 +32,26 @@ import logging
 from collections.abc import Awaitable, Callable, Collection, Iterable, Mapping
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import partial
 from itertools import islice
 from typing import Any
 
 import trio
-from google.protobuf.message import DecodeError
 
 from liftbridge.broker.cluster.registration import BrokerRegistrationTask
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import (
     BrokerRequestSender,
-    NoResponseError,
-    answer,
-    answer_not_controller,
 )
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, TooManyWaitersError
 from liftbridge.broker.periodic import next_check
+from liftbridge.broker.requests import NoResponse, PeerRequest
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import FORCED, ControllerDecisionMaker, HeartbeatResult
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
-from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.operations import Operation, ResumeStreamOperation
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.core.metadata.replicas import ClusterOperationResult
@@ -61,11 +59,12 @@ from liftbridge.core.metadata.stalled import StalledLeaderTracker
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.replication.lease import PartitionLeaderLease
 from liftbridge.proto import internal_pb2
+from liftbridge.proto.internal_pb2 import MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
-HEARTBEAT = "session.heartbeat"
-FORCE = "leaders.force"
+HEARTBEAT = PeerRequest("session.heartbeat", internal_pb2.Heartbeat, internal_pb2.HeartbeatAnswer)
+FORCE = PeerRequest("leaders.force", internal_pb2.ForceLeaders, MetadataAnswer)
 # After a restart, how often a broker checks whether its replicas in the ISR are known to have all committed
 # messages. It cannot become active before that.
 PROOF_POLL_INTERVAL = 0.05
@@ -136,9 +135,8 @@ class BrokerSessionManager:
         self._wanted: Collection[PartitionKey] = ()
         self._beat_now = trio.Event()
         self._wakeup = trio.Event()
-        self._changed = trio.Event()
         self.hindrance = ""
-        controller.subscribe(self._on_operation, self._on_restored)
+        controller.subscribe(self._on_operation, self._wake)
 
     @property
     def active(self) -> bool:
@@ -149,13 +147,12 @@ class BrokerSessionManager:
 
     async def wait_active(self) -> None:
         """Wait until this broker is active."""
-        while not self.active:
-            await self._changed.wait()
+        await self._controller.wait_until(lambda: self.active)
 
     async def wait_left(self) -> None:
         """Wait until the controller has fenced this stopping broker and reassigned its leaderships."""
-        while self._controller.state.registry.alive(self._controller.broker):
-            await self._changed.wait()
+        controller = self._controller
+        await controller.wait_until(lambda: not controller.state.registry.alive(controller.broker))
 
     def leave(self) -> None:
         """Announce that this broker is stopping."""
@@ -197,10 +194,10 @@ class BrokerSessionManager:
                 for replica, leader_epoch in islice(self._roles.stalled().items(), STALLED_PER_HEARTBEAT)
             ],
             positions=[_encode(*each) for each in self._roles.positions(self._wanted).items()],
-        ).SerializeToString()
+        )
         self._wanted = ()
         answer = await self._ask(question)
-        if answer is None or answer.not_controller:
+        if isinstance(answer, NoResponse) or answer.not_controller:
             return
         if answer.confirmed:
             # The controller's own disk may lag behind the commit index.
@@ -219,22 +216,14 @@ class BrokerSessionManager:
             await self._consensus.wait_applied(index)
             self._lease.confirmed(epoch, sent)
 
-    async def _ask(self, question: bytes) -> internal_pb2.HeartbeatAnswer | None:
-        leader = self._consensus.core.leader
-        if leader is None:
-            return None
-        if leader == self._consensus.core.node_id:
-            answering = self.answer_heartbeat(question)
-        else:
-            answering = self._links.ask(leader, HEARTBEAT, question)
-        try:
-            with trio.move_on_after(self._timeouts.heartbeat_response):
-                return internal_pb2.HeartbeatAnswer.FromString(await answering)
-        except NoResponseError:
-            pass
-        except DecodeError as error:
-            logger.warning("the controller's response to a heartbeat cannot be decoded: %s", error)
-        return None
+    async def _ask(self, heartbeat: internal_pb2.Heartbeat) -> internal_pb2.HeartbeatAnswer | NoResponse:
+        leader, seconds = self._consensus.core.leader, self._timeouts.heartbeat_response
+        if leader is not None and leader != self._consensus.core.node_id:
+            # The controller is addressed by its Raft node, because the metadata may not name it yet.
+            return await HEARTBEAT.send(partial(self._links.ask, leader), heartbeat, seconds)
+        with trio.move_on_after(seconds):
+            return await self.answer_heartbeat(heartbeat)
+        return NoResponse("a majority has not confirmed this controller", late=True)
 
     # -- forced elections
 
@@ -248,31 +237,31 @@ class BrokerSessionManager:
             await self._force(self._control, partitions)
             return
         question = internal_pb2.ForceLeaders(partitions=map(_encode_replica, partitions))
-        await self._controller.ask_leader(FORCE, question.SerializeToString())
+        await self._controller.ask_controller(FORCE, question)
 
-    async def answer_force(self, payload: bytes) -> bytes:
-        """Handle a forced election that a broker forwards. Raises OperationError for an invalid request."""
-        message = decode_message(internal_pb2.ForceLeaders, payload, "a forced election")
+    async def answer_force(self, message: internal_pb2.ForceLeaders) -> MetadataAnswer:
+        """Handle a forced election that a broker forwards."""
         if self._control is None:
-            return answer_not_controller()
+            return MetadataAnswer(not_controller=True)
         await self._force(self._control, list(map(_decode_replica, message.partitions)))
-        return answer(self._controller.state.applied_index)
+        return MetadataAnswer(index=self._controller.state.applied_index)
 
     async def _force(self, control: ControllerDecisionMaker, partitions: Collection[PartitionKey]) -> None:
         control.force(partitions, trio.current_time())
         self._wake()
-        with trio.move_on_after(FORCED * self._timeouts.session):
-            while self._control is control and not control.forced(trio.current_time()).isdisjoint(partitions):
-                await self._changed.wait()
+        await self._controller.wait_until(
+            lambda: self._control is not control
+            or control.forced(trio.current_time()).isdisjoint(partitions),
+            FORCED * self._timeouts.session,
+        )
 
     # -- the sessions of all brokers
 
-    async def answer_heartbeat(self, payload: bytes) -> bytes:
-        """Answer a heartbeat. Raises OperationError for an invalid one."""
-        message = decode_message(internal_pb2.Heartbeat, payload, "a heartbeat")
+    async def answer_heartbeat(self, message: internal_pb2.Heartbeat) -> internal_pb2.HeartbeatAnswer:
+        """Answer a heartbeat."""
         control = self._control
         if control is None or not self._consensus.leads:
-            return internal_pb2.HeartbeatAnswer(not_controller=True).SerializeToString()
+            return internal_pb2.HeartbeatAnswer(not_controller=True)
         broker, epoch = message.broker, message.broker_epoch
         result = control.heartbeat(
             broker, epoch, trio.current_time(), leaving=message.leaving, yielding=message.yielding
@@ -285,13 +274,13 @@ class BrokerSessionManager:
         self._wake()
         wanted = control.wanted().get(broker, ())
         if result is HeartbeatResult.CONFIRMED and not await self._confirm_leadership():
-            return internal_pb2.HeartbeatAnswer(not_controller=True).SerializeToString()
+            return internal_pb2.HeartbeatAnswer(not_controller=True)
         return internal_pb2.HeartbeatAnswer(
             confirmed=result is HeartbeatResult.CONFIRMED,
             reason="" if result is HeartbeatResult.CONFIRMED else result.value,
             applied=self._controller.state.applied_index,
             wanted=map(_encode_replica, wanted),
-        ).SerializeToString()
+        )
 
     async def _confirm_leadership(self) -> bool:
         """Whether a majority confirms that this broker is still the controller.
@@ -310,14 +299,8 @@ class BrokerSessionManager:
     async def _decide(self, nursery: trio.Nursery) -> None:
         """Manage all sessions whenever this broker is the controller."""
         while True:
-            role = self._consensus.role
-            if role.leads:
-                await self._lead(role.term, nursery)
-            else:
-                try:
-                    await self._consensus.wait_role_change(role)
-                except NotRaftLeaderError:
-                    return  # the server is shutting down
+            await self._controller.wait_until(lambda: self._consensus.leads)
+            await self._lead(self._consensus.core.term, nursery)
 
     async def _lead(self, term: int, nursery: trio.Nursery) -> None:
         state, session = self._controller.state, self._timeouts.session
@@ -402,7 +385,7 @@ class BrokerSessionManager:
             # A resumed partition has no leader. Send a heartbeat now, so that the controller can ask in its
             # response for the log end offsets that it needs to elect one.
             self._beat_now.set()
-        self._on_restored()
+        self._wake()
 
     def _note_unclean(self, index: int, outcome: ClusterOperationResult) -> None:
         for result in outcome.results:
@@ -417,11 +400,6 @@ class BrokerSessionManager:
                 stream.name,
                 partition.leader,
             )
-
-    def _on_restored(self) -> None:
-        self._changed.set()
-        self._changed = trio.Event()
-        self._wake()
 
     def _wake(self) -> None:
         self._wakeup.set()

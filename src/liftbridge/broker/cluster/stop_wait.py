@@ -18,15 +18,14 @@ import trio
 
 from liftbridge.broker.cluster.cluster import ClusterMembershipManager
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.metadata.forwarding import NoResponseError, ResponseLostError
+from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.features import replicates_paused
 from liftbridge.core.metadata.partition_problems import PartitionProblem, count_problems
 
-STOPS = "server.stops"
+STOPS = PeerRequest("server.stops", NOTHING, Codec[bool](lambda stops: b"1" if stops else b"", bool))
 POLL_INTERVAL = 0.5
-# A server that does not respond within this time is assumed to keep running.
 REQUEST_TIMEOUT = 1.0
 
 logger = logging.getLogger("liftbridge.cluster")
@@ -37,13 +36,12 @@ class SafeShutdownWaiter:
 
     def __init__(self, cluster: ClusterMembershipManager, controller: MetadataController) -> None:
         self._cluster = cluster
-        self._broker = controller.broker
         self._state = controller.state
         self._stops = False
+        cluster.requests.serve(STOPS, self._answer)
 
-    async def answer(self, payload: bytes) -> bytes:
-        """Respond to another server that asks whether this one is stopping."""
-        return b"1" if self._stops else b""
+    async def _answer(self, _: None) -> bool:
+        return self._stops
 
     async def wait(self, seconds: float) -> None:
         """Mark this server as stopping, and wait at most `seconds` until it is safe to stop."""
@@ -78,23 +76,10 @@ class SafeShutdownWaiter:
 
     async def _any_peer_stays(self) -> bool:
         """Whether any connected server will keep running."""
-        staying = False
-
-        async def ask(broker: str) -> None:
-            nonlocal staying
-            stays = True
-            with trio.move_on_after(REQUEST_TIMEOUT):
-                try:
-                    stays = not await self._cluster.ask_broker(broker, STOPS, b"")
-                except ResponseLostError:
-                    stays = False
-                except NoResponseError:
-                    # If it is still connected, it runs an older release that ignores this request.
-                    stays = self._cluster.is_linked(broker)
-            staying |= stays
-
-        async with trio.open_nursery() as nursery:
-            for broker in self._state.brokers:
-                if broker != self._broker and self._cluster.is_linked(broker):
-                    nursery.start_soon(ask, broker)
-        return staying
+        requests = self._cluster.requests
+        responses = await requests.ask_all(requests.linked(), STOPS, None, REQUEST_TIMEOUT)
+        # A server that is slow, or too old for the request, is assumed to keep running.
+        return any(
+            each.late or each.declined if isinstance(each, NoResponse) else not each
+            for each in responses.values()
+        )

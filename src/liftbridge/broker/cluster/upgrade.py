@@ -23,7 +23,7 @@ from __future__ import annotations
 import json
 import logging
 import time
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import asdict, dataclass, replace
 from pathlib import Path
@@ -34,10 +34,9 @@ from liftbridge import __version__
 from liftbridge.broker.datadir.format_version import store_format_version
 from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter, answered
 from liftbridge.core.metadata.brokers import BrokerState, RegisteredBroker
 from liftbridge.core.metadata.features import FEATURE_LEVEL, disabled_features, first_release_with
-from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.core.metadata.operations import FinishUpgradeOperation
 from liftbridge.proto import cluster_pb2
 from liftbridge.proto.internal_pb2 import UpgradeReport, UpgradeRequest
@@ -45,7 +44,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.durable_files import replace_file
 
-UPGRADE = "cluster.upgrade"
+UPGRADE = PeerRequest("cluster.upgrade", UpgradeRequest, UpgradeReport)
 UPGRADE_FILE = "upgrade"
 POLL_INTERVAL = 1.0
 REQUEST_TIMEOUT = 2.0
@@ -76,7 +75,6 @@ class UpgradeManager:
     """Tracks, holds and finishes a cluster upgrade. Create it before any log is opened, and call `run`.
 
     Arguments:
-        ask: sends a request to a broker, which may be this one.
         delay: seconds between the upgrade of the last server and the automatic finish.
 
     The public methods raise MetadataError.
@@ -86,11 +84,11 @@ class UpgradeManager:
         self,
         controller: MetadataController,
         data: DataDirectory,
-        ask: Callable[[str, str, bytes], Awaitable[bytes]],
+        requests: RequestRouter,
         delay: float,
     ) -> None:
         self._controller, self._state = controller, controller.state
-        self._data_dir, self._ask, self._delay = data.path, ask, delay
+        self._data_dir, self._requests, self._delay = data.path, requests, delay
         self._format = data.format_version
         self._attempted_format = -1
         self._progress = _UpgradeProgress() if self._finished else _read_progress(data.path / UPGRADE_FILE)
@@ -99,6 +97,7 @@ class UpgradeManager:
         self._follow_level()
         controller.subscribe(lambda *_: self._follow_level(), self._follow_level)
         controller.prepare_upgrade = self._prepare
+        requests.serve(UPGRADE, self._answer)
 
     @property
     def _finished(self) -> bool:
@@ -241,17 +240,10 @@ class UpgradeManager:
 
     async def _reports(self) -> dict[str, UpgradeReport]:
         """Return the reports of the upgraded servers that answer, in the order of their ids."""
-        reports = {self._controller.broker: self._report()}
-
-        async def collect(broker: str) -> None:
-            with suppress(MetadataError):
-                reports[broker] = await self._request(broker, UpgradeRequest())
-
-        async with trio.open_nursery() as nursery:
-            for broker in self._brokers():
-                if broker.feature_level >= FEATURE_LEVEL and broker.id not in reports:
-                    nursery.start_soon(collect, broker.id)
-        return dict(sorted(reports.items()))
+        upgraded = {each.id for each in self._brokers() if each.feature_level >= FEATURE_LEVEL}
+        servers = sorted({self._controller.broker, *upgraded})
+        responses = await self._requests.ask_all(servers, UPGRADE, UpgradeRequest(), REQUEST_TIMEOUT)
+        return answered(responses)
 
     async def _seal(self, brokers: Iterable[str], request: UpgradeRequest) -> None:
         """Ask the servers to store the new format version, which rules out a rollback."""
@@ -260,21 +252,22 @@ class UpgradeManager:
                 raise _refusal("the upgrade was not finished, because an operator has just put it on hold")
 
     async def _request(self, broker: str, request: UpgradeRequest) -> UpgradeReport:
-        with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoResponseError):
-            report = UpgradeReport.FromString(await self._ask(broker, UPGRADE, request.SerializeToString()))
-            if report.error:
-                raise _refusal(f"server {broker}: {report.error}")
-            return report
-        raise _refusal(f"server {broker} does not answer a request about the upgrade; try again")
+        report = await self._requests.ask(broker, UPGRADE, request, REQUEST_TIMEOUT)
+        if isinstance(report, NoResponse):
+            raise _refusal(f"server {broker} does not answer a request about the upgrade; try again")
+        if report.error:
+            raise _refusal(f"server {broker}: {report.error}")
+        return report
 
     # -- this server
 
-    async def answer(self, payload: bytes) -> bytes:
+    async def _answer(self, request: UpgradeRequest) -> UpgradeReport:
         """Handle a request to put the upgrade on hold or to store the new format version.
 
         Returns this server's upgrade status.
         """
-        request = decode_message(UpgradeRequest, payload, "a request about an upgrade")
+        if not (request.hold or request.seal):
+            return self._report()  # without the lock, whose holder may wait for the disk
         try:
             async with self._lock:
                 if request.hold and self._format < FEATURE_LEVEL:
@@ -282,8 +275,8 @@ class UpgradeManager:
                 elif request.seal > self._format and (request.override_hold or not self._progress.held):
                     self._store_format(request.seal)
         except MetadataError as error:
-            return UpgradeReport(error=error.text).SerializeToString()
-        return self._report().SerializeToString()
+            return UpgradeReport(error=error.text)
+        return self._report()
 
     def _report(self) -> UpgradeReport:
         progress = self._progress

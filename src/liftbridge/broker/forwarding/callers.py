@@ -20,13 +20,14 @@ import secrets
 from dataclasses import replace
 
 from liftbridge.broker.authz.authorizer import identity_of
+from liftbridge.broker.requests import NOTHING, TEXT, PeerRequest
 from liftbridge.net.rpc import CallContext
 from liftbridge.net.rpc.call import Guard
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
 
 FORWARDED = "liftbridge-forwarded"
-GET_KEY = "forwarding.key"
-"""The kind of request with which a server asks another one for its key."""
+GET_KEY = PeerRequest("forwarding.key", NOTHING, TEXT)
+"""The request with which a server asks another one for its key."""
 
 USER_AGENT = "user-agent"
 _MAX_AGENT_CHARACTERS = 200
@@ -70,9 +71,9 @@ class ForwardedIdentityVerifier:
     def __init__(self) -> None:
         self._key = secrets.token_hex(32).encode()
 
-    async def answer_key(self, payload: bytes) -> bytes:
+    async def answer_key(self, _: None) -> str:
         """Handle another server's request for the key that authenticates calls forwarded to this server."""
-        return self._key
+        return self._key.decode()
 
     def guard(self, admit: Guard) -> Guard:
         """Wrap the guard `admit` so that it checks the original client instead of the forwarding server."""

@@ -19,17 +19,17 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Collection, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 
 import trio
 
 from liftbridge.broker.cluster.cluster import ClusterMembershipManager
 from liftbridge.broker.forwarding.callers import FORWARDED, is_go_program, metadata_value
-from liftbridge.broker.metadata.forwarding import NoResponseError
+from liftbridge.broker.requests import NOTHING, PeerRequest
 from liftbridge.net.rpc import ErrorStatus, RpcRequest, rpc_error
 from liftbridge.protocol.reasons import Reason
 
-INTERRUPT = "forwarding.interrupt"
+INTERRUPT = PeerRequest("forwarding.interrupt", NOTHING, NOTHING)
 # The timeout for asking other servers to end their Go subscriptions, and how long each server then waits for
 # the UNAVAILABLE statuses to reach its clients.
 INTERRUPT_TIMEOUT, STATUS_DELIVERY_TIME = 0.7, 0.2
@@ -56,7 +56,7 @@ class GoClientSubscriptionRegistry:
         self._forwarded: set[RpcRequest] = set()
         self._held_until = 0.0
         self._stopping = False
-        cluster.answers[INTERRUPT] = self._interrupt_shared
+        cluster.requests.serve(INTERRUPT, self._interrupt_shared)
 
     async def admit(self, request: RpcRequest) -> None:
         """Track a Go client's subscription until `release`, if it came through an address that several
@@ -97,24 +97,15 @@ class GoClientSubscriptionRegistry:
 
     async def before_ending_publishers(self) -> None:
         """Interrupt Go subscriptions on all servers. Call this before ending `PublishAsync` calls."""
+        requests = self._cluster.requests
+        self._held_until = math.inf
+        await requests.ask_all([*requests.linked(), requests.own], INTERRUPT, None, INTERRUPT_TIMEOUT)
 
-        async def ask(server: str) -> None:
-            with suppress(NoResponseError):  # the server is down, or too old to forward calls
-                await self._cluster.ask_broker(server, INTERRUPT, b"")
-
-        with trio.move_on_after(INTERRUPT_TIMEOUT):
-            async with trio.open_nursery() as nursery:
-                for server in self._cluster.peers.linked:
-                    nursery.start_soon(ask, server)
-                self._held_until = math.inf
-                await self._interrupt_shared(b"")
-
-    async def _interrupt_shared(self, payload: bytes) -> bytes:
+    async def _interrupt_shared(self, _: None) -> None:
         self._held_until = max(self._held_until, trio.current_time() + HOLD_SECONDS)
         if self._shared:
             _interrupt(self._shared)
             await trio.sleep(STATUS_DELIVERY_TIME)
-        return b""
 
 
 def _interrupt(requests: Collection[RpcRequest]) -> None:

@@ -23,11 +23,11 @@ import trio
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.forwarding.callers import GET_KEY, forwarded_metadata
-from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.peers import HandshakeError, LinkError, PeerLinkKind, link_limits
 from liftbridge.broker.peers.call_pipe import SERVICE, HandshakeChannel, OutgoingPeerCall
 from liftbridge.broker.peers.handshake import LinkHandshake
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.requests import NoResponse
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.client._connections.connection import (
     GrpcClientCall,
@@ -138,7 +138,7 @@ class UpstreamConnectionPool:
         async def attempt(address: str, failed: trio.Event) -> None:
             try:
                 upstream = await self._dial(server, address)
-            except (RpcError, LinkError, HandshakeError, NoResponseError, ValueError) as error:
+            except (RpcError, LinkError, HandshakeError, ValueError) as error:
                 problems[address] = error.message if isinstance(error, RpcError) else str(error)
                 failed.set()
                 return
@@ -176,14 +176,18 @@ class UpstreamConnectionPool:
                 await self._verify(server, connection)
                 # The server's forwarding key changes when it restarts. Fetch it after connecting, so that an
                 # open connection never has a stale key.
-                identifies = self.accepts_identity(server)
-                key = await self._cluster.ask_broker(server, GET_KEY, b"") if identifies else b""
-                return _UpstreamConnection(connection, key.decode())
+                return _UpstreamConnection(connection, await self._key_of(server))
         except BaseException:
             connection.close("the handshake has failed")
             raise
         connection.close("the handshake has timed out")
         raise LinkError(f"{address} accepts connections but does not answer")
+
+    async def _key_of(self, server: str) -> str:
+        key = await self._cluster.requests.ask(server, GET_KEY, None) if self.accepts_identity(server) else ""
+        if isinstance(key, NoResponse):
+            raise LinkError(key.reason)
+        return key
 
     async def _verify(self, server: str, connection: GrpcClientConnection) -> None:
         await connection.ready()

@@ -10,23 +10,20 @@ Tests: tests/system/server/test_server_group_admin.py, tests/system/clustering/t
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Collection
+from collections.abc import Callable, Collection
 from dataclasses import dataclass, field
-
-import trio
 
 from liftbridge.broker.internal_streams.cursor_index import CursorIndex
 from liftbridge.broker.internal_streams.cursor_positions import is_current, parse_key
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE, NO_POSITION, CursorStore
-from liftbridge.broker.metadata.forwarding import NoResponseError, ResponseLostError
-from liftbridge.core.metadata.operation_format import decode_message
+from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import internal_pb2
 from liftbridge.util.words import GROUP_CURSORS
 
-LIST = "cursors.list"
+LIST = PeerRequest("cursors.list", internal_pb2.CursorQuery, internal_pb2.CursorPage)
 # The maximum number of cursors in one page.
 PAGE_SIZE = 10_000
 # The maximum number of group positions that are listed together.
@@ -34,8 +31,6 @@ MAX_POSITIONS = 200_000
 # How long the leader of a partition of `__cursors` may take to return a page.
 PAGE_TIMEOUT = 5.0
 
-# Sends a request to a broker. Raises NoResponseError.
-Ask = Callable[[str, str, bytes], Awaitable[bytes]]
 StreamPartition = tuple[str, int]  # name of a stream, and partition id
 
 
@@ -53,18 +48,13 @@ class ConsumerGroupPositions:
 
 
 class ClusterCursorLister:
-    """The cluster-wide listing of cursors. `ask` sends a request to another server."""
+    """The cluster-wide listing of cursors."""
 
-    def __init__(self, broker: str, state: ClusterState, cursors: CursorStore, ask: Ask) -> None:
-        self._broker = broker
+    def __init__(self, state: ClusterState, cursors: CursorStore, requests: RequestRouter) -> None:
         self._state = state
         self._cursors = cursors
-        self._ask = ask
-
-    async def answer(self, payload: bytes) -> bytes:
-        """Return a page of cursors to another server. Raises OperationError for an invalid request."""
-        query = decode_message(internal_pb2.CursorQuery, payload, "a request about cursors")
-        return (await self._own_page(query)).SerializeToString()
+        self._requests = requests
+        requests.serve(LIST, self._own_page)
 
     async def of_groups(self, groups: Collection[str] = ()) -> ConsumerGroupPositions:
         """Return the positions of the given groups, by default of all groups."""
@@ -136,22 +126,14 @@ class ClusterCursorLister:
         if stream is None or query.partition >= len(stream.partitions):
             return internal_pb2.CursorPage(problem=f"stream {CURSORS_STREAM} has no such partition")
         leader = stream.partitions[query.partition].leader
-        if leader == self._broker:
-            return await self._own_page(query)
         where = f"partition {query.partition} of stream {CURSORS_STREAM}"
         if not leader:
             return internal_pb2.CursorPage(problem=f"no server leads {where}")
-        with trio.move_on_after(PAGE_TIMEOUT):
-            try:
-                answer = await self._ask(leader, LIST, query.SerializeToString())
-            except ResponseLostError as error:
-                return internal_pb2.CursorPage(problem=f"{leader}, which leads {where}, is gone: {error}")
-            except NoResponseError:
-                text = f"{leader}, which leads {where}, cannot be reached, or its version is too old"
-                return internal_pb2.CursorPage(problem=text)
-            return internal_pb2.CursorPage.FromString(answer)
-        text = f"{leader}, which leads {where}, has not answered within {PAGE_TIMEOUT:g} seconds"
-        return internal_pb2.CursorPage(problem=text)
+        page = await self._requests.ask(leader, LIST, query, PAGE_TIMEOUT)
+        if isinstance(page, NoResponse):
+            what = "is too old or still starting" if page.declined else f"cannot be reached: {page}"
+            return internal_pb2.CursorPage(problem=f"{leader}, which leads {where}, {what}")
+        return page
 
     async def _own_page(self, query: internal_pb2.CursorQuery) -> internal_pb2.CursorPage:
         def wanted(key: bytes) -> bool:

@@ -13,32 +13,29 @@ from collections import defaultdict
 from collections.abc import Mapping
 from functools import partial
 
-import trio
-
-from liftbridge.broker.internal_streams.cursor_listing import Ask, StreamPartition
+from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
 from liftbridge.broker.internal_streams.cursors import CursorStore, finish_all, partition_of_cursor
-from liftbridge.broker.metadata.forwarding import NoResponseError, ResponseLostError
-from liftbridge.core.metadata.operation_format import decode_message
+from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.reasons import Reason
 
-STORE_MISSING = "cursors.store-missing"
+STORE_MISSING = PeerRequest("cursors.store-missing", internal_pb2.CursorPage, internal_pb2.CursorPage)
 # The maximum number of cursors in a request.
 CURSORS_PER_REQUEST = 500
 RESPONSE_TIMEOUT = 10.0
 
 
 class CursorInitializer:
-    """Cluster-wide storage of initial cursor positions. `ask` sends a request to another server."""
+    """Cluster-wide storage of initial cursor positions."""
 
-    def __init__(self, broker: str, state: ClusterState, cursors: CursorStore, ask: Ask) -> None:
-        self._broker = broker
+    def __init__(self, state: ClusterState, cursors: CursorStore, requests: RequestRouter) -> None:
         self._state = state
         self._cursors = cursors
-        self._ask = ask
+        self._requests = requests
+        requests.serve(STORE_MISSING, self._answer)
 
     async def store(
         self, cursor_id: str, positions: Mapping[StreamPartition, int], *, copied: bool = False
@@ -51,7 +48,7 @@ class CursorInitializer:
             by_leader[cursors.partitions[number].leader][where] = offset
         await finish_all(
             partial(self._cursors.store_missing, cursor_id, missing, copied=copied)
-            if leader == self._broker
+            if leader == self._requests.own
             else partial(self._ask_leader, leader, cursor_id, missing, copied)
             for leader, missing in by_leader.items()
         )
@@ -67,30 +64,21 @@ class CursorInitializer:
         ]
         for first in range(0, len(cursors), CURSORS_PER_REQUEST):
             page = internal_pb2.CursorPage(cursors=cursors[first : first + CURSORS_PER_REQUEST])
-            with trio.move_on_after(RESPONSE_TIMEOUT) as scope:
-                try:
-                    answer = await self._ask(leader, STORE_MISSING, page.SerializeToString())
-                except ResponseLostError as error:
-                    raise rpc_error(Reason.UNAVAILABLE, f"{leader} is gone: {error}") from error
-                except NoResponseError as error:
-                    # The fallback below is for old servers that do not support this request. A cluster with
-                    # mirrors has none, so here the leader is really unreachable.
-                    if copied:
-                        raise rpc_error(
-                            Reason.UNAVAILABLE,
-                            f"the leader of the cursors' partition ({leader or 'none'}) does not answer",
-                        ) from error
-                    await self._cursors.put_all(cursor_id, positions)
-                    return
-                if problem := internal_pb2.CursorPage.FromString(answer).problem:
-                    raise rpc_error(Reason.INTERNAL, f"{leader}: {problem}")
-            if scope.cancelled_caught:
+            response = await self._requests.ask(leader, STORE_MISSING, page, RESPONSE_TIMEOUT)
+            if not isinstance(response, NoResponse):
+                if response.problem:
+                    raise rpc_error(Reason.INTERNAL, f"{leader}: {response.problem}")
+            elif response.late:
                 text = f"{leader} has not stored cursors within {RESPONSE_TIMEOUT:g} seconds"
                 raise rpc_error(Reason.INTERNAL, text)
+            elif response.lost or copied:  # a cluster with mirrors has no server that needs the fallback
+                text = f"the leader of the cursors' partition ({leader or 'none'}) does not answer"
+                raise rpc_error(Reason.UNAVAILABLE, f"{text}: {response}")
+            else:
+                await self._cursors.put_all(cursor_id, positions)
+                return
 
-    async def answer(self, payload: bytes) -> bytes:
-        """Store initial positions for another server. Raises OperationError for an invalid request."""
-        page = decode_message(internal_pb2.CursorPage, payload, "a request to store cursors")
+    async def _answer(self, page: internal_pb2.CursorPage) -> internal_pb2.CursorPage:
         by_cursor: defaultdict[tuple[str, bool], dict[StreamPartition, int]] = defaultdict(dict)
         for each in page.cursors:
             by_cursor[each.cursor_id, each.copied][each.stream, each.partition] = each.offset
@@ -98,5 +86,5 @@ class CursorInitializer:
             for (cursor_id, copied), positions in by_cursor.items():
                 await self._cursors.store_missing(cursor_id, positions, copied=copied)
         except RpcFailedError as error:
-            return internal_pb2.CursorPage(problem=error.status.status_message).SerializeToString()
-        return b""
+            return internal_pb2.CursorPage(problem=error.status.status_message)
+        return internal_pb2.CursorPage()

@@ -45,8 +45,6 @@ from liftbridge.broker.metadata.forwarding import (
     PROPOSE,
     READ,
     BrokerRequestSender,
-    answer,
-    answer_not_controller,
     answer_refused,
     repeatable,
 )
@@ -59,6 +57,7 @@ from liftbridge.broker.metadata.journal import JournalError, MetadataJournal, Re
 from liftbridge.broker.metadata.journal_format import snapshot_path
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, RaftNode, TooManyWaitersError
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.requests import PeerRequest, Question
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.brokers import BrokerState
@@ -92,6 +91,7 @@ from liftbridge.core.metadata.validation import (
     resolve_replication_factor,
 )
 from liftbridge.core.raft import EntryKind, RaftMessageBase, RaftNodeOptions, RaftStateSnapshot
+from liftbridge.proto.internal_pb2 import MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -384,7 +384,7 @@ class MetadataController:
         Raises NotRaftLeaderError, and MetadataError on a refusal or at the deadline.
         """
         with trio.CancelScope(deadline=deadline):
-            index = await (self._read_index() if self.is_leader else self._client.ask(READ, b""))
+            index = await (self._read_index() if self.is_leader else self._client.ask(READ, None))
             await self.consensus.wait_applied(index)
             return
         raise _no_leader()
@@ -441,6 +441,19 @@ class MetadataController:
                 return await self._shared_refresh.ask()
             await trio.sleep(RETRY_DELAY)
 
+    async def wait_until(self, condition: Callable[[], bool], seconds: float = math.inf) -> bool:
+        """Wait up to `seconds` for a condition on the metadata or the Raft role, and return whether it holds.
+
+        The condition is checked whenever an entry is applied or the role changes, and its errors are passed
+        on. Raises MetadataError if the controller is closed first.
+        """
+        with trio.move_on_at(trio.current_time() + seconds):
+            try:
+                await self.consensus.wait_until(condition)
+            except NotRaftLeaderError:
+                raise _no_leader() from None
+        return condition()
+
     async def register(self, operation: RegisterBrokerOperation) -> None:
         """Register a broker. This works even if this server does not know the controller yet.
 
@@ -455,17 +468,17 @@ class MetadataController:
         except NotRaftLeaderError:
             raise _no_leader() from None
 
-    async def ask_leader(self, kind: str, payload: bytes) -> None:
+    async def ask_controller(self, kind: PeerRequest[Question, MetadataAnswer], question: Question) -> None:
         """Send an idempotent request to the controller, once. On return its effects are applied here.
 
         Raises MetadataError for a refusal. Its code is INTERNAL when there is no controller.
         """
         try:
-            await self.consensus.wait_applied(await self._client.ask(kind, payload))
+            await self.consensus.wait_applied(await self._client.ask(kind, question))
         except NotRaftLeaderError:
             raise _no_leader() from None
 
-    async def answer_register(self, payload: bytes) -> bytes:
+    async def answer_register(self, payload: bytes) -> MetadataAnswer:
         """Handle a new broker's registration request."""
         try:
             await self.propose(_registration(payload))
@@ -473,15 +486,15 @@ class MetadataController:
             return answer_refused(MetadataError(Reason.FAILED_PRECONDITION, str(error)))
         except MetadataError as error:
             return answer_refused(error)
-        return answer(self.consensus.applied)
+        return MetadataAnswer(index=self.consensus.applied)
 
-    async def answer_propose(self, payload: bytes) -> bytes:
+    async def answer_propose(self, payload: bytes) -> MetadataAnswer:
         """Handle an operation that another broker forwards to the controller."""
         try:
             operation = operations.decode(payload)
             async with self._lock:
                 if not self.is_leader:
-                    return answer_not_controller()
+                    return MetadataAnswer(not_controller=True)
                 applied = await self._commit(operation)
                 applied.take()
         except OperationError as error:
@@ -490,21 +503,20 @@ class MetadataController:
             return answer_refused(error)
         except NotRaftLeaderError as error:
             if not error.begun:
-                return answer_not_controller()
+                return MetadataAnswer(not_controller=True)
             return answer_refused(MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT))
-        return answer(applied.index)
+        return MetadataAnswer(index=applied.index)
 
-    async def answer_read(self, payload: bytes) -> bytes:
+    async def answer_read(self, _: None) -> MetadataAnswer:
         """Handle another broker's request for the read index."""
-        del payload  # the request has no content
         try:
             if not self.is_leader:
-                return answer_not_controller()
-            return answer(await self._read_index())
+                return MetadataAnswer(not_controller=True)
+            return MetadataAnswer(index=await self._read_index())
         except MetadataError as error:
             return answer_refused(error)
         except NotRaftLeaderError:
-            return answer_not_controller()
+            return MetadataAnswer(not_controller=True)
 
     async def create_if_missing(
         self, name: str, creation: Callable[[ClusterState], CreateStreamOperation]

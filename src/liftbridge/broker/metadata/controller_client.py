@@ -9,20 +9,15 @@ handles a local and a remote controller alike.
 
 from __future__ import annotations
 
-from collections.abc import Awaitable
+from functools import partial
 
-from liftbridge.broker.metadata.forwarding import (
-    PROPOSE,
-    REGISTER,
-    BrokerRequestSender,
-    InvalidResponseError,
-    NotControllerError,
-    ResponseLostError,
-    UnreachableError,
-    decode_answer,
-)
+from liftbridge.broker.metadata.forwarding import PROPOSE, REGISTER, BrokerRequestSender
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, RaftNode
+from liftbridge.broker.requests import NoResponse, PeerRequest, Question
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
+from liftbridge.net.rpc import StatusCode
+from liftbridge.proto.internal_pb2 import MetadataAnswer
+from liftbridge.protocol.error_texts import reason_in_text
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -39,28 +34,36 @@ class ControllerClient:
         self._consensus = consensus
         self._links = links
 
-    async def ask(self, kind: str, payload: bytes) -> int:
+    async def ask(self, kind: PeerRequest[Question, MetadataAnswer], question: Question) -> int:
         """Send a request. On failure, `NotRaftLeaderError.begun` is set if an operation may have
         committed."""
         leader = self._consensus.core.leader
         if self._links is None or leader is None or leader == self._consensus.core.node_id:
             raise NotRaftLeaderError
-        return await _index(self._links.ask(leader, kind, payload), changes=kind == PROPOSE)
+        return _index(
+            await kind.send(partial(self._links.ask, leader), question), changes=kind.name == PROPOSE.name
+        )
 
     async def register(self, operation: RegisterBrokerOperation) -> int:
         """Register this broker while it does not know the controller. Any broker forwards the request."""
         if self._links is None:
             raise NotRaftLeaderError
-        return await _index(self._links.ask_anybody(REGISTER, operation.encode()), changes=False)
+        return _index(await REGISTER.send(self._links.ask_anybody, operation.encode()), changes=False)
 
 
-async def _index(answer: Awaitable[bytes], *, changes: bool) -> int:
-    """Await a response and return its index. `changes` is true if the request is not safe to retry."""
-    try:
-        return decode_answer(await answer)
-    except (UnreachableError, NotControllerError):
-        raise NotRaftLeaderError from None
-    except ResponseLostError:
-        raise NotRaftLeaderError(begun=changes) from None
-    except InvalidResponseError as error:
-        raise MetadataError(Reason.INTERNAL, str(error)) from error
+def _index(response: MetadataAnswer | NoResponse, *, changes: bool) -> int:
+    """Return the index in a response. `changes` is true if the request is not safe to retry."""
+    if isinstance(response, NoResponse):
+        raise NotRaftLeaderError(begun=changes and response.lost)
+    if response.code:
+        # An older controller sends no reason, and a newer one may send an unknown code or reason.
+        code = next(
+            (Reason[each.name] for each in StatusCode if each.value == response.code), Reason.INTERNAL
+        )
+        reason = response.reason or reason_in_text(code, response.text)
+        raise MetadataError(Reason.__members__.get(reason, code), response.text, code)
+    if response.not_controller:
+        raise NotRaftLeaderError
+    if not response.index:
+        raise MetadataError(Reason.INTERNAL, "the answer of the controller is empty")
+    return response.index

@@ -15,8 +15,7 @@ from __future__ import annotations
 
 from typing import Protocol
 
-from google.protobuf.message import DecodeError
-
+from liftbridge.broker.requests import BYTES, NOTHING, PeerRequest
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.mirror_operations import (
     PromoteMirrorOperation,
@@ -40,14 +39,13 @@ from liftbridge.core.metadata.stream_operations import (
 )
 from liftbridge.core.raft import NodeId
 from liftbridge.net.rpc import StatusCode
-from liftbridge.proto import internal_pb2
-from liftbridge.protocol.error_texts import reason_in_text
+from liftbridge.proto.internal_pb2 import MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.protocol.reasons import Reason
 
-PROPOSE = "metadata.propose"
-READ = "metadata.read"
-REGISTER = "metadata.register"
+# An operation stays encoded, so that a controller that is too old to decode it can send a refusal.
+PROPOSE = PeerRequest("metadata.propose", BYTES, MetadataAnswer)
+READ = PeerRequest("metadata.read", NOTHING, MetadataAnswer)
+REGISTER = PeerRequest("metadata.register", BYTES, MetadataAnswer)
 
 # The operations that are safe to retry. A repeated RegisterBrokerOperation from the same process has no
 # effect.
@@ -70,34 +68,14 @@ _REPEATABLE = (
 )
 
 
-class NoResponseError(Exception):
-    """A request to another broker got no response."""
-
-
-class UnreachableError(NoResponseError):
-    """The request was not sent, because there is no connection to the broker."""
-
-
-class ResponseLostError(NoResponseError):
-    """The connection was lost before the answer arrived. The broker may have carried out the request."""
-
-
-class InvalidResponseError(Exception):
-    """The controller's response cannot be decoded, perhaps because the controller runs another version."""
-
-
-class NotControllerError(Exception):
-    """The broker is not the controller, and has ignored the request."""
-
-
 class BrokerRequestSender(Protocol):
-    """The connections to other brokers."""
+    """The connections to other brokers. The methods raise the errors of `requests/failures.py`."""
 
     async def ask(self, node: NodeId, kind: str, payload: bytes) -> bytes:
-        """Send a request to the broker of a Raft node and return its response. Raises NoResponseError."""
+        """Send a request to the broker of a Raft node and return its response."""
 
     async def ask_anybody(self, kind: str, payload: bytes) -> bytes:
-        """Send a request to any connected broker and return its response. Raises NoResponseError."""
+        """Send a request to any connected broker and return its response."""
 
 
 def repeatable(operation: Operation) -> bool:
@@ -105,37 +83,6 @@ def repeatable(operation: Operation) -> bool:
     return isinstance(operation, _REPEATABLE)
 
 
-def answer(index: int) -> bytes:
-    """Encode a successful response with the index of the log entry to wait for."""
-    return internal_pb2.MetadataAnswer(index=index).SerializeToString()
-
-
-def answer_refused(error: MetadataError) -> bytes:
-    """Encode a response that refuses the request."""
-    code = StatusCode[error.code].value
-    return internal_pb2.MetadataAnswer(code=code, reason=error.reason, text=error.text).SerializeToString()
-
-
-def answer_not_controller() -> bytes:
-    """Encode the response of a broker that is not the controller."""
-    return internal_pb2.MetadataAnswer(not_controller=True).SerializeToString()
-
-
-def decode_answer(data: bytes) -> int:
-    """Return the index in a response. Raises MetadataError (a refusal), NotControllerError,
-    InvalidResponseError."""
-    message = internal_pb2.MetadataAnswer()
-    try:
-        message.ParseFromString(data)
-        code = Reason[StatusCode(message.code).name] if message.code else None
-    except (DecodeError, ValueError) as error:
-        raise InvalidResponseError(f"the answer of the controller is not readable: {error}") from error
-    if code is not None:
-        # An older controller sends no reason, and a newer one may send an unknown one.
-        reason = message.reason or reason_in_text(code, message.text)
-        raise MetadataError(Reason.__members__.get(reason, code), message.text, code)
-    if message.not_controller:
-        raise NotControllerError
-    if not message.index:
-        raise InvalidResponseError("the answer of the controller is empty")
-    return message.index
+def answer_refused(error: MetadataError) -> MetadataAnswer:
+    """Return the response that refuses a request."""
+    return MetadataAnswer(code=StatusCode[error.code].value, reason=error.reason, text=error.text)

@@ -185,16 +185,23 @@ class RaftNode:
         """Return for how many seconds the running write to the journal has completed no sync."""
         return 0.0 if self._writing is None else self._writing.seconds
 
-    async def wait_role_change(self, known: RaftRole) -> RaftRole:
-        """Wait until the role differs from `known` and return it. Raises NotRaftLeaderError once closed."""
-        while self.role == known:
-            await self.wait_moved()
-        return self.role
+    async def wait_until(self, condition: Callable[[], bool]) -> None:
+        """Wait for a condition, which is checked whenever an entry is applied or the role changes.
+
+        Raises NotRaftLeaderError if the node is closed first.
+        """
+        while not condition():
+            if self._closed:
+                raise NotRaftLeaderError
+            await self._moved.wait()
+
+    async def wait_role_change(self, known: RaftRole) -> None:
+        """Call `wait_until` for a role other than `known`."""
+        await self.wait_until(lambda: self.role != known)
 
     async def wait_applied(self, index: int) -> None:
-        """Wait until this node has applied an entry. Raises NotRaftLeaderError when the node is closed."""
-        while self.applied < index:
-            await self.wait_moved()
+        """Call `wait_until` for the entry at `index` to be applied."""
+        await self.wait_until(lambda: self.applied >= index)
 
     async def read_index(self) -> int:
         """Return an index that covers everything committed before this call, for linearizable reads.
@@ -231,8 +238,7 @@ class RaftNode:
                         return  # the others will elect a leader
                     self._advance()
                     await self.wait_role_change(role)
-                while self.core.leader in (None, self.core.node_id):
-                    await self.wait_role_change(self.role)
+                await self.wait_until(lambda: self.core.leader not in (None, self.core.node_id))
                 return
 
     async def change_members(self, change: Callable[[RaftStateMachine], int | MembershipRefusal]) -> None:
@@ -382,12 +388,6 @@ class RaftNode:
     def _wake(self) -> None:
         self._moved.set()
         self._moved = trio.Event()
-
-    async def wait_moved(self) -> None:
-        """Wait until an entry is applied or the role changes. Raises NotRaftLeaderError once closed."""
-        if self._closed:
-            raise NotRaftLeaderError
-        await self._moved.wait()
 
     async def _tick_forever(self, tick_seconds: float) -> None:
         """Tick the Raft clock. Ticks that were missed while this process was suspended are not made up,

@@ -5,24 +5,22 @@ Tests: tests/system/server/test_server_mirrors.py, tests/system/clustering/test_
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from typing import TypeAlias
 
-import trio
-
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.partition import ReplicaState
+from liftbridge.broker.partitions.readiness import about_partitions
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.requests import PeerRequest
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
-from liftbridge.core.metadata.operation_format import decode_message, decode_stream_id
+from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.proto import internal_pb2
 
-ENDS = "mirrors.ends"
+ENDS = PeerRequest("mirrors.ends", internal_pb2.AwaitPartitions, internal_pb2.MirrorEnds)
 REQUEST_TIMEOUT = 2.0
 
 PartitionEnd: TypeAlias = internal_pb2.MirrorEnds.End
@@ -35,42 +33,24 @@ class MirrorEndOffsetFetcher:
     """
 
     def __init__(self, services: ServiceRegistry, is_copied: Callable[[PartitionKey], bool]) -> None:
-        self._controller, self._ask = (
-            services[MetadataService].controller,
-            services[MetadataService].cluster.ask_any,
-        )
+        self._controller = services[MetadataService].controller
+        self._requests = services[MetadataService].cluster.requests
         self._streams, self._is_copied = services[PartitionService].streams, is_copied
-        services[MetadataService].cluster.answers[ENDS] = self._answer
+        self._requests.serve(ENDS, self._answer)
 
     async def of(self, stream: StreamRecord) -> dict[int, PartitionEnd]:
         """Return the end offsets by partition, omitting paused partitions and leaders that do not respond."""
-        led: defaultdict[str, list[int]] = defaultdict(list)
-        for model in stream.partitions:
-            if model.leader:
-                led[model.leader].append(model.id)
-        ends: dict[int, PartitionEnd] = {}
+        state = self._controller.state
+        if state.stream_by_id(stream.stream_id) is None:
+            return {}
+        numbers, question = range(len(stream.partitions)), partial(about_partitions, state, stream)
+        found = await self._requests.ask_leaders(
+            stream.name, numbers, ENDS, question, REQUEST_TIMEOUT, retry=False
+        )
+        return {each.partition: each for answer in found.answers for each in answer.ends}
 
-        async def ask(leader: str) -> None:
-            question = internal_pb2.AwaitPartitions(
-                stream_id=stream.stream_id.bytes,
-                partitions=led[leader],
-                applied=self._controller.state.applied_index,
-            ).SerializeToString()
-            with trio.move_on_after(REQUEST_TIMEOUT), suppress(NoResponseError):  # the caller retries
-                answer = await self._ask(leader, ENDS, question)
-                ends.update(
-                    (each.partition, each) for each in internal_pb2.MirrorEnds.FromString(answer).ends
-                )
-
-        async with trio.open_nursery() as nursery:
-            for leader in led:
-                nursery.start_soon(ask, leader)
-        return ends
-
-    async def _answer(self, payload: bytes) -> bytes:
-        """Return the end offsets of the requested partitions that this server leads and that are ready.
-        Raises OperationError for an invalid request."""
-        question = decode_message(internal_pb2.AwaitPartitions, payload, "a request about a mirror")
+    async def _answer(self, question: internal_pb2.AwaitPartitions) -> internal_pb2.MirrorEnds:
+        """Return the end offsets of the requested partitions that this server leads and that are ready."""
         await self._controller.consensus.wait_applied(question.applied)
         stream_id, answer = decode_stream_id(question.stream_id), internal_pb2.MirrorEnds()
         stream = self._controller.state.stream_by_id(stream_id)
@@ -92,4 +72,4 @@ class MirrorEndOffsetFetcher:
                     state_ns=progress.state_ns,
                     refused=problem is not None and problem.cause is PartitionProblemCause.MIRROR_REFUSED,
                 )
-        return answer.SerializeToString()
+        return answer

@@ -25,7 +25,6 @@ from contextlib import suppress
 import trio
 
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.mirrors.creation import OLDER_SOURCE
 from liftbridge.broker.mirrors.end_offsets import MirrorEndOffsetFetcher, PartitionEnd
 from liftbridge.broker.mirrors.errors import MirrorError
@@ -34,6 +33,7 @@ from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, PermanentM
 from liftbridge.broker.mirrors.target import CopyingStoppedError
 from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.service import PartitionService
+from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.core.metadata.features import FOLLOWING_LEVEL
 from liftbridge.core.metadata.mirror_operations import PromoteMirrorOperation, StopMirrorOperation
@@ -46,7 +46,7 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
-COPY_STATE = "mirrors.copy-state"
+COPY_STATE = PeerRequest("mirrors.copy-state", BYTES, internal_pb2.MirrorStateResult)
 # How long each step waits for the leaders, and how often it polls them.
 LEADERS_TIMEOUT = 10.0
 POLL_INTERVAL = 0.1
@@ -74,13 +74,11 @@ class MirrorPromoter:
         ends: MirrorEndOffsetFetcher,
         state_copier_of: Callable[[PartitionKey], MirrorStateCopier | None],
     ) -> None:
-        self._controller, self._ask = (
-            services[MetadataService].controller,
-            services[MetadataService].cluster.ask_any,
-        )
+        self._controller = services[MetadataService].controller
+        self._requests = services[MetadataService].cluster.requests
         self._partitions = services[PartitionService]
         self._sources, self._ends, self._state_copier_of = sources, ends, state_copier_of
-        services[MetadataService].cluster.answers[COPY_STATE] = self._answer_copy_state
+        self._requests.serve(COPY_STATE, self._answer_copy_state)
 
     async def promote(self, request: cluster_pb2.PromoteMirrorRequest) -> cluster_pb2.PromoteMirrorResponse:
         """Promote a mirror. If it is already promoted, return the earlier result. Raises MetadataError."""
@@ -148,29 +146,29 @@ class MirrorPromoter:
         With a deadline, retry until then and raise MetadataError if that fails, unless the
         failure is permanent.
         """
-        result = internal_pb2.MirrorStateResult(problem="the leader of partition 0 does not answer")
-        if not self._controller.state.in_effect(FOLLOWING_LEVEL):
+        if not self._controller.state.in_effect(FOLLOWING_LEVEL) or self._current(stream).mirror is None:
             return internal_pb2.MirrorStateResult()
-        with trio.move_on_at(max(deadline or 0, trio.current_time() + LAST_STATE_TIMEOUT)):
-            while self._current(stream).mirror is not None:
-                with suppress(NoResponseError):
-                    leader = self._current(stream).partitions[0].leader
-                    answer = await self._ask(leader, COPY_STATE, stream.stream_id.bytes)
-                    result = internal_pb2.MirrorStateResult.FromString(answer)
-                if deadline is None or result.lasting or not result.problem:
-                    break
-                await trio.sleep(POLL_INTERVAL)
-            return result
-        if deadline is None:
+
+        def is_final(result: internal_pb2.MirrorStateResult) -> bool:
+            is_promoted = self._current(stream).mirror is None  # by a concurrent request
+            return deadline is None or result.lasting or not result.problem or is_promoted
+
+        seconds = max((deadline or 0) - trio.current_time(), LAST_STATE_TIMEOUT)
+        result = await self._requests.ask_leader(
+            stream.name, 0, COPY_STATE, stream.stream_id.bytes, seconds, is_final=is_final
+        )
+        if isinstance(result, NoResponse):
+            result = internal_pb2.MirrorStateResult(problem="the leader of partition 0 does not answer")
+        if is_final(result):
             return result
         text = f"stream {stream.name!r} cannot catch up, and is still a mirror: {result.problem}"
         raise MetadataError(Reason.FAILED_PRECONDITION, text)
 
-    async def _answer_copy_state(self, payload: bytes) -> bytes:
-        """Handle a request to copy the consumer state now. Raises OperationError if it is invalid."""
+    async def _answer_copy_state(self, stream_id: bytes) -> internal_pb2.MirrorStateResult:
+        """Handle a request to copy the consumer state now."""
         result = internal_pb2.MirrorStateResult(problem="partition 0 does not copy its source")
         # A new leader needs a moment to start its state copier.
-        key = decode_stream_id(payload), 0
+        key = decode_stream_id(stream_id), 0
         with trio.move_on_after(LAST_STATE_TIMEOUT / 5):
             while self._state_copier_of(key) is None:  # noqa: ASYNC110
                 await trio.sleep(POLL_INTERVAL)
@@ -179,7 +177,7 @@ class MirrorPromoter:
                 await copier.poll()
                 result.problem = str(copier.failure or "")
                 result.lasting = isinstance(copier.failure, PermanentMirrorError)
-        return result.SerializeToString()
+        return result
 
     def _dead_letters(self, stream: StreamRecord) -> StreamRecord | None:
         """Return the local mirror of the source's dead-letter stream, if there is one."""

@@ -29,9 +29,10 @@ import trio
 from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.metadata.forwarding import answer, answer_not_controller, answer_refused
+from liftbridge.broker.metadata.forwarding import answer_refused
 from liftbridge.broker.partitions.group_fencing import GroupSubscriptionFencer
 from liftbridge.broker.request_coalescing import CoalescedCall
+from liftbridge.broker.requests import PeerRequest
 from liftbridge.core.metadata.coordinator_reports import CoordinatorFailureTracker
 from liftbridge.core.metadata.groups import (
     ConsumerGroupRecord,
@@ -54,10 +55,11 @@ from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.core.metadata.validation import shown
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import internal_pb2
+from liftbridge.proto.internal_pb2 import MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
-REPORT = "group.report"
+REPORT = PeerRequest("group.report", internal_pb2.CoordinatorReport, MetadataAnswer)
 # The maximum number of queued joins, leaves and coordinator changes.
 MAX_WAITING = 2_048
 # If the expiry task oversleeps by this fraction of the timeout, the process was suspended, and unread
@@ -228,18 +230,17 @@ class ConsumerGroupManager:
         report = internal_pb2.CoordinatorReport(
             group_id=group_id, consumer_id=consumer_id, coordinator=coordinator, epoch=epoch
         )
-        await self._controller.ask_leader(REPORT, report.SerializeToString())
+        await self._controller.ask_controller(REPORT, report)
 
-    async def answer_report(self, payload: bytes) -> bytes:
-        """Handle a report that another server has forwarded. Raises DecodeError for an invalid payload."""
-        report = internal_pb2.CoordinatorReport.FromString(payload)
+    async def answer_report(self, report: internal_pb2.CoordinatorReport) -> MetadataAnswer:
+        """Handle a report that another server has forwarded."""
         if not self._controller.is_leader:
-            return answer_not_controller()
+            return MetadataAnswer(not_controller=True)
         try:
             await self._count_report(report.group_id, report.consumer_id, report.coordinator, report.epoch)
         except MetadataError as error:
             return answer_refused(error)
-        return answer(self._controller.state.applied_index)
+        return MetadataAnswer(index=self._controller.state.applied_index)
 
     async def _count_report(self, group_id: str, consumer_id: str, coordinator: str, epoch: int) -> None:
         def check() -> ConsumerGroupRecord:

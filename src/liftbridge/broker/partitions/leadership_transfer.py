@@ -29,30 +29,29 @@ from __future__ import annotations
 import logging
 import secrets
 from collections import deque
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
-from liftbridge.broker.replication.replica import AskBroker, decode_key, encode_key
+from liftbridge.broker.replication.replica import decode_key, encode_key
+from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
-from liftbridge.core.metadata.operation_format import OperationError, decode_message
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 
-MOVE = "handover.move"
-HOLD = "handover.hold"
-RESUME = "handover.go-on"
+MOVE = PeerRequest("handover.move", Codec(lambda operation: operation.encode(), operations.decode), NOTHING)
+HOLD = PeerRequest("handover.hold", internal_pb2.PartitionsMoving, NOTHING)
+RESUME = PeerRequest("handover.go-on", internal_pb2.PartitionsMoving, NOTHING)
 # The maximum number of partitions transferred together. Their publishers are blocked until all are done.
 BATCH_SIZE = 64
 # How long to wait for other servers to block their publishers. If this expires, messages may be reordered but
@@ -77,8 +76,6 @@ class LeadershipTransfer:
     Arguments:
         published: waits until NATS has everything that clients have published through this server.
         ingest: the connection that delivers messages to partitions.
-        ask: sends a request to another broker.
-        linked: whether another broker is connected.
     """
 
     def __init__(
@@ -88,20 +85,21 @@ class LeadershipTransfer:
         held_messages: LeaderHandoverBuffer,
         published: Callable[[], Awaitable[None]],
         ingest: NatsConnection,
-        ask: AskBroker,
-        linked: Callable[[str], bool],
+        requests: RequestRouter,
     ) -> None:
         self._controller = controller
         self._streams = streams
         self._held_messages = held_messages
         self._published = published
         self._ingest = ingest
-        self._ask = ask
-        self._linked = linked
+        self._requests = requests
         self._turn = trio.Lock()
         # The ids of finished transfers. A request to block publishers may be processed after the request to
         # unblock them, and must then be ignored.
         self._finished: deque[int] = deque(maxlen=MOVES_REMEMBERED)
+        requests.serve(MOVE, self._answer_move)
+        requests.serve(HOLD, self._answer_hold)
+        requests.serve(RESUME, self._answer_resume)
 
     # -- on the leader of the partitions
 
@@ -127,23 +125,17 @@ class LeadershipTransfer:
         if left:
             # Publishers resume when a new leader is known or after a timeout, so they need no explicit
             # unblock.
-            await self._hold_clients(
-                left[:MAX_BLOCKED_PARTITIONS], _encode_request(left[:MAX_BLOCKED_PARTITIONS])
-            )
+            await self._hold_clients(_request_for(left[:MAX_BLOCKED_PARTITIONS]))
 
     def _may_lead(self, broker: str) -> bool:
         record = self._controller.state.brokers.get(broker)
-        return record is not None and record.state is BrokerState.ACTIVE and self._linked(broker)
+        return record is not None and record.state is BrokerState.ACTIVE and broker in self._requests.linked()
 
-    async def answer_move(self, payload: bytes) -> bytes:
-        """Handle the controller's request to transfer leaderships, and wait for the outcome.
-        Raises OperationError."""
-        operation = operations.decode(payload)
-        if not isinstance(operation, ChangeLeadersOperation):
-            raise OperationError(f"expected a ChangeLeadersOperation, not {type(operation).__name__}")
+    async def _answer_move(self, operation: operations.Operation) -> None:
+        """Handle the controller's request to transfer leaderships, and wait for the outcome."""
+        assert isinstance(operation, ChangeLeadersOperation), operation
         for first in range(0, len(operation.changes), BATCH_SIZE):
             await self._move(operation.changes[first : first + BATCH_SIZE], COMMIT_TIMEOUT, force=False)
-        return b""
 
     async def _move(self, changes: Sequence[LeaderChange], seconds: float, *, force: bool) -> None:
         """Transfer a batch of leaderships, after any transfer that is in progress.
@@ -168,9 +160,9 @@ class LeadershipTransfer:
 
         Until then, it may still have to store messages that its predecessor held.
         """
-        consensus = self._controller.consensus
-        while (partition := self._partition(change)) is not None and partition.epoch < change.epoch:
-            await consensus.wait_applied(consensus.applied + 1)
+        await self._controller.wait_until(
+            lambda: (partition := self._partition(change)) is None or partition.epoch >= change.epoch
+        )
         await self._streams.wait_replica_ready(change.stream_id, change.partition)
 
     def _partition(self, change: LeaderChange) -> PartitionRecord | None:
@@ -217,54 +209,31 @@ class LeadershipTransfer:
     @asynccontextmanager
     async def _clients_blocked(self, keys: Sequence[PartitionKey]) -> AsyncIterator[None]:
         """Block publishers to the partitions on all servers, after flushing the messages in flight."""
-        request = _encode_request(keys)
-        others = self._others
+        request, others = _request_for(keys), self._requests.linked()
         try:
-            await self._hold_clients(keys, request)
+            await self._hold_clients(request)
             yield
         finally:
             self._streams.unblock_clients(keys)
-            with trio.move_on_after(BLOCK_TIMEOUT, shield=True):
-                async with trio.open_nursery() as nursery:
-                    for other in others:
-                        nursery.start_soon(self._notify, other, RESUME, request)
+            with trio.CancelScope(shield=True):
+                # A server that misses this unblocks its publishers after a timeout.
+                await self._requests.ask_all(others, RESUME, request, BLOCK_TIMEOUT)
 
-    @property
-    def _others(self) -> list[str]:
-        """The connected brokers."""
-        return [each for each in self._controller.state.brokers if self._linked(each)]
-
-    async def _hold_clients(self, keys: Sequence[PartitionKey], request: bytes) -> None:
+    async def _hold_clients(self, request: internal_pb2.PartitionsMoving) -> None:
         """Block publishers on all servers, and wait up to BLOCK_TIMEOUT for NATS to receive their
         earlier messages."""
         with trio.move_on_after(BLOCK_TIMEOUT):
-            async with trio.open_nursery() as nursery:
-                for other in self._others:
-                    nursery.start_soon(self._notify, other, HOLD, request)
-                await self._block_clients(keys)
+            await self._requests.ask_all([*self._requests.linked(), self._requests.own], HOLD, request)
 
-    async def _notify(self, broker: str, kind: str, request: bytes) -> None:
-        with suppress(NoResponseError):  # the other server unblocks its publishers after a timeout
-            await self._ask(broker, kind, request)
-
-    async def _block_clients(self, keys: Iterable[PartitionKey]) -> None:
-        self._streams.block_clients(keys)
-        with suppress(NatsUnavailableError):
-            await self._published()
-
-    async def answer_hold(self, payload: bytes) -> bytes:
-        """Block publishers, because another broker starts a transfer. Raises OperationError."""
-        message = _decode_request(payload)
+    async def _answer_hold(self, message: internal_pb2.PartitionsMoving) -> None:
         if message.move not in self._finished:
-            await self._block_clients([decode_key(each) for each in message.partitions])
-        return b""
+            self._streams.block_clients(map(decode_key, message.partitions))
+            with suppress(NatsUnavailableError):
+                await self._published()
 
-    async def answer_resume(self, payload: bytes) -> bytes:
-        """Unblock publishers after a transfer. Raises OperationError."""
-        message = _decode_request(payload)
+    async def _answer_resume(self, message: internal_pb2.PartitionsMoving) -> None:
         self._finished.append(message.move)
         self._streams.unblock_clients([decode_key(each) for each in message.partitions])
-        return b""
 
     # -- on the controller
 
@@ -278,21 +247,11 @@ class LeadershipTransfer:
                 by_leader.setdefault(stream.partitions[change.partition].leader, []).append(change)
         for leader, changes in by_leader.items():
             batch = ChangeLeadersOperation(tuple(changes))
-            try:
-                if leader == self._controller.broker:
-                    await self.answer_move(batch.encode())
-                else:
-                    await self._ask(leader, MOVE, batch.encode())
-            except NoResponseError as error:
-                logger.info("%s does not transfer its leaderships: %s", leader, error)
+            if isinstance(response := await self._requests.ask(leader, MOVE, batch), NoResponse):
+                logger.info("%s does not transfer its leaderships: %s", leader, response)
                 await self._controller.propose(batch)
 
 
-def _encode_request(keys: Sequence[PartitionKey]) -> bytes:
-    """Encode the request that blocks or unblocks publishers, with a new transfer id."""
-    partitions = [encode_key(key) for key in keys]
-    return internal_pb2.PartitionsMoving(partitions=partitions, move=secrets.randbits(64)).SerializeToString()
-
-
-def _decode_request(payload: bytes) -> internal_pb2.PartitionsMoving:
-    return decode_message(internal_pb2.PartitionsMoving, payload, "a request about a leadership transfer")
+def _request_for(keys: Sequence[PartitionKey]) -> internal_pb2.PartitionsMoving:
+    """Return the request that blocks or unblocks publishers, with a new transfer id."""
+    return internal_pb2.PartitionsMoving(partitions=map(encode_key, keys), move=secrets.randbits(64))

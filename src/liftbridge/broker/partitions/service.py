@@ -26,12 +26,12 @@ from liftbridge.broker.partitions.auto_pause import IdlePartitionPauser
 from liftbridge.broker.partitions.cleaner import LogCleaner
 from liftbridge.broker.partitions.confirmation import LeaderConfirmer
 from liftbridge.broker.partitions.eraser import LogEraser
-from liftbridge.broker.partitions.leadership_transfer import HOLD, MOVE, RESUME, LeadershipTransfer
+from liftbridge.broker.partitions.leadership_transfer import LeadershipTransfer
 from liftbridge.broker.partitions.long_delays import RetentionMaxAgeCache
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.publisher import NatsPublisher
-from liftbridge.broker.partitions.readiness import READY, LeaderReadinessWaiter
+from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.scrubber import LogScrubber
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.periodic import next_check
@@ -110,8 +110,7 @@ class PartitionService(BaseServerService):
         self.readiness = LeaderReadinessWaiter(
             controller,
             self.streams,
-            cluster.ask_broker,
-            cluster.is_linked,
+            cluster.requests,
             cluster.timeouts.metadata_propagation,
         )
         self.pausing = PartitionPauseManager(controller, self.streams, self.readiness, time.time_ns)
@@ -121,8 +120,7 @@ class PartitionService(BaseServerService):
             replication.held_messages,
             self.publisher.published,
             connections.streams,
-            cluster.ask_broker,
-            cluster.is_linked,
+            cluster.requests,
         )
         self.local = LocalPartitionCallbacks(
             self.streams.positions,
@@ -130,12 +128,6 @@ class PartitionService(BaseServerService):
             stalled=lambda: replication.stalled_leaders.stalled,
             proven=lambda: self.streams.proven,
         )
-        cluster.answers |= {
-            READY: self.readiness.answer,
-            MOVE: self.transfer.answer_move,
-            HOLD: self.transfer.answer_hold,
-            RESUME: self.transfer.answer_resume,
-        }
 
     async def start(self) -> None:
         """Open the partitions."""

@@ -17,7 +17,6 @@ from .model import (
     LinkError,
     LinkRefusalReason,
     PeerLinkKind,
-    RequestDeclinedError,
     ServerIdentity,
 )
 from .peers import PeerLinkManager
@@ -31,6 +30,5 @@ __all__ = [
     "PeerLinkManager",
     "PeerLinkKind",
     "LinkRefusalReason",
-    "RequestDeclinedError",
     "AddressBook",
 ]

@@ -14,7 +14,7 @@ from typing import TypeAlias
 
 import trio
 
-from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
+from liftbridge.broker.requests import RequestDeclinedError, ResponseLostError, UnreachableError
 from liftbridge.core.raft import (
     AppendEntriesRequest,
     CodecError,
@@ -28,12 +28,12 @@ from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE
 from . import link_limits
 from .call_pipe import HandshakeChannel
 from .link import PeerLink
-from .model import LinkError, RequestDeclinedError, ServerIdentity
+from .model import LinkError, ServerIdentity
 from .priority_queues import MessagePriority, MessageReassembler, PrioritySendQueues
 
 logger = logging.getLogger("liftbridge.peers")
 
-RequestHandler: TypeAlias = Callable[[str, str, bytes], Awaitable[bytes]]
+RequestHandler: TypeAlias = Callable[[str, bytes], Awaitable[bytes]]
 
 _RAFT, _REQUEST, _RESPONSE, _FAILED, _CANCEL = 1, 2, 3, 4, 5
 _ID = struct.Struct("<BQ")
@@ -92,7 +92,7 @@ class PeerControlLink(PeerLink):
         return self.lost is None and self._out.put(priority, b"\x01" + encode_message(message))
 
     async def ask(self, kind: str, payload: bytes) -> bytes:
-        """Send a request and return the answer. Raises NoResponseError."""
+        """Send a request and return the answer. Raises the errors of `requests/failures.py`."""
         name = kind.encode()
         assert 0 < len(name) <= link_limits.MAX_KIND_BYTES, kind
         if self.lost is not None:
@@ -220,7 +220,7 @@ class PeerControlLink(PeerLink):
         failure = b""
         try:
             with scope:
-                answered = await self._answer(self.other.server_id, kind, payload)
+                answered = await self._answer(kind, payload)
         except RequestDeclinedError as error:
             failure = bytes((_NOT_HANDLED,)) + str(error).encode()[:1024]
         except Exception as error:
@@ -249,7 +249,7 @@ class PeerControlLink(PeerLink):
         text = f"server {self.other.server_id}: {text}"
         code = message[_FAILED_HEAD.size - 1]
         self._take_answer(
-            number, b"", UnreachableError(text) if code == _NOT_HANDLED else ResponseLostError(text)
+            number, b"", RequestDeclinedError(text) if code == _NOT_HANDLED else ResponseLostError(text)
         )
 
     def _put(self, message: bytes) -> None:

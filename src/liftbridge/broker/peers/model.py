@@ -49,10 +49,6 @@ Level 1 added the timestamps that leaders send on data links and followers echo.
 """
 
 
-class RequestDeclinedError(Exception):
-    """The handler declined a request from another server without acting on it."""
-
-
 class PeerLinkKind(Enum):
     """The kind of a link, which is also the name of its gRPC method."""
 

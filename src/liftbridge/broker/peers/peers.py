@@ -22,8 +22,8 @@ from functools import partial
 import trio
 
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
-from liftbridge.broker.metadata.forwarding import UnreachableError
 from liftbridge.broker.periodic import next_check
+from liftbridge.broker.requests import UnreachableError
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.raft import RaftMessageBase
 from liftbridge.net.rpc import RawGrpcCall, RawGrpcService, rpc_error
@@ -76,7 +76,7 @@ class PeerLinkManager:
             certificates and hosts.
         whereabouts: finds the addresses of other servers.
         deliver: processes Raft messages for this server.
-        answer: handles a request, given the sender's id, the request kind and the payload. It raises
+        answer: handles a request, given its name and its payload. It raises
             RequestDeclinedError if it did nothing. After any other error, the sender must assume that the
             request may have had an effect.
         window: the credit in bytes that this server grants as a follower.
@@ -236,14 +236,14 @@ class PeerLinkManager:
         """Send a request to the server that runs a Raft node, waiting briefly for a link, and
         return the response.
 
-        Raises UnreachableError if the request had no effect, ResponseLostError if it may have had one.
+        Raises the errors of `requests/failures.py`.
         """
         with trio.move_on_after(link_limits.LINK_WAIT_TIMEOUT):
             while (link := self._links.control(node)) is None:
                 self._want(node)
                 await self._links.wait_changed()
         if link is None:
-            raise UnreachableError(f"there is no link to node {node:#x}")
+            raise UnreachableError("there is no connection to it")
         return await link.ask(kind, payload)
 
     async def ask_anybody(self, kind: str, payload: bytes) -> bytes:

@@ -11,7 +11,7 @@ from __future__ import annotations
 import heapq
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, TypeVar
 
 import trio
 from google.protobuf.message import Message
@@ -20,9 +20,10 @@ from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaStat
 from liftbridge.broker.partitions.subscriptions import confirm_leader
 from liftbridge.broker.queues.commands import change_job, seek
 from liftbridge.broker.queues.description import describe, open_jobs
-from liftbridge.broker.queues.leaders import Answer, error_status
+from liftbridge.broker.queues.leaders import error_status, or_status
 from liftbridge.broker.queues.queues import QueueManager, fence_of
 from liftbridge.broker.queues.running import RunningQueue, now
+from liftbridge.broker.requests import BYTES, PeerRequest
 from liftbridge.core.metadata.features import check_support
 from liftbridge.core.metadata.pausing import chosen_partitions
 from liftbridge.core.metadata.validation import shown
@@ -38,7 +39,11 @@ from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
-DESCRIBE, CHANGE = "queues.describe", "queues.change"
+Answer = TypeVar("Answer", bound=Message)
+
+DESCRIBE = PeerRequest("queues.describe", PartitionRequest, or_status(pb.QueueDescription))
+# The type of the answer depends on `PartitionRequest.kind`.
+CHANGE = PeerRequest("queues.change", PartitionRequest, or_status(BYTES))
 DESCRIBE_TIMEOUT = 3.0
 CHANGE_TIMEOUT = 60.0
 PARTITIONS_AT_ONCE = 64
@@ -72,8 +77,8 @@ class QueueAdmin:
         self._queues = queues
         self._leaders = queues.leaders
         self.check_usable = queues.check_usable
-        self._leaders.serve(DESCRIBE, PartitionRequest, self._answer_describe)
-        self._leaders.serve(CHANGE, PartitionRequest, self._answer_change)
+        self._leaders.serve(DESCRIBE, self._answer_describe)
+        self._leaders.serve(CHANGE, self._answer_change)
 
     async def names(self, stream: str = "", group: str = "") -> list[tuple[str, str]]:
         """Return the streams and groups of the queues that match. An empty name matches all."""
@@ -95,9 +100,7 @@ class QueueAdmin:
             try:
                 async with limiter:
                     where, request = (name.stream, name.partition), PartitionRequest(name=name)
-                    answer = await self._leaders.ask(
-                        where, DESCRIBE, request, pb.QueueDescription, DESCRIBE_TIMEOUT
-                    )
+                    answer = await self._leaders.ask(where, DESCRIBE, request, DESCRIBE_TIMEOUT)
             except (RpcFailedError, MetadataError) as error:
                 partition.error = error_status(error).status_message
                 return
@@ -228,9 +231,8 @@ class QueueAdmin:
             asked = PartitionRequest(kind=kind, name=name, request=encoded)
             try:
                 async with limiter:
-                    done.append(
-                        await self._leaders.ask((stream, number), CHANGE, asked, answer_type, CHANGE_TIMEOUT)
-                    )
+                    answer = await self._leaders.ask((stream, number), CHANGE, asked, CHANGE_TIMEOUT)
+                done.append(answer_type.FromString(answer))
             except (RpcFailedError, MetadataError) as error:
                 failed[number] = error_status(error)
 
@@ -250,7 +252,10 @@ class QueueAdmin:
         elif kind > PartitionRequest.DELETE:
             check_support(FORMAT_LEVEL, self._leaders.state.brokers.values(), "this call for queues")
 
-    async def _answer_change(self, request: PartitionRequest) -> Message:
+    async def _answer_change(self, request: PartitionRequest) -> bytes:
+        return (await self._change_partition(request)).SerializeToString()
+
+    async def _change_partition(self, request: PartitionRequest) -> Message:
         name, kind = request.name, request.kind
         if kind == PartitionRequest.LIST_DEAD:
             return await self._list_dead(name, pb.ListDeadJobsRequest.FromString(request.request))

@@ -28,7 +28,8 @@ from liftbridge.broker.config.partition_settings import in_effect, partition_set
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import PartitionReplica
-from liftbridge.broker.queues.leaders import PartitionLeaderClient, append, committed, scan
+from liftbridge.broker.queues.leaders import PartitionLeaderClient, append, committed, or_status, scan
+from liftbridge.broker.requests import PeerRequest
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings, is_unfinished
 from liftbridge.core.metadata.operations import CreateStreamOperation
 from liftbridge.core.metadata.state import ClusterState
@@ -42,7 +43,7 @@ from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.words import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
-LETTERS = "queues.letters"
+LETTERS = PeerRequest("queues.letters", pb.LettersRequest, or_status(pb.LettersAnswer))
 # The size limit for the dead letters in one request or response. A single dead letter may exceed it.
 MAX_BYTES = 1 << 20
 # Job headers that are not copied to the dead letter. The first two would delay its delivery to workers that
@@ -153,7 +154,7 @@ class DeadLetterStore:
         # republishes is not mistaken for a real dead letter.
         self._subject = f"{leaders.controller.namespace}.dead".encode()
         self._locks: dict[bytes, trio.Lock] = {}
-        leaders.serve(LETTERS, pb.LettersRequest, self._answer)
+        leaders.serve(LETTERS, self._answer)
 
     async def find_stream(self, of: StreamRecord) -> StreamRecord | None:
         """Return the dead-letter stream of a stream, if it exists, after catching up with the controller."""
@@ -238,7 +239,7 @@ class DeadLetterStore:
 
     async def ask(self, stream: StreamRecord, request: pb.LettersRequest) -> pb.LettersAnswer:
         request.stream, request.stream_id = stream.name, stream.stream_id.bytes
-        return await self._leaders.ask((stream.name, 0), LETTERS, request, pb.LettersAnswer)
+        return await self._leaders.ask((stream.name, 0), LETTERS, request)
 
     async def _answer(self, request: pb.LettersRequest) -> pb.LettersAnswer:
         partition, leading = await self._leaders.leading(request.stream, 0)

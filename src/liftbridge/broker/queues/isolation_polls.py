@@ -14,13 +14,14 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from liftbridge.broker.queues.leaders import PartitionLeaderClient
+from liftbridge.broker.queues.leaders import PartitionLeaderClient, or_status
+from liftbridge.broker.requests import PeerRequest
 from liftbridge.core.queues.stored import FORMAT_LEVEL
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
 
-ISOLATE = "queues.isolate"
+ISOLATE = PeerRequest("queues.isolate", pb.IsolationPoll, or_status(pb.IsolationAnswer))
 POLL_TIMEOUT = 1.0
 
 Reserve = Callable[[tuple[str, int, str], pb.IsolationPoll], Awaitable[list[str]]]
@@ -33,7 +34,7 @@ class WorkerIsolationCoordinator:
     def __init__(self, leaders: PartitionLeaderClient, reserve: Reserve) -> None:
         self._leaders = leaders
         self._reserve = reserve
-        leaders.serve(ISOLATE, pb.IsolationPoll, self._answer)
+        leaders.serve(ISOLATE, self._answer)
 
     async def poll(self, name: pb.Name, workers: dict[str, bool]) -> set[str]:
         """Ask the other partitions of a queue to send no more jobs to `workers`.
@@ -54,7 +55,7 @@ class WorkerIsolationCoordinator:
             request = pb.IsolationPoll(name=name, workers=workers, partitions=partitions)
             where = name.stream, partitions[0]
             try:
-                answer = await self._leaders.ask(where, ISOLATE, request, pb.IsolationAnswer, POLL_TIMEOUT)
+                answer = await self._leaders.ask(where, ISOLATE, request, POLL_TIMEOUT)
             except (RpcFailedError, MetadataError):
                 busy.update(workers)
             else:

@@ -10,22 +10,19 @@ Tests: tests/system/clustering/test_queue_cluster.py.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from typing import Any, TypeVar
 
 import trio
-from google.protobuf.message import Message
 
 from liftbridge._log import RecordFilter
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.internal_streams.creation import messages_in
-from liftbridge.broker.metadata.forwarding import NoResponseError
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
 from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere
+from liftbridge.broker.requests import Answer, Codec, NoResponse, PeerRequest, Question
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.log import BatchBuilder, CorruptBatchError, LogClosedError, LogError
 from liftbridge.net.rpc import RpcFailedError, Status, StatusCode, rpc_error
 from liftbridge.net.rpc.errors import reason_of, relayed_error, status_of
@@ -36,10 +33,6 @@ from liftbridge.protocol.reasons import Reason
 
 # How long a request is retried while there is no leader. An election takes a few seconds.
 REQUEST_TIMEOUT = 10.0
-RETRY_DELAY = 0.05
-
-Answer = TypeVar("Answer", bound=Message)
-Handler = Callable[[Any], Awaitable[Message]]
 
 
 def error_status(error: RpcFailedError | MetadataError) -> Status:
@@ -49,10 +42,30 @@ def error_status(error: RpcFailedError | MetadataError) -> Status:
     return status
 
 
-def is_temporary(error: RpcFailedError) -> bool:
-    """Return whether a failed request may succeed at the next leader."""
-    status = error.status
-    return status.status_code is StatusCode.UNAVAILABLE or reason_of(status) == Reason.NOT_LEADER
+def _is_final(answer: object) -> bool:
+    """Return whether an answer stands, as opposed to an error that the next leader may not have."""
+    if not isinstance(answer, Status):
+        return True
+    return answer.status_code is not StatusCode.UNAVAILABLE and reason_of(answer) != Reason.NOT_LEADER
+
+
+def or_status(kind: type[Answer] | Codec[Answer]) -> Codec[Answer | Status]:
+    """Return the encoding of an answer about queues, which is either of this kind or an error."""
+    codec = Codec.of(kind)
+
+    def encode(answer: Answer | Status) -> bytes:
+        if isinstance(answer, Status):
+            code, text = answer.status_code.value, answer.status_message
+            return pb.Envelope(code=code, reason=reason_of(answer), text=text).SerializeToString()
+        return pb.Envelope(answer=codec.encode(answer)).SerializeToString()
+
+    def decode(data: bytes) -> Answer | Status:
+        envelope = pb.Envelope.FromString(data)
+        if envelope.code:
+            return relayed_error(envelope.code, envelope.text, envelope.reason).status
+        return codec.decode(envelope.answer)
+
+    return Codec(encode, decode)
 
 
 class PartitionLeaderClient:
@@ -62,66 +75,43 @@ class PartitionLeaderClient:
         self.controller = services[MetadataService].controller
         self.state = self.controller.state
         self.streams = services[PartitionService].streams
-        self._cluster = services[MetadataService].cluster
+        self._requests = services[MetadataService].cluster.requests
         self._pausing = services[PartitionService].pausing
-        self._handlers: dict[str, Handler] = {}
 
-    def serve(self, kind: str, request_type: type[Message], handler: Handler) -> None:
-        """Register the handler for one kind of request."""
+    def serve(
+        self, kind: PeerRequest[Question, Answer | Status], handler: Callable[[Question], Awaitable[Answer]]
+    ) -> None:
+        """Register the handler for one kind of request. Its errors become its answer."""
 
-        async def answer(payload: bytes) -> bytes:
+        async def answer(question: Question) -> Answer | Status:
             try:
-                result = await handler(decode_message(request_type, payload, "a request about queues"))
+                return await handler(question)
             except (RpcFailedError, MetadataError) as error:
-                status = error_status(error)
-                return pb.Envelope(
-                    code=status.status_code.value, reason=reason_of(status), text=status.status_message
-                ).SerializeToString()
-            return pb.Envelope(answer=result.SerializeToString()).SerializeToString()
+                return error_status(error)
 
-        self._handlers[kind] = handler
-        self._cluster.answers[kind] = answer
+        self._requests.serve(kind, answer)
 
     async def ask(
         self,
         where: tuple[str, int],
-        kind: str,
-        request: Message,
-        answer_type: type[Answer],
+        kind: PeerRequest[Question, Answer | Status],
+        question: Question,
         seconds: float = REQUEST_TIMEOUT,
     ) -> Answer:
         """Send an idempotent request to the leader of a partition, and retry until a leader responds."""
-        problem = "it does not answer, or too few replicas are in sync"
-        with trio.move_on_after(seconds):
-            while True:
-                try:
-                    return await self._ask_once(where, kind, request, answer_type)
-                except RpcFailedError as error:
-                    if not is_temporary(error):
-                        raise
-                    problem = error.status.status_message
-                await trio.sleep(RETRY_DELAY)
+        response = await self._requests.ask_leader(*where, kind, question, seconds, is_final=_is_final)
+        if isinstance(response, NoResponse):
+            problem = (
+                "it does not answer, or too few replicas are in sync" if response.late else response.reason
+            )
+        elif not isinstance(response, Status):
+            return response
+        elif _is_final(response):
+            raise RpcFailedError(response)
+        else:
+            problem = response.status_message
         text = f"no answer from the leader of partition {where[1]} of stream {where[0]!r} in {seconds:g} s"
         raise rpc_error(Reason.UNAVAILABLE, f"{text}: {problem}")
-
-    async def _ask_once(
-        self, where: tuple[str, int], kind: str, request: Message, answer_type: type[Answer]
-    ) -> Answer:
-        leader = self.state.partition(*where).leader
-        # Try the local handler if there is no leader: a server that is shutting down may still lead the
-        # partition after the metadata has stopped naming it.
-        if not leader or leader == self.controller.broker:
-            answer = await self._handlers[kind](request)
-            assert isinstance(answer, answer_type), f"{kind} has another answer"
-            return answer
-        try:
-            payload = await self._cluster.ask_broker(leader, kind, request.SerializeToString())
-        except NoResponseError as error:
-            raise rpc_error(Reason.UNAVAILABLE, f"{leader} cannot be reached: {error}") from error
-        envelope = pb.Envelope.FromString(payload)
-        if envelope.code:
-            raise relayed_error(envelope.code, envelope.text, envelope.reason)
-        return answer_type.FromString(envelope.answer)
 
     async def leading(self, name: str, number: int) -> tuple[PartitionReplica, LeaderRole]:
         """Return a partition that this server leads, and its leader role. A paused partition is resumed."""

@@ -22,9 +22,17 @@ from liftbridge._log import RecordFilter
 from liftbridge.broker.internal_streams.cursors import ENABLE_CURSORS_ADVICE
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import PartitionReplica
-from liftbridge.broker.queues.leaders import REQUEST_TIMEOUT, PartitionLeaderClient, append, committed, scan
+from liftbridge.broker.queues.leaders import (
+    REQUEST_TIMEOUT,
+    PartitionLeaderClient,
+    append,
+    committed,
+    or_status,
+    scan,
+)
 from liftbridge.broker.queues.loading import BackgroundLoader
 from liftbridge.broker.queues.old_reasons import LegacyFailureReasonIndex
+from liftbridge.broker.requests import PeerRequest
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.core.queues.table import Answer, QueueStateTable, Record, Request
@@ -34,7 +42,7 @@ from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
-STORE = "queues.store"
+STORE = PeerRequest("queues.store", Request, or_status(Answer))
 
 Erase = Callable[[StreamRecord, int, Sequence[int]], Awaitable[None]]
 """A function that erases offsets of a partition, skipping those that are already erased."""
@@ -52,7 +60,7 @@ class QueueStateStore:
         self._subject = f"{leaders.controller.namespace}.queues".encode()
         self._tables: dict[int, tuple[LeaderRole, QueueStateTable]] = {}
         self._loads = BackgroundLoader(tasks)
-        leaders.serve(STORE, Request, self._answer)
+        leaders.serve(STORE, self._answer)
 
     def cursors(self) -> StreamRecord:
         """Return the stream `__cursors`, or raise FAILED_PRECONDITION if cursors are disabled."""
@@ -69,7 +77,7 @@ class QueueStateStore:
     async def ask(self, request: Request) -> Answer:
         """Send a request about one queue to the responsible leader. Any change is committed on return."""
         request.cursors_partition = self.partition_of(request.fence.name.stream)
-        return await self._leaders.ask((CURSORS_STREAM, request.cursors_partition), STORE, request, Answer)
+        return await self._leaders.ask((CURSORS_STREAM, request.cursors_partition), STORE, request)
 
     async def names(
         self, number: int, stream: str = "", seconds: float = REQUEST_TIMEOUT
@@ -77,7 +85,8 @@ class QueueStateStore:
         """List the queues stored in a partition of `__cursors`, optionally only those of one stream."""
         request = Request(kind=Request.LIST, cursors_partition=number)
         request.fence.name.stream = stream
-        return (await self._leaders.ask((CURSORS_STREAM, number), STORE, request, Answer, seconds)).names
+        answer: Answer = await self._leaders.ask((CURSORS_STREAM, number), STORE, request, seconds)
+        return answer.names
 
     async def erase_old_reasons(self, number: int) -> None:
         """Erase the failure reasons that version 0.3 stored for erased jobs, in a locally led partition."""

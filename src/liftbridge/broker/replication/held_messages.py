@@ -29,20 +29,19 @@ from dataclasses import dataclass, field
 from functools import partial
 
 import trio
-from google.protobuf.message import DecodeError
 
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.metadata.forwarding import NoResponseError
-from liftbridge.broker.replication.replica import AskBroker, decode_key, encode_key
+from liftbridge.broker.replication.replica import decode_key, encode_key
+from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.native._wire import PartitionSink
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.proto import internal_pb2
 
-JOIN = "succession.join"
-TAKE = "succession.take"
+_Request = PeerRequest[internal_pb2.PartitionsMoving, internal_pb2.PartitionsLeft]
+JOIN = PeerRequest("succession.join", internal_pb2.PartitionsMoving, internal_pb2.PartitionsLeft)
+TAKE = PeerRequest("succession.take", internal_pb2.PartitionsMoving, internal_pb2.PartitionsLeft)
 # The maximum size of the held messages in one response. A partition with more gets a response of its own.
 MAX_RESPONSE_BYTES = 16 << 20
 
@@ -111,8 +110,6 @@ class LeaderHandoverBuffer:
     Arguments:
         ingest: the connection that delivers messages to partitions.
         acks: the connection for negative acks.
-        ask: sends a request to another broker.
-        linked: whether another broker is connected.
     """
 
     def __init__(
@@ -120,21 +117,21 @@ class LeaderHandoverBuffer:
         controller: MetadataController,
         ingest: NatsConnection,
         acks: NatsConnection,
-        ask: AskBroker,
-        linked: Callable[[str], bool],
+        requests: RequestRouter,
         timeouts: FailureDetectionTimeouts,
     ) -> None:
         self.timeouts = timeouts
         self._controller = controller
         self._ingest = ingest
         self._acks = acks
-        self._ask = ask
-        self._linked = linked
+        self._requests = requests
         self._held: dict[PartitionKey, _HeldPartitionMessages] = {}
         self._finishing = trio.Lock()
         self._wakeup = trio.Event()
-        self._batchers: dict[tuple[str, str], _RequestBatcher] = {}
+        self._batchers: dict[tuple[str, _Request], _RequestBatcher] = {}
         self.dropped = 0  # total bytes of held messages that were dropped
+        requests.serve(JOIN, self._answer_join)
+        requests.serve(TAKE, self._answer_take)
 
     def is_alive(self, broker: str) -> bool:
         """Whether a broker is active, so that messages can be exchanged with it."""
@@ -231,19 +228,19 @@ class LeaderHandoverBuffer:
             with trio.move_on_at(min((held.until for held in self._held.values()), default=float("inf"))):
                 await self._wakeup.wait()
 
-    async def answer_join(self, payload: bytes) -> bytes:
-        """Respond to a new leader with the queue groups of the partitions. Raises OperationError."""
-        keys = await self._asked(payload)
+    async def _answer_join(self, question: internal_pb2.PartitionsMoving) -> internal_pb2.PartitionsLeft:
+        """Respond to a new leader with the queue groups of the partitions."""
+        keys = await self._asked(question)
         answer = internal_pb2.PartitionsLeft()
         for key in keys:
             held = self._held.get(key)
             if held is not None:
                 answer.partitions.add(partition=encode_key(key), group=held.group)
-        return answer.SerializeToString()
+        return answer
 
-    async def answer_take(self, payload: bytes) -> bytes:
-        """Return the held messages to the new leader, which has already subscribed. Raises OperationError."""
-        keys = await self._asked(payload)
+    async def _answer_take(self, question: internal_pb2.PartitionsMoving) -> internal_pb2.PartitionsLeft:
+        """Return the held messages to the new leader, which has already subscribed."""
+        keys = await self._asked(question)
         answer = internal_pb2.PartitionsLeft()
         await self._finish([self._held[key] for key in keys if key in self._held])
         size = 0
@@ -258,10 +255,9 @@ class LeaderHandoverBuffer:
             answer.partitions.add(partition=encode_key(key), messages=held.messages)
             del self._held[key]
             held.taken.set()
-        return answer.SerializeToString()
+        return answer
 
-    async def _asked(self, payload: bytes) -> list[PartitionKey]:
-        message = decode_message(internal_pb2.PartitionsMoving, payload, "a request for held messages")
+    async def _asked(self, message: internal_pb2.PartitionsMoving) -> list[PartitionKey]:
         await self._controller.consensus.wait_applied(message.applied)
         return [decode_key(each) for each in message.partitions]
 
@@ -280,9 +276,9 @@ class LeaderHandoverBuffer:
         return b""
 
     async def _ask_predecessor(
-        self, broker: str, kind: str, key: PartitionKey
+        self, broker: str, kind: _Request, key: PartitionKey
     ) -> internal_pb2.PartitionLeft | None:
-        if not self._linked(broker):
+        if broker not in self._requests.linked():
             return None
         questions = self._batchers.get((broker, kind))
         if questions is None:
@@ -291,23 +287,17 @@ class LeaderHandoverBuffer:
         return await questions.ask(key)
 
     async def _ask_for(
-        self, broker: str, kind: str, keys: Sequence[PartitionKey]
+        self, broker: str, kind: _Request, keys: Sequence[PartitionKey]
     ) -> Mapping[PartitionKey, internal_pb2.PartitionLeft]:
         question = internal_pb2.PartitionsMoving(
             partitions=[encode_key(key) for key in keys], applied=self._controller.state.applied_index
         )
-        answer = internal_pb2.PartitionsLeft()
-        with trio.move_on_after(self.timeouts.handover_response) as timeout:
-            try:
-                answer.ParseFromString(await self._ask(broker, kind, question.SerializeToString()))
-            except (NoResponseError, DecodeError) as error:
-                logger.warning(
-                    "%s does not send the held messages of %d partitions: %s", broker, len(keys), error
-                )
-        if timeout.cancelled_caught:
+        answer = await self._requests.ask(broker, kind, question, self.timeouts.handover_response)
+        if isinstance(answer, NoResponse):
             logger.warning(
-                "%s did not respond in time about the held messages of %d partitions", broker, len(keys)
+                "%s does not send the held messages of %d partitions: %s", broker, len(keys), answer
             )
+            return {}
         return {
             (uuid.UUID(bytes=each.partition.stream_id), each.partition.partition): each
             for each in answer.partitions

@@ -15,17 +15,15 @@ from dataclasses import dataclass, field
 from functools import partial
 
 import trio
-from google.protobuf.message import DecodeError
 
-from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
 from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, asked_replica
-from liftbridge.broker.replication.replica import AskBroker, RepairableReplica, encode_key, key_of
+from liftbridge.broker.replication.replica import RepairableReplica, encode_key, key_of
+from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.log import CorruptBatchError, Log, LogError, differing_digests, xxh64
 from liftbridge.proto import internal_pb2
 
-COMPARE_RANGE = "replicas.compare_range"
+COMPARE_RANGE = PeerRequest("replicas.compare_range", internal_pb2.CompareRange, internal_pb2.ComparedRange)
 # How many bytes of the leader's log are compared in one request.
 RANGE_BYTES = 1 << 20
 # The maximum size of the digests in a response. A replica may have far more messages in a range than the
@@ -57,34 +55,30 @@ class ReplicaRangeComparator:
     """Compares ranges of the partitions that this server leads, and answers other leaders.
 
     Arguments:
-        broker: the id of this server.
         find: returns the local replica of a partition, or None.
-        ask: sends a request to another server.
         spend: limits the rate of reading.
         damaged: called with the offset of any damage that a read finds.
     """
 
     def __init__(
         self,
-        broker: str,
+        requests: RequestRouter,
         find: Callable[[PartitionKey], RepairableReplica | None],
-        ask: AskBroker,
         spend: Spend,
         damaged: Callable[[RepairableReplica, int], None],
     ) -> None:
-        self._broker = broker
+        self._broker = requests.own
         self._find = find
-        self._ask = ask
+        self._requests = requests
         self._spend = spend
         self._damaged = damaged
+        requests.serve(COMPARE_RANGE, self._answer)
 
-    async def answer(self, payload: bytes) -> bytes:
-        """Handle a leader's comparison request. Raises OperationError if the payload is invalid."""
-        question = decode_message(internal_pb2.CompareRange, payload, "a request for a comparison")
+    async def _answer(self, question: internal_pb2.CompareRange) -> internal_pb2.ComparedRange:
         try:
             replica = asked_replica(question, self._broker, self._find)
         except RangeRequestRefusedError as error:
-            return internal_pb2.ComparedRange(refusal=str(error)).SerializeToString()
+            return internal_pb2.ComparedRange(refusal=str(error))
         answer = internal_pb2.ComparedRange()
         following = min(question.next, replica.data.high_watermark + 1)
         read = partial(self._read, replica.data.log, question.first, following, MAX_RESPONSE_BYTES)
@@ -98,7 +92,7 @@ class ReplicaRangeComparator:
         else:
             answer.equal = answer.next == question.next and xxh64(digests) == question.digest
             answer.digests = b"" if answer.equal else digests
-        return answer.SerializeToString()
+        return answer
 
     def _read(self, log: Log, first: int, following: int, max_bytes: int) -> tuple[bytes, int]:
         """Return the message digests of an offset range, and the offset after the last one read.
@@ -154,14 +148,8 @@ class ReplicaRangeComparator:
             next=following,
             digest=xxh64(digests),
         )
-        answer = internal_pb2.ComparedRange()
-        try:
-            with trio.fail_after(REQUEST_TIMEOUT):
-                answer.ParseFromString(await self._ask(broker, COMPARE_RANGE, question.SerializeToString()))
-        except (UnreachableError, ResponseLostError, DecodeError, trio.TooSlowError):
-            found.silent.add(broker)
-            return following
-        if answer.refusal:
+        answer = await self._requests.ask(broker, COMPARE_RANGE, question, REQUEST_TIMEOUT)
+        if isinstance(answer, NoResponse) or answer.refusal:
             found.silent.add(broker)
             return following
         if answer.equal:

@@ -13,20 +13,20 @@ from collections.abc import Callable
 from functools import partial
 
 import trio
-from google.protobuf.message import DecodeError
 
-from liftbridge.broker.replication.replica import AskBroker, RepairableReplica, decode_key, encode_key, key_of
+from liftbridge.broker.replication.replica import RepairableReplica, decode_key, encode_key, key_of
+from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
-from liftbridge.core.metadata.operation_format import decode_message
 from liftbridge.log import LogError, RepairDataChunk, read_range
 from liftbridge.proto import internal_pb2
 
-READ_RANGE = "replicas.read_range"
+READ_RANGE = PeerRequest("replicas.read_range", internal_pb2.ReadRange, internal_pb2.RangeAnswer)
+REQUEST_TIMEOUT = 10.0
 RESPONSE_BYTES = 2 << 20
 
 
 class RangeRequestRefusedError(Exception):
-    """A replica refused a range request, or its response is unusable. The message gives the reason."""
+    """A replica refused a range request, or gave no usable response. The message gives the reason."""
 
 
 class LogRepairRequestHandler:
@@ -48,18 +48,19 @@ class LogRepairRequestHandler:
         self._find = find
         self._damaged = damaged
 
-    async def answer(self, payload: bytes) -> bytes:
-        """Handle a `ReadRange` request. Raises OperationError if the payload is invalid."""
-        question = decode_message(internal_pb2.ReadRange, payload, "a request for a range")
+    async def answer(self, question: internal_pb2.ReadRange) -> internal_pb2.RangeAnswer:
+        """Handle a `READ_RANGE` request."""
         try:
             replica = asked_replica(question, self._broker, self._find)
             following = min(question.next, replica.data.high_watermark + 1)
             read = partial(read_range, replica.data.log, question.first, following, RESPONSE_BYTES)
             pieces = await trio.to_thread.run_sync(read)
         except RangeRequestRefusedError as error:
-            return _refusal(str(error))
+            return internal_pb2.RangeAnswer(refusal=str(error))
         except (OSError, LogError) as error:
-            return _refusal(f"{self._broker} cannot read the requested offsets: {error}")
+            return internal_pb2.RangeAnswer(
+                refusal=f"{self._broker} cannot read the requested offsets: {error}"
+            )
         for piece in pieces:
             if piece.damaged:
                 self._damaged(replica, piece.first)
@@ -92,31 +93,27 @@ def asked_replica(
     return replica
 
 
-def _refusal(reason: str) -> bytes:
-    return internal_pb2.RangeAnswer(refusal=reason).SerializeToString()
-
-
-def _encode(pieces: list[RepairDataChunk], skip: int) -> bytes:
+def _encode(pieces: list[RepairDataChunk], skip: int) -> internal_pb2.RangeAnswer:
     answer = internal_pb2.RangeAnswer()
     first = pieces[0]
     if len(first.batches) > 2 * RESPONSE_BYTES:
         answer.size = len(first.batches)
         part = first.batches[skip : skip + RESPONSE_BYTES]
         answer.pieces.add(first=first.first, next=first.next_offset, batches=part)
-        return answer.SerializeToString()
+        return answer
     for piece in pieces:
         answer.pieces.add(
             first=piece.first, next=piece.next_offset, batches=piece.batches, damaged=piece.damaged
         )
-    return answer.SerializeToString()
+    return answer
 
 
 async def ask_range(
-    ask: AskBroker, broker: str, replica: RepairableReplica, first: int, following: int
+    requests: RequestRouter, broker: str, replica: RepairableReplica, first: int, following: int
 ) -> list[RepairDataChunk]:
     """Request the offsets from `first` up to `following` from a broker. The result may be only a prefix.
 
-    Raises RangeRequestRefusedError, UnreachableError, ResponseLostError.
+    Raises RangeRequestRefusedError.
     """
     question = internal_pb2.ReadRange(
         partition=encode_key(key_of(replica)),
@@ -127,11 +124,9 @@ async def ask_range(
     begun = b""
     while True:
         question.skip = len(begun)
-        answer = internal_pb2.RangeAnswer()
-        try:
-            answer.ParseFromString(await ask(broker, READ_RANGE, question.SerializeToString()))
-        except DecodeError as error:
-            raise RangeRequestRefusedError(f"the answer of {broker} is unreadable: {error}") from error
+        answer = await requests.ask(broker, READ_RANGE, question, REQUEST_TIMEOUT)
+        if isinstance(answer, NoResponse):
+            raise RangeRequestRefusedError(answer.reason)
         if answer.refusal:
             raise RangeRequestRefusedError(answer.refusal)
         pieces = [

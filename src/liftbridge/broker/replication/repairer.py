@@ -24,15 +24,14 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.metadata.forwarding import ResponseLostError, UnreachableError
 from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, ask_range
-from liftbridge.broker.replication.replica import AskBroker, RepairableReplica
+from liftbridge.broker.replication.replica import RepairableReplica
+from liftbridge.broker.requests import RequestRouter
 from liftbridge.log import DamagedLogRange, LogClosedError, LogError, ReceivedBatches, ReplicaBatchRange
 from liftbridge.util.backoff import ExponentialBackoff
 
 # How long a reader waits for a repair. This is long enough for the other servers to finish starting.
 READER_TIMEOUT = 30.0
-REQUEST_TIMEOUT = 10.0
 FIRST_RETRY_DELAY = 0.1
 MAX_RETRY_DELAY = 60.0
 # At most this many bytes are fetched before they are written to the log.
@@ -124,21 +123,17 @@ class _FetchedRepairData:
 class DamagedLogRepairer:
     """Repairs the partitions of this server while `run` runs.
 
-    Arguments:
-        broker: the id of this server.
-        ask: sends a request to another server.
-
     Attributes:
         found: the number of damaged ranges, by the component that found them.
         repaired_ranges, repaired_offsets: counters of successful repairs.
     """
 
-    def __init__(self, broker: str, ask: AskBroker) -> None:
+    def __init__(self, requests: RequestRouter) -> None:
         self.found: Counter[str] = Counter()
         self.repaired_ranges = 0
         self.repaired_offsets = 0
-        self._broker = broker
-        self._ask = ask
+        self._broker = requests.own
+        self._requests = requests
         self._cases: dict[RepairableReplica, _PartitionRepairState] = {}
         self._busy: dict[RepairableReplica, trio.Event] = {}  # set when the running thread has ended
         self._nursery: trio.Nursery | None = None
@@ -329,8 +324,7 @@ class DamagedLogRepairer:
         missing = []
         while fetched.size < MAX_FETCHED_BYTES:
             try:
-                with trio.fail_after(REQUEST_TIMEOUT):
-                    pieces = await ask_range(self._ask, source, partition, place, following)
+                pieces = await ask_range(self._requests, source, partition, place, following)
                 for piece in pieces:
                     if piece.damaged:
                         missing.append((piece.first, piece.next_offset))
@@ -339,14 +333,8 @@ class DamagedLogRepairer:
                     fetched.copied.append(ReplicaBatchRange(piece.first, piece.next_offset, batches))
                     fetched.sources[source] = None
                     fetched.size += len(piece.batches)
-            except (
-                RangeRequestRefusedError,
-                UnreachableError,
-                ResponseLostError,
-                ValueError,
-                trio.TooSlowError,
-            ) as error:
-                fetched.unanswered[source] = str(error) or f"no answer within {REQUEST_TIMEOUT:g} seconds"
+            except (RangeRequestRefusedError, ValueError) as error:
+                fetched.unanswered[source] = str(error)
                 return [*missing, (place, following)]
             place = pieces[-1].next_offset
             if place >= following:

@@ -15,10 +15,6 @@ from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.log import Log
 from liftbridge.proto import internal_pb2
 
-# A function (broker id, request type, payload) that sends a request to another broker and returns the
-# response. It raises UnreachableError or ResponseLostError.
-AskBroker = Callable[[str, str, bytes], Awaitable[bytes]]
-
 logger = logging.getLogger("liftbridge.replication")
 
 

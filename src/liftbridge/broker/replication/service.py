@@ -12,8 +12,8 @@ from functools import partial
 
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.connections.service import ConnectionService
-from liftbridge.broker.replication.held_messages import JOIN, TAKE, LeaderHandoverBuffer
-from liftbridge.broker.replication.range_comparison import COMPARE_RANGE, ReplicaRangeComparator, Spend
+from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
+from liftbridge.broker.replication.range_comparison import ReplicaRangeComparator, Spend
 from liftbridge.broker.replication.range_transfer import READ_RANGE, LogRepairRequestHandler
 from liftbridge.broker.replication.repairer import FINDERS, DamagedLogRepairer
 from liftbridge.broker.replication.replica import RepairableReplica
@@ -48,20 +48,15 @@ class ReplicationService(BaseServerService):
             metadata.controller,
             connections.streams,
             connections.acks,
-            cluster.ask_broker,
-            cluster.is_linked,
+            cluster.requests,
             cluster.timeouts,
         )
-        self.repairer = DamagedLogRepairer(metadata.controller.broker, cluster.ask_broker)
+        self.repairer = DamagedLogRepairer(cluster.requests)
         self.stalled_leaders = StalledLeaderDetector(
             self.replicator.fetchers,
             fetch_timeout=config.replica_fetch_timeout / 1e9,
             leader_timeout=config.replica_max_leader_timeout / 1e9,
         )
-        cluster.answers |= {
-            JOIN: self.held_messages.answer_join,
-            TAKE: self.held_messages.answer_take,
-        }
 
     async def start(self) -> None:
         await self.tasks.start(self.repairer.run)
@@ -79,14 +74,9 @@ class ReplicationService(BaseServerService):
             spend: a rate limiter that is called with the number of bytes read for a comparison, and may
                 block.
         """
-        cluster, broker = self._metadata.cluster, self._metadata.controller.broker
-        damaged = partial(self.repairer.report, finder="replica")
-        comparison = ReplicaRangeComparator(broker, find, cluster.ask_broker, spend, damaged)
-        cluster.answers |= {
-            READ_RANGE: LogRepairRequestHandler(broker, find, damaged).answer,
-            COMPARE_RANGE: comparison.answer,
-        }
-        return comparison
+        requests, damaged = self._metadata.cluster.requests, partial(self.repairer.report, finder="replica")
+        requests.serve(READ_RANGE, LogRepairRequestHandler(requests.own, find, damaged).answer)
+        return ReplicaRangeComparator(requests, find, spend, damaged)
 
     def add_metrics(self, found: MetricFamilies) -> None:
         repairer = self.repairer
