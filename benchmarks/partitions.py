@@ -39,7 +39,7 @@ from liftbridge.bench._load import process_cpu_ns
 from liftbridge.bench.cpu import CpuMeter
 from liftbridge.bench.server import address, command
 from liftbridge.bench.sockets import allow_many, greet
-from liftbridge.log import BatchBuilder, Log, LogOptions
+from liftbridge.log import BatchBuilder, Log, LogOptions, SharedLogResources
 from liftbridge.proto import api_grpc, api_pb2
 from liftbridge.util.launcher import ServerReadinessListener
 
@@ -88,6 +88,8 @@ def child(task: str, root: Path, count: int, workers: int) -> Figures:
     "fill" appends to each and closes them. "kill" appends to each as well.
     """
 
+    shared = SharedLogResources()
+
     def open_one(number: int) -> Log:
         stream, partition = divmod(number, STREAM_PARTITIONS)
         return Log.open(
@@ -95,6 +97,7 @@ def child(task: str, root: Path, count: int, workers: int) -> Figures:
             stream_id=uuid.UUID(int=stream),
             partition=partition,
             options=LogOptions(),
+            shared=shared,
         )
 
     builder = BatchBuilder()

@@ -285,13 +285,7 @@ cdef class ClockSkewPeriodTable:
         return clock_stored(&self.known, timestamp, bound)
 
 
-cdef ClockSkewPeriodTable current_clock_errors = ClockSkewPeriodTable()
-
-
-def set_clock_errors(ClockSkewPeriodTable errors not None):
-    """Set the process-wide table of clock errors, which is used to correct the expiry times of records."""
-    global current_clock_errors
-    current_clock_errors = errors
+cdef ClockSkewPeriodTable NO_CLOCK_ERRORS = ClockSkewPeriodTable()
 
 
 cdef class BatchBuilder:
@@ -489,8 +483,8 @@ cdef class _SegmentReadContext:
     cdef object codec
     cdef list opened
 
-    def __cinit__(self, codec):
-        self.clock = current_clock_errors
+    def __cinit__(self, codec, ClockSkewPeriodTable clock=None):
+        self.clock = NO_CLOCK_ERRORS if clock is None else clock
         self.codec = codec
         self.opened = []
 
@@ -1209,7 +1203,7 @@ cdef class LogSegment:
 
     def read_frames(
         self, int64_t offset, int64_t limit, const uint8_t[::1] prefix not None, size_t max_bytes=262144,
-        bint nowait=False, int64_t now=0, RecordFilter only=None,
+        bint nowait=False, int64_t now=0, RecordFilter only=None, ClockSkewPeriodTable clock=None,
     ):
         """Return records as gRPC messages, and the offset at which to continue.
 
@@ -1221,6 +1215,7 @@ cdef class LogSegment:
             nowait: raise BlockingIOError instead of waiting for the disk.
             now: omit records that have expired at this time (ns). 0 means the current time.
             only: omit records that do not pass this filter. The read then scans at most a few times `max_bytes`.
+            clock: the errors of the clock, which correct the expiry times.
 
         An empty result does not mean that `limit` was reached. If a later record is damaged, the records before it are
         returned. Raises CorruptBatchError if the first record is damaged.
@@ -1244,7 +1239,7 @@ cdef class LogSegment:
         if self.index_count == 0:
             return b"", limit
         next_offset = offset
-        bodies = _SegmentReadContext(self.codec)
+        bodies = _SegmentReadContext(self.codec, clock)
         self._open_window(&w, self.end, soft, nowait, bodies)
         position = self._begin_at(&w, self._entry_at(offset))
         w.now = now
@@ -1347,7 +1342,7 @@ cdef class LogSegment:
 
     def read_frames_reverse(
         self, int64_t offset, int64_t floor, const uint8_t[::1] prefix not None, size_t max_bytes=262144,
-        bint nowait=False, int64_t now=0, RecordFilter only=None,
+        bint nowait=False, int64_t now=0, RecordFilter only=None, ClockSkewPeriodTable clock=None,
     ):
         """Return records from `offset` down to `floor`, the newest first, and the offset at which to continue.
 
@@ -1377,7 +1372,7 @@ cdef class LogSegment:
         stop = self._stop_of(last)
         while first > 0 and not self.holes and stop - self.index[first - 1].position <= soft:
             first -= 1
-        bodies = _SegmentReadContext(self.codec)
+        bodies = _SegmentReadContext(self.codec, clock)
         self._open_window(&w, stop, 0, nowait, bodies)
         w.now = now
         memset(&found, 0, sizeof(found))
@@ -1501,7 +1496,7 @@ cdef class LogSegment:
         finally:
             free(w.data)
 
-    def last_expiry(self):
+    def last_expiry(self, ClockSkewPeriodTable clock=None):
         """Return the latest expiry time of all records (ns since the epoch), or 2^63 - 1 if any never expires.
 
         Reads the whole segment. Raises CorruptBatchError, OSError.
@@ -1512,7 +1507,7 @@ cdef class LogSegment:
         cdef const uint8_t* records
         cdef uint64_t position = FIRST_POSITION
         cdef int64_t latest = 0, expiry
-        cdef _SegmentReadContext bodies = _SegmentReadContext(self.codec)
+        cdef _SegmentReadContext bodies = _SegmentReadContext(self.codec, clock)
         if self.holes or not self.attributes & BATCH_EXPIRY:
             return INT64_MAX
         self._open_window(&w, self.end, WINDOW_AHEAD, False, bodies)

@@ -6,10 +6,10 @@ from pathlib import Path
 
 import pytest
 from compaction_helpers import compact, open_compacted, stored_segments
-from log_helpers import PREFIX, Record, batch, messages, open_log, read_all
+from log_helpers import PREFIX, SHARED, Record, batch, messages, open_log, read_all
 
 from liftbridge.log import BatchBuilder, ReceivedBatches
-from liftbridge.log.clock import ClockSkewHistory, machine_clock
+from liftbridge.log.clock import ClockSkewHistory
 from liftbridge.log.inspect import InspectionFinding, LogInspector
 
 SECOND = 10**9
@@ -110,8 +110,8 @@ WEEK = {"retention_max_age_ns": 7 * DAY, "segment_max_age_ns": DAY}
 @pytest.fixture
 def learn():
     """Have the logs know a history of the clock, for one test."""
-    yield machine_clock.learn
-    machine_clock.learn(ClockSkewHistory())
+    yield SHARED.clock.learn
+    SHARED.clock.learn(ClockSkewHistory())
 
 
 def one(log, time: int, expiry: int = 0) -> None:
@@ -192,7 +192,7 @@ def test_time_to_live_is_corrected_after_a_clock_error(tmp_path, learn, reopened
     assert left(log) == [1]
     one(log, now, now + minute)
     one(log, now + 5 * DAY, now + 5 * DAY + minute)  # the clock jumps ahead for a moment, and back
-    learn(machine_clock.history.after_jump(now, 5 * DAY).after_jump(now + 5 * DAY, -5 * DAY))
+    learn(SHARED.clock.history.after_jump(now, 5 * DAY).after_jump(now + 5 * DAY, -5 * DAY))
     one(log, now, now + minute)
     if reopened:
         log.close()
@@ -209,7 +209,9 @@ def visible(log, now: int) -> list[int]:
     found = []
     for offset in range(log.next_offset):
         segment = log.reader._open_segment_at(log.segments, offset, nowait=False)
-        frames, _ = segment.read_frames(offset, offset + 1, PREFIX, now=now)
+        frames, _ = segment.read_frames(
+            offset, offset + 1, PREFIX, now=now, clock=SHARED.clock.certain_errors
+        )
         found += [int(message.value) for message in messages(frames)]
     return found
 

@@ -12,11 +12,11 @@ from pathlib import Path
 import pytest
 from disk.torture import ROUNDS
 from harness import run_python
-from log_helpers import MEMORY, PREFIX, STREAM, messages, numbered, open_log, read_all, segments
+from log_helpers import MEMORY, PREFIX, SHARED, STREAM, messages, numbered, open_log, read_all, segments
 
 from liftbridge.log import Log, LogFailedError, LogOptions, MasterKeyring
 from liftbridge.log.encryption_keys import MasterKey
-from liftbridge.log.open_files import MAX_EVICTION_ATTEMPTS, open_files
+from liftbridge.log.open_files import MAX_EVICTION_ATTEMPTS
 
 LOGS = 50
 # As many partitions as one server is to carry, and about 3 KiB of memory each; few of them in the short form.
@@ -28,8 +28,8 @@ def few(monkeypatch):
     """Limits the number of logs with open files to five."""
     gc.collect()  # logs that other tests have left must not close their files while this one counts
     # Logs that stay open until the process ends, as in fuzz targets, do not count.
-    monkeypatch.setattr(open_files, "_queue", OrderedDict())
-    monkeypatch.setattr(open_files, "capacity", 5)
+    monkeypatch.setattr(SHARED.open_files, "_queue", OrderedDict())
+    monkeypatch.setattr(SHARED.open_files, "capacity", 5)
     return 5
 
 
@@ -49,7 +49,7 @@ def values(log: Log) -> list[bytes]:
 def test_number_of_open_descriptors_is_limited(tmp_path, few):
     before = descriptors()
     logs = [open_log(tmp_path / str(number)) for number in range(LOGS)]
-    assert len(open_files) == few
+    assert len(SHARED.open_files) == few
     assert descriptors() == before + few
     for turn in range(3):
         for log in logs:
@@ -60,7 +60,7 @@ def test_number_of_open_descriptors_is_limited(tmp_path, few):
     assert descriptors() <= before + few
     for log in logs:
         log.close()
-    assert not len(open_files)
+    assert not len(SHARED.open_files)
     assert descriptors() == before
     reopened = open_log(tmp_path / "0")
     assert reopened.scanned_bytes == 0, "the index that a close leaves knows everything"
@@ -73,9 +73,9 @@ def test_unsynced_log_keeps_its_descriptor_until_the_sync(tmp_path, few):
     for log in logs:
         log.writer.append(numbered(0, 1))
         assert not log.writer.release_descriptor()
-    assert len(open_files) == few + 2, "all have been appended to, and none was synced"
-    open_files.sync_waiting()
-    assert len(open_files) <= few
+    assert len(SHARED.open_files) == few + 2, "all have been appended to, and none was synced"
+    SHARED.open_files.sync_waiting()
+    assert len(SHARED.open_files) <= few
     resting = [log for log in logs if asleep(log)]
     assert len(resting) >= 2
     for log in resting:
@@ -91,7 +91,7 @@ def test_reopened_logs_exceed_the_limit_by_at_most_half(tmp_path, few):
         log.writer.append(numbered(0, 1))
     for log in logs[few:]:
         log.writer.append(numbered(0, 1))
-        assert len(open_files) <= few + few // 2
+        assert len(SHARED.open_files) <= few + few // 2
     for log in logs:
         assert len(values(log)) == 1
         log.close()
@@ -113,10 +113,10 @@ def test_recently_used_logs_keep_their_descriptors(tmp_path, few):
 
 def test_dropped_log_leaves_the_queue(tmp_path, few):
     log = open_log(tmp_path)
-    assert len(open_files) == 1
+    assert len(SHARED.open_files) == 1
     del log
     gc.collect()
-    assert not len(open_files)
+    assert not len(SHARED.open_files)
 
 
 def test_nonblocking_read_does_not_open_the_file(tmp_path):
@@ -169,7 +169,7 @@ def test_all_operations_work_on_a_log_without_descriptor(tmp_path):
 def test_encrypted_log_releases_and_reopens_its_descriptor(tmp_path):
     options = LogOptions(encryption=True, compression="zstd")
     keyring = MasterKeyring(MasterKey.of(b"0123456789abcdef0123456789abcdef", "test"))
-    log = Log.open(tmp_path, stream_id=STREAM, partition=3, options=options, keyring=keyring)
+    log = Log.open(tmp_path, stream_id=STREAM, partition=3, options=options, keyring=keyring, shared=SHARED)
     for n in range(5):
         log.writer.append(numbered(n, 1))
         log.writer.sync()
@@ -248,7 +248,7 @@ def test_threads_use_more_logs_than_the_descriptor_limit(tmp_path, few):
 
     def settle() -> None:
         while appending.is_set():
-            open_files.sync_waiting()
+            SHARED.open_files.sync_waiting()
 
     def guarded(work, *arguments) -> None:
         try:
@@ -267,8 +267,8 @@ def test_threads_use_more_logs_than_the_descriptor_limit(tmp_path, few):
     for thread in others:
         thread.join()
     assert not failures
-    open_files.sync_waiting()
-    assert len(open_files) <= few
+    SHARED.open_files.sync_waiting()
+    assert len(SHARED.open_files) <= few
     for log in logs:
         assert [int(value.partition(b":")[0]) for value in values(log)] == list(range(40))
         log.close()
@@ -285,7 +285,7 @@ def test_thousands_of_logs_work_with_few_descriptors(tmp_path):
 
 def use_thousands_of_logs() -> None:
     """The numbers of descriptors and threads stay constant, and idle logs use no CPU time."""
-    open_files.capacity = 100
+    SHARED.open_files.capacity = 100
     with tempfile.TemporaryDirectory(dir=MEMORY) as name:
         files, threads = descriptors(), threading.active_count()
         logs = [open_log(Path(name) / str(number)) for number in range(MANY)]

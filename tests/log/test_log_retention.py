@@ -5,10 +5,19 @@ import threading
 from itertools import pairwise
 
 import pytest
-from log_helpers import PREFIX, messages, numbered, numbers, open_log, read_all, read_all_reverse, segments
+from log_helpers import (
+    PREFIX,
+    SHARED,
+    messages,
+    numbered,
+    numbers,
+    open_log,
+    read_all,
+    read_all_reverse,
+    segments,
+)
 
 from liftbridge.log import LogError
-from liftbridge.log.segments import open_segments
 
 SIZES = [numbered(n, 2).size for n in range(0, 10, 2)]  # batches of two records, one to a segment
 
@@ -117,7 +126,7 @@ def test_appending_rolls_by_age(tmp_path):
 def test_reader_of_a_removed_segment_continues_at_the_log_start(tmp_path):
     log = build(tmp_path, retention_max_messages=4)
     sealed = log.segments.sealed[0]
-    held = open_segments.get(sealed)
+    held = SHARED.open_segments.get(sealed)
     before = log.segments
     log.maintenance.retain(0, 10)
     assert not sealed.path.exists()
@@ -129,18 +138,18 @@ def test_reader_of_a_removed_segment_continues_at_the_log_start(tmp_path):
 
 
 def test_number_of_descriptors_is_limited(tmp_path):
-    capacity = open_segments.capacity
+    capacity = SHARED.open_segments.capacity
     build(tmp_path, count=30).close()
     log = open_log(tmp_path)
     try:
-        open_segments.capacity = 3
+        SHARED.open_segments.capacity = 3
         before = len(os.listdir("/dev/fd"))
         assert numbers(read_all(log)) == list(range(60))
         assert numbers(read_all_reverse(log, 59)) == list(range(59, -1, -1))
-        assert len(open_segments) <= 3
+        assert len(SHARED.open_segments) <= 3
         assert len(os.listdir("/dev/fd")) <= before + 3
     finally:
-        open_segments.capacity = capacity
+        SHARED.open_segments.capacity = capacity
         log.close()
 
 

@@ -3,11 +3,10 @@
 import errno
 
 import pytest
-from log_helpers import PREFIX, numbered, open_log, read_all, read_all_reverse, segments
+from log_helpers import PREFIX, SHARED, numbered, open_log, read_all, read_all_reverse, segments
 
 from liftbridge.log import CorruptBatchError
 from liftbridge.log.files import index_path
-from liftbridge.log.segments import open_segments
 
 
 class Content:
@@ -34,7 +33,7 @@ class MemoryStore:
             self.contents[path] = Content(bytearray(path.read_bytes()))
             path.unlink()
         sealed.store = self
-        open_segments.forget(sealed)
+        SHARED.open_segments.forget(sealed)
 
     def open(self, path):
         if path not in self.contents:
@@ -99,7 +98,7 @@ def test_damage_and_errors_in_the_store(stored):
     assert (caught.value.first_offset, caught.value.next_offset) == (0, 10)
     assert log.reader.read_frames(10, 20, PREFIX)[1] == 20
     del store.contents[second.path]
-    open_segments.forget(second)
+    SHARED.open_segments.forget(second)
     with pytest.raises(CorruptBatchError, match="missing"):
         log.reader.read_frames(second.base_offset, 200, PREFIX)
 

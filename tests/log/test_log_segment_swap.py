@@ -9,7 +9,7 @@ from functools import partial
 
 import pytest
 from compaction_helpers import HOUR, UNTHROTTLED, Entry, compact, entries, keyed, open_compacted, stored
-from log_helpers import PREFIX, STREAM, messages, read_all, read_all_reverse, segments
+from log_helpers import PREFIX, SHARED, STREAM, messages, read_all, read_all_reverse, segments
 from rounds import soak
 
 import liftbridge.log.maintenance as maintenance_module
@@ -27,7 +27,7 @@ from liftbridge.log.files import index_path
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.recovery import recover
 from liftbridge.log.segment_swap import CLEANED_SUFFIX, SWAP_SUFFIX, finish_swaps, swap_steps
-from liftbridge.log.segments import PassThroughCodecFactory, open_segments
+from liftbridge.log.segments import PassThroughCodecFactory
 
 OPTIONS = {"segment_max_bytes": 600}
 
@@ -275,7 +275,7 @@ def test_reader_keeps_its_open_segment_during_a_swap(tmp_path):
     log = build(tmp_path)
     everything = [m.offset for m in read_all(log)]
     view = log.segments
-    held = [open_segments.get(sealed) for sealed in view.sealed]
+    held = [SHARED.open_segments.get(sealed) for sealed in view.sealed]
     compact(log)
     found = []
     for segment in held:
@@ -308,7 +308,7 @@ def test_reader_does_not_open_a_replaced_file(tmp_path, monkeypatch):
     def steps(segment, end_offset):
         yield from swap_steps(segment, end_offset)
         for sealed in view.sealed:
-            open_segments.forget(sealed)
+            SHARED.open_segments.forget(sealed)
         read = partial(log.reader._open_segment_at, view, 0, nowait=False)
         reader = threading.Thread(target=lambda: opened.append(read()))
         reader.start()

@@ -12,8 +12,8 @@ from rounds import soak
 from test_wire_ingest import NOW, Receiver, envelope, msg, published_acks
 
 from liftbridge._log import DeduplicationState
-from liftbridge.log import Log, LogOptions
-from liftbridge.log.clock import ClockSkewHistory, machine_clock
+from liftbridge.log import Log, LogOptions, SharedLogResources
+from liftbridge.log.clock import ClockSkewHistory
 from liftbridge.log.files import index_path
 from liftbridge.proto import api_pb2
 
@@ -152,12 +152,13 @@ class Restarts:
     def __init__(self, directory):
         self.directory = directory
         self.now = time.time_ns()
+        self.shared = SharedLogResources()
         self._of_log = {"stream_id": uuid.uuid4(), "partition": 0, "options": LogOptions()}
         self._names = (directory / f"unused{number}" for number in itertools.count())
         self.start()
 
     def start(self):
-        self.log = Log.open(self.directory / "log", **self._of_log)
+        self.log = Log.open(self.directory / "log", shared=self.shared, **self._of_log)
         self.receiver = Receiver(next(self._names), known=self.log.known, next_offset=self.log.next_offset)
         self.receiver.log = self.log
 
@@ -189,10 +190,10 @@ def test_start_knows_the_last_producers_after_the_clock_was_set_back(leader):
     assert [leader.publish(producer, 0, 1, age=31_000) for producer in (1, 2, 3)] == [0, 1, 2]
 
 
-def test_start_knows_the_last_producers_after_the_clock_was_set_forward(leader, monkeypatch):
+def test_start_knows_the_last_producers_after_the_clock_was_set_forward(leader):
     assert [leader.publish(1, 0, -7200), leader.publish(2, 0)] == [0, 1]
     history = ClockSkewHistory().after_jump(leader.now - 7199 * SECOND, 7198 * SECOND)
-    monkeypatch.setattr(machine_clock, "history", history)
+    leader.shared.clock.learn(history)
     leader.restart()
     assert leader.publish(1, 0, 1, age=33_000) == 0
 

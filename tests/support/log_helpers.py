@@ -10,7 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from liftbridge.log import BatchBuilder, CorruptBatchError, Log, LogOptions
+from liftbridge.log import BatchBuilder, CorruptBatchError, Log, LogOptions, SharedLogResources
 from liftbridge.proto import api_pb2
 
 # Where thousands of logs can be made without the syncs of a real disk; None where there is no such place.
@@ -173,9 +173,17 @@ def numbers(found: Iterable[api_pb2.Message]) -> list[int]:
     return result
 
 
+SHARED = SharedLogResources()  # for the logs of the tests, as if they belonged to one server
+
+
 def open_log(directory: Path, *, power_lost: bool = False, **options: int) -> Log:
     return Log.open(
-        directory, stream_id=STREAM, partition=3, options=LogOptions(**options), power_lost=power_lost
+        directory,
+        stream_id=STREAM,
+        partition=3,
+        options=LogOptions(**options),
+        power_lost=power_lost,
+        shared=SHARED,
     )
 
 

@@ -23,11 +23,13 @@ from liftbridge.log.options import LogOptions
 from liftbridge.log.range_reader import RepairDataChunk, read_range
 from liftbridge.log.range_repair import RangeMismatchError, ReplicaBatchRange
 from liftbridge.log.recovery import DamagedLogRange
+from liftbridge.log.resources import SharedLogResources
 from liftbridge.log.throttle import DiskBandwidthThrottle
 
 __all__ = [
     "Log",
     "LogOptions",
+    "SharedLogResources",
     "DamagedLogRange",
     "ReplicaBatchRange",
     "differing_digests",

@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from dataclasses import dataclass
 
-from liftbridge._log import CLOCK_TOLERANCE_NS, MAX_CLOCK_ERRORS, ClockSkewPeriodTable, set_clock_errors
+from liftbridge._log import CLOCK_TOLERANCE_NS, MAX_CLOCK_ERRORS, ClockSkewPeriodTable
 
 _NEVER = (1 << 63) - 1
 
@@ -83,16 +83,16 @@ def _merge_errors(one: ClockSkewPeriod, other: ClockSkewPeriod) -> ClockSkewPeri
 
 
 class TimestampCorrector:
-    """The clock history that all logs of the process use to correct timestamps."""
+    """The clock history that corrects timestamps. `certain_errors` is the part that corrects expiry times."""
 
     def __init__(self) -> None:
         self.history = ClockSkewHistory()
-        self._errors = ClockSkewPeriodTable()
+        self._errors = self.certain_errors = ClockSkewPeriodTable()
 
     def learn(self, history: ClockSkewHistory) -> None:
         self.history = history
         self._errors = ClockSkewPeriodTable(_triples(history.errors))
-        set_clock_errors(ClockSkewPeriodTable(_triples(each for each in history.errors if each.certain)))
+        self.certain_errors = ClockSkewPeriodTable(_triples(each for each in history.errors if each.certain))
 
     def corrected(self, time_ns: int) -> int:
         """Correct a stored timestamp for clock skew. If it is ambiguous, return the latest possible time."""
@@ -101,7 +101,3 @@ class TimestampCorrector:
 
 def _triples(errors: Iterable[ClockSkewPeriod]) -> list[tuple[int, int, int]]:
     return [(each.first, each.last, each.behind) for each in errors]
-
-
-# All logs share one instance, because they share the machine's clock.
-machine_clock = TimestampCorrector()

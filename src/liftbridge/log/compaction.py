@@ -48,7 +48,6 @@ from liftbridge._log import (
     CorruptBatchError,
     LogSegment,
 )
-from liftbridge.log.clock import machine_clock
 from liftbridge.log.compaction_state import CompactionCheckpoint, CompactionState, read_state, write_state
 from liftbridge.log.errors import LogClosedError
 from liftbridge.log.files import FILE_MODE, segment_path, sync_data
@@ -132,8 +131,8 @@ class CompactionRun:
         """
         since_ns = _NO_TIME
         if self.options.tombstones:
-            smallest = machine_clock.history.smallest_since(now_ns - self.options.tombstone_retention_ns + 1)
-            since_ns = smallest - 1
+            oldest = now_ns - self.options.tombstone_retention_ns + 1
+            since_ns = self.log.shared.clock.history.smallest_since(oldest) - 1
         state = read_state(self.log.directory)
         clean = self._clean_offset(state)
         limit = self._limit(now_ns, limit_offset)
@@ -204,7 +203,7 @@ class CompactionRun:
 
     def _offset_since(self, time_ns: int) -> int:
         """Return the first offset that may have been stored since a time (ns)."""
-        return self.offset_at_or_after(machine_clock.history.smallest_since(time_ns))
+        return self.offset_at_or_after(self.log.shared.clock.history.smallest_since(time_ns))
 
     def _is_dirty(self, clean: int, limit: int, now_ns: int) -> bool:
         dirty = self._bytes_between(clean, limit)
@@ -267,6 +266,7 @@ class CompactionRun:
                 tombstones_below=min(tombstones_below, undamaged),
                 expired_below=undamaged,
                 now=now_ns,
+                clock=self.log.shared.clock.certain_errors,
                 counted_from=clean,
             )
             found = self._measure_one(keys, sealed, before)

@@ -12,7 +12,6 @@ from __future__ import annotations
 import time
 
 from liftbridge._log import ATTRIBUTE_MESSAGE_IDS, ATTRIBUTE_NUMBERS, LogError
-from liftbridge.log.clock import machine_clock
 from liftbridge.log.state import LogState
 from liftbridge.util.quantities import INT64_MAX
 
@@ -32,7 +31,7 @@ def learn_known(state: LogState) -> None:
     # The period to load normally ends at the newest timestamp. If the clock was set back, that timestamp is
     # in the future and more recent messages have lower ones, so the period ends at the current time instead.
     known.complete_since = max(min(newest, now) - _PRODUCERS_READ_NS, 0)
-    numbers_since = machine_clock.history.smallest_since(known.complete_since)
+    numbers_since = state.shared.clock.history.smallest_since(known.complete_since)
     for sealed in segments.sealed:
         summary = sealed.summary
         wanted = summary.last_timestamp >= min(ids_since, numbers_since)
@@ -47,7 +46,7 @@ def learn_known(state: LogState) -> None:
         if not complete:
             # The segment is damaged, so its last messages and their timestamps may be lost. Use the latest
             # time at which they can have been stored.
-            end = max(segments.stored_until(sealed), summary.last_timestamp + 1)
+            end = max(segments.stored_until(sealed, state.shared.clock), summary.last_timestamp + 1)
             known.complete_since = max(known.complete_since, end)
     try:
         segments.active.learn_known(known, ids_since, numbers_since)

@@ -23,8 +23,8 @@ from liftbridge.log.maintenance import LogMaintenance
 from liftbridge.log.options import LogOptions
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange, RecoveredLog, begin_encryption, recover
+from liftbridge.log.resources import SharedLogResources
 from liftbridge.log.segment_codecs import SegmentCodecFactory
-from liftbridge.log.segments import open_segments
 from liftbridge.log.state import LogState, SegmentSnapshot
 from liftbridge.log.writer import LogWriter
 
@@ -64,6 +64,7 @@ class Log:
         options: LogOptions,
         keyring: MasterKeyring | None = None,
         power_lost: bool = False,
+        shared: SharedLogResources | None = None,
     ) -> Log:
         """Open the log in a directory, and create it if it is missing. Blocks.
 
@@ -79,7 +80,9 @@ class Log:
         if options.encryption:
             begin_encryption(found, stream_id, partition, codecs)
         segments = SegmentSnapshot(tuple(found.sealed), found.active)
-        state = LogState(directory, stream_id, partition, options, codecs, segments)
+        state = LogState(
+            directory, stream_id, partition, options, codecs, segments, shared or SharedLogResources()
+        )
         learn_known(state)
         return cls(state, found)
 
@@ -97,7 +100,7 @@ class Log:
                     state.closed = True
                     self.writer.close()
                     for sealed in state.segments.sealed:
-                        open_segments.forget(sealed)
+                        state.shared.open_segments.forget(sealed)
 
     def __repr__(self) -> str:
         return f"<Log {self.directory} offsets {self.start_offset} to {self.next_offset}>"

@@ -36,7 +36,6 @@ from liftbridge._log import (
     CorruptBatchError,
     LogSegment,
 )
-from liftbridge.log.clock import machine_clock
 from liftbridge.log.compaction import CompactionResult, CompactionRun
 from liftbridge.log.erasure import ErasureResult, erase_records, sealed_early
 from liftbridge.log.errors import CleaningStoppedError
@@ -44,7 +43,7 @@ from liftbridge.log.range_repair import ReplicaBatchRange, SegmentRepairOperatio
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange
 from liftbridge.log.segment_swap import swap_steps
-from liftbridge.log.segments import SealedSegment, open_segments
+from liftbridge.log.segments import SealedSegment
 from liftbridge.log.size_limits import (
     amounts,
     copy_end,
@@ -85,7 +84,7 @@ class LogMaintenance:
         self._reader = reader
         self.damage = tuple(damage)
         self._expiries: dict[SealedSegment, int] = {}  # cached expiry times of the oldest segments
-        self._expiries_clock = machine_clock.history  # a detected clock change invalidates `_expiries`
+        self._expiries_clock = state.shared.clock.history  # a jump of the clock invalidates `_expiries`
         self._removed: tuple[SealedSegment, ...] = ()  # segments whose files are not deleted yet
         self._lock = threading.Lock()
         self._urgent = 0  # number of running or waiting repairs and erasures
@@ -174,7 +173,7 @@ class LogMaintenance:
 
     def _shorten(self, sealed: SealedSegment, offset: int) -> None:
         """Replace an intact first segment with a copy that starts at the batch containing `offset`."""
-        state, old = self._state, open_segments.get(sealed)
+        state, old = self._state, self._state.shared.open_segments.get(sealed)
         try:
             position, start = old.boundary(offset)
         except CorruptBatchError:
@@ -215,7 +214,7 @@ class LogMaintenance:
             deleted = 0
             try:
                 for sealed in self._removed:
-                    open_segments.forget(sealed)
+                    self._state.shared.open_segments.forget(sealed)
                     sealed.store.remove(sealed.path)
                     deleted += 1
             finally:
@@ -232,7 +231,7 @@ class LogMaintenance:
         if excess > count and is_oversized(options, last := sealed[excess - 1]):
             later: list[LogSegment | SealedSegment] = [*sealed[excess:], segments.active]
             try:
-                return first_to_keep(options, open_segments.get(last), later)
+                return first_to_keep(options, self._state.shared.open_segments.get(last), later)
             except (CorruptBatchError, FileNotFoundError):
                 # A damaged segment cannot be shortened. Keep it, so that it can be repaired, until the later
                 # segments exceed the retention limit without it.
@@ -241,7 +240,7 @@ class LogMaintenance:
         return sealed[count - 1].next_offset if count else segments.start
 
     def _count_old(self, segments: SegmentSnapshot, oldest: int) -> int:
-        corrected = machine_clock.corrected
+        corrected = self._state.shared.clock.corrected
         created = segments.active.created
         for number in range(len(segments.sealed), 0, -1):
             last = segments.sealed[number - 1]
@@ -253,9 +252,8 @@ class LogMaintenance:
         return 0
 
     def _count_expired(self, sealed: Sequence[SealedSegment], now_ns: int) -> int:
-        if self._expiries_clock is not machine_clock.history:
-            self._expiries_clock = machine_clock.history
-            self._expiries = {}
+        if self._expiries_clock is not (history := self._state.shared.clock.history):
+            self._expiries_clock, self._expiries = history, {}
         known, self._expiries = self._expiries, {}
         for number, each in enumerate(sealed):
             if not each.summary.attributes & ATTRIBUTE_EXPIRY:
@@ -383,9 +381,9 @@ class LogMaintenance:
                 for each, _ in new:
                     state.attributes |= each.summary.attributes
             for each, opened in new:
-                open_segments.keep(each, opened)
+                state.shared.open_segments.keep(each, opened)
             for each in old:
-                open_segments.forget(each)
+                state.shared.open_segments.forget(each)
 
     @contextmanager
     def _preempting_compaction(self) -> Iterator[None]:

@@ -115,7 +115,3 @@ class OpenLogFileLimiter:
 
     def _drop(self, reference: weakref.ref[EvictableLogProtocol]) -> None:
         self._queue.pop(reference, None)
-
-
-# All logs share one instance, because the limit on open files is per process.
-open_files = OpenLogFileLimiter()

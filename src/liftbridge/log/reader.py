@@ -36,7 +36,6 @@ from liftbridge._log import (
     RecordFilter,
     message_digests,
 )
-from liftbridge.log.clock import machine_clock
 from liftbridge.log.errors import LogClosedError, LogError
 from liftbridge.log.files import READ_CHUNK_BYTES, index_path
 from liftbridge.log.layout import BATCH_HEADER
@@ -46,7 +45,6 @@ from liftbridge.log.segments import (
     MAX_TIMESTAMP,
     PreviousBatchInfo,
     SealedSegment,
-    open_segments,
     open_source,
     scan_to,
 )
@@ -64,11 +62,12 @@ class LogReader:
     files, so that a reader never opens a replacement file in place of the one that it expects.
     """
 
-    __slots__ = ("_state", "_summaries", "_writer", "opening")
+    __slots__ = ("_clock", "_open_segments", "_state", "_summaries", "_writer", "opening")
 
     def __init__(self, state: LogState, writer: LogWriter) -> None:
         self._state = state
         self._writer = writer
+        self._clock, self._open_segments = state.shared.clock, state.shared.open_segments
         self.opening = threading.Lock()
         self._summaries = ChunkSummaryStore(state, self.opening)
 
@@ -81,14 +80,14 @@ class LogReader:
         if sealed is None:
             return self._open_active(segments.active, nowait)
         with suppress(BlockingIOError):
-            return self._prepare(segments, sealed, open_segments.get(sealed, nowait=True))
+            return self._prepare(segments, sealed, self._open_segments.get(sealed, nowait=True))
         if nowait:
             raise BlockingIOError(f"{sealed.path} is not open")
         with self.opening:
             if sealed not in state.segments.sealed:
                 return None  # the segment was removed or replaced, so its path may name another file now
             try:
-                return self._prepare(segments, sealed, open_segments.get(sealed))
+                return self._prepare(segments, sealed, self._open_segments.get(sealed))
             except FileNotFoundError:
                 if sealed not in state.segments.sealed:
                     return None
@@ -97,7 +96,7 @@ class LogReader:
     def _prepare(self, segments: SegmentSnapshot, sealed: SealedSegment, opened: LogSegment) -> LogSegment:
         """Set `stored_until` on an opened segment, which needs it to decide which records have expired."""
         if sealed.summary.attributes & ATTRIBUTE_EXPIRY:
-            opened.stored_until = segments.stored_until(sealed)
+            opened.stored_until = segments.stored_until(sealed, self._clock)
         return opened
 
     def _open_active(self, active: LogSegment, nowait: bool) -> LogSegment | None:
@@ -134,7 +133,7 @@ class LogReader:
                 scanned = sealed.open(believe_index=False)
             except FileNotFoundError:
                 raise _missing_file_error(sealed) from None
-            open_segments.keep(sealed, scanned)
+            self._open_segments.keep(sealed, scanned)
             return read(scanned)
 
     def read_frames(
@@ -174,7 +173,8 @@ class LogReader:
             segment = self._open_segment_at(segments, offset, nowait)
             if segment is None:
                 continue
-            read = methodcaller("read_frames", offset, end, prefix, max_bytes, nowait, 0, only)
+            clock = self._clock.certain_errors
+            read = methodcaller("read_frames", offset, end, prefix, max_bytes, nowait, 0, only, clock)
             frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
             assert following > offset, "a read must make progress"
             if frames or following < min(end, segment.next_offset) or only is not None:
@@ -209,7 +209,10 @@ class LogReader:
             segment = self._open_segment_at(segments, offset, nowait)
             if segment is None:
                 continue
-            read = methodcaller("read_frames_reverse", offset, lowest, prefix, max_bytes, nowait, 0, only)
+            clock = self._clock.certain_errors
+            read = methodcaller(
+                "read_frames_reverse", offset, lowest, prefix, max_bytes, nowait, 0, only, clock
+            )
             frames, following = self._read_around_damage(segments, offset, segment, nowait, read)
             assert following < offset, "a read must make progress"
             if lowest > floor:
@@ -403,7 +406,8 @@ class LogReader:
     def last_expiry(self, sealed: SealedSegment) -> int:
         """Return when the last record of a segment expires (ns), `MAX_TIMESTAMP` if never or unknown."""
         try:
-            return self._prepare(self._state.segments, sealed, open_segments.get(sealed)).last_expiry()
+            opened = self._prepare(self._state.segments, sealed, self._open_segments.get(sealed))
+            return opened.last_expiry(self._clock.certain_errors)
         except CorruptBatchError:
             return MAX_TIMESTAMP
 
@@ -414,11 +418,11 @@ class LogReader:
         That is possible only if the clock had been set back, or the segment was copied from another server.
         """
         last = sealed.summary.last_timestamp
-        if machine_clock.corrected(sealed.created) <= last + CLOCK_TOLERANCE_NS:
+        if self._clock.corrected(sealed.created) <= last + CLOCK_TOLERANCE_NS:
             return True
         if sealed.older_than == MAX_TIMESTAMP:
             try:
-                found = open_segments.get(sealed).offset_at_or_after(last)
+                found = self._open_segments.get(sealed).offset_at_or_after(last)
             except LogError:
                 return True  # the segment is unreadable, so trust its last timestamp
             sealed.older_than = last if found < 0 else last + 1

@@ -1,6 +1,6 @@
 """Creates, opens and scans segments, and limits how many sealed ones are open.
 
-A `SealedSegment` holds only a few numbers; reads need its file and its index. All logs of the process share a
+A `SealedSegment` holds only a few numbers; reads need its file and its index. All logs of a server share a
 bounded LRU cache of open sealed segments. A reader has its own reference, so no file closes during a read.
 
 A damaged segment can still be read. A scan continues after damage, up to the end of the file. The damaged
@@ -410,7 +410,3 @@ class OpenSegmentCache:
         """Close a segment that was removed or replaced."""
         with self._lock:
             self._open.pop(sealed, None)
-
-
-# All logs share one cache, because the limit on open files is per process.
-open_segments = OpenSegmentCache()

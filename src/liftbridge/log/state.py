@@ -19,11 +19,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from liftbridge._log import DeduplicationState, LogAppendState, LogSegment
-from liftbridge.log.clock import machine_clock
+from liftbridge.log.clock import TimestampCorrector
 from liftbridge.log.errors import LogClosedError, LogFailedError
 from liftbridge.log.header import SegmentHeader
 from liftbridge.log.index import try_write_index
 from liftbridge.log.options import LogOptions
+from liftbridge.log.resources import SharedLogResources
 from liftbridge.log.segment_codecs import SegmentCodecFactory
 from liftbridge.log.segments import PreviousBatchInfo, SealedSegment
 
@@ -44,14 +45,14 @@ class SegmentSnapshot:
         at = self.sealed.index(sealed)
         return self.sealed[at - 1].behind if at else PreviousBatchInfo()
 
-    def stored_until(self, sealed: SealedSegment) -> int:
+    def stored_until(self, sealed: SealedSegment, clock: TimestampCorrector) -> int:
         """Return the latest time (ns) at which a segment can have been written.
 
         That is the earliest creation time of any later segment.
         """
         later = bisect_right(self.sealed, sealed.base_offset, key=lambda segment: segment.base_offset)
         created = (each.created for each in self.sealed[later:])
-        return min(map(machine_clock.corrected, (self.active.created, *created)))
+        return min(map(clock.corrected, (self.active.created, *created)))
 
     def holder(self, offset: int) -> SealedSegment | None:
         """Return the sealed segment containing `offset`, or None if the active segment contains it.
@@ -84,6 +85,7 @@ class LogState(LogAppendState):
         "known",
         "partition",
         "replacements",
+        "shared",
         "stream_id",
     )
 
@@ -98,6 +100,7 @@ class LogState(LogAppendState):
         options: LogOptions,
         codecs: SegmentCodecFactory,
         segments: SegmentSnapshot,
+        shared: SharedLogResources,
     ) -> None:
         self.directory = directory
         self.stream_id = stream_id
@@ -105,6 +108,7 @@ class LogState(LogAppendState):
         self.options = options
         self.codecs = codecs
         self.segments = segments
+        self.shared = shared
         self.attributes = 0
         for each in segments.sealed:
             self.attributes |= each.summary.attributes

@@ -32,7 +32,6 @@ from liftbridge.log.segments import (
     PreviousBatchInfo,
     SealedSegment,
     open_segment,
-    open_segments,
     scan_to,
     truncate_segment,
     truncation_point,
@@ -102,7 +101,7 @@ class LogTruncationOperation:
             sync_data(self.log.segments.active.fileno())
 
     def _drop(self, sealed: SealedSegment, *, keep_file: bool) -> None:
-        open_segments.forget(sealed)
+        self.log.shared.open_segments.forget(sealed)
         index_path(sealed.path).unlink(missing_ok=True)
         sync_directory(self.log.directory)
         if not keep_file:
@@ -117,7 +116,7 @@ class LogTruncationOperation:
 
         `before` is the last batch of the previous segment.
         """
-        open_segments.forget(sealed)
+        self.log.shared.open_segments.forget(sealed)
         index_path(sealed.path).unlink(missing_ok=True)
         sync_directory(self.log.directory)
         truncate_segment(sealed.path, position, following, lost=lost)

@@ -31,10 +31,12 @@ from cpython.ref cimport PyObject
 from libc.errno cimport EAGAIN, EINTR, errno
 from libc.stdlib cimport calloc, free, malloc, realloc
 from libc.string cimport memchr, memcmp, memcpy, memmove, memset, strlen
-from posix.time cimport CLOCK_REALTIME, clock_gettime, timespec
 from posix.unistd cimport close as close_file, read as read_file, write as write_file
 
 from liftbridge._log cimport ATTRIBUTE_IDS, NEW_ID, NO_ID, NUMBER_NEXT, NUMBER_PASSED, NUMBER_UNKNOWN, crc32c_update
+
+cdef extern from "native/shared/clock.h" nogil:
+    int64_t wall_clock()
 
 # Encodings
 include "wire/bytes.pxi"

@@ -7,7 +7,7 @@ import pytest
 
 from liftbridge.broker.datadir.boot_marker import BOOT_FILE, boot_id
 from liftbridge.broker.datadir.clock import TOUCH_INTERVAL, UNRECORDED_NS, ClockJumpDetector
-from liftbridge.log.clock import ClockSkewHistory, machine_clock
+from liftbridge.log.clock import TimestampCorrector
 
 SECOND = 10**9
 DAY = 24 * 3600 * SECOND
@@ -23,8 +23,9 @@ class Machine:
         self.boot = "a"
 
     def watch(self):
+        self.corrector = TimestampCorrector()
         watch = ClockJumpDetector(
-            self.path, clock=lambda: self.time, steady=lambda: self.steady, boot=self.boot
+            self.path, self.corrector, clock=lambda: self.time, steady=lambda: self.steady, boot=self.boot
         )
         watch.begin()
         return watch
@@ -41,8 +42,7 @@ class Machine:
 @pytest.fixture
 def machine(tmp_path, caplog):
     caplog.set_level(logging.INFO)
-    yield Machine(tmp_path / "clock")
-    machine_clock.learn(ClockSkewHistory())
+    return Machine(tmp_path / "clock")
 
 
 def told(caplog):
@@ -57,7 +57,7 @@ def test_clock_jump_is_logged_once(machine, caplog):
         machine.go_on(1.0)
         machine.time += 900_000  # adjusted as fast as time servers do
         assert watch.now() == machine.time
-    assert (told(caplog), watch.jumps, machine_clock.history.errors) == ([], 0, ())
+    assert (told(caplog), watch.jumps, machine.corrector.history.errors) == ([], 0, ())
     old = machine.time
     machine.go_on(1, jump=3 * DAY)
     for _ in range(3):
@@ -66,11 +66,11 @@ def test_clock_jump_is_logged_once(machine, caplog):
     assert level == "WARNING"
     assert "forward by 3 days, 0:00:00" in text
     assert (watch.jumps, watch.last_jump_ns) == (1, 3 * DAY)
-    assert machine_clock.history.smallest_since(old + 3 * DAY) == old
+    assert machine.corrector.history.smallest_since(old + 3 * DAY) == old
     machine.go_on(1, jump=-3 * DAY)
     watch.now()
     assert "back by 3 days" in told(caplog)[0][1]
-    assert machine_clock.history.smallest_since(machine.time - 10 * SECOND) == machine.time - 10 * SECOND
+    assert machine.corrector.history.smallest_since(machine.time - 10 * SECOND) == machine.time - 10 * SECOND
 
 
 def test_clock_jump_between_runs_is_detected(machine, caplog):
@@ -79,14 +79,13 @@ def test_clock_jump_between_runs_is_detected(machine, caplog):
     machine.go_on(3600, jump=3 * DAY)
     watch = machine.watch()
     assert "forward by 3 days, 0:00:00" in told(caplog)[0][1], "the hour is known to have passed"
-    assert machine_clock.history.smallest_since(old + 3 * DAY) == old
+    assert machine.corrector.history.smallest_since(old + 3 * DAY) == old
     machine.go_on(5)
     watch.note()
-    machine_clock.learn(ClockSkewHistory())
     machine.go_on(3600)
     machine.watch()
     assert told(caplog) == []
-    assert machine_clock.history.smallest_since(old + 3 * DAY) == old, "it is remembered"
+    assert machine.corrector.history.smallest_since(old + 3 * DAY) == old, "it is remembered"
 
 
 def test_suspended_machine_is_reported_as_possible_jump(machine, caplog):
@@ -100,9 +99,9 @@ def test_suspended_machine_is_reported_as_possible_jump(machine, caplog):
     machine.watch()
     ((level, text),) = told(caplog)
     assert (level, "off for 9:58:00 or more" in text) == ("WARNING", True)
-    assert machine_clock.corrected(old) == machine.time - 2 * UNRECORDED_NS
-    assert machine_clock.corrected(old - DAY) == machine.time - 2 * UNRECORDED_NS - DAY
-    assert not [each for each in machine_clock.history.errors if each.certain]
+    assert machine.corrector.corrected(old) == machine.time - 2 * UNRECORDED_NS
+    assert machine.corrector.corrected(old - DAY) == machine.time - 2 * UNRECORDED_NS - DAY
+    assert not [each for each in machine.corrector.history.errors if each.certain]
 
 
 @pytest.mark.parametrize("seconds", [0.001, 30, TOUCH_INTERVAL + 30])
@@ -112,7 +111,7 @@ def test_downtime_does_not_age_messages_that_are_newer_than_the_clock_file(machi
     written = machine.time
     machine.restart(10 * DAY / SECOND)
     machine.watch()
-    assert 0 <= machine.time - machine_clock.corrected(written) <= UNRECORDED_NS
+    assert 0 <= machine.time - machine.corrector.corrected(written) <= UNRECORDED_NS
 
 
 def test_clock_set_back_across_a_reboot_is_detected(machine, caplog):
@@ -157,6 +156,6 @@ def test_downtime_counts_from_the_last_write_without_a_clock_file(machine, clock
     machine.go_on(10 * DAY / SECOND)
     for _ in range(2):  # the second start reads what the first has recorded
         machine.watch()
-        age = machine.time - machine_clock.corrected(written)
+        age = machine.time - machine.corrector.corrected(written)
         assert age == (UNRECORDED_NS if rebooted else 10 * DAY)
-    assert not [each for each in machine_clock.history.errors if each.certain]
+    assert not [each for each in machine.corrector.history.errors if each.certain]

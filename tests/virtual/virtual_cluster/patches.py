@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import contextvars
 import logging
-import math
 import os
 import random
 import socket
@@ -156,9 +155,6 @@ def _replace_network() -> None:
 
 
 def _merge_logs() -> None:
-    from liftbridge.broker import time_slices
-
-    _replace(time_slices, "LINES_PER_PERIOD", math.inf)  # all servers would share one count of log lines
     logging.getLogger().addHandler(WorldLogHandler())
     logging.getLogger("liftbridge").setLevel(logging.INFO)
 

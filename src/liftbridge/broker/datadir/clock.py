@@ -29,7 +29,7 @@ import trio
 from liftbridge._log import CLOCK_TOLERANCE_NS
 from liftbridge.broker.datadir.boot_marker import boot_id, power_may_be_lost
 from liftbridge.broker.periodic import next_check
-from liftbridge.log.clock import ClockSkewHistory, ClockSkewPeriod, machine_clock
+from liftbridge.log.clock import ClockSkewHistory, ClockSkewPeriod, TimestampCorrector
 from liftbridge.log.files import SEGMENT_SUFFIX
 from liftbridge.util.durable_files import replace_file
 
@@ -72,12 +72,14 @@ class ClockJumpDetector:
     def __init__(
         self,
         path: Path,
+        corrector: TimestampCorrector,
         *,
         clock: Callable[[], int] | None = None,
         steady: Callable[[], int] = boot_clock,
         boot: str | None = None,
     ) -> None:
         self._path = path
+        self._corrector = corrector
         self._clock = clock or time.time_ns
         self._steady = steady
         self._boot = boot_id() if boot is None else boot
@@ -88,9 +90,9 @@ class ClockJumpDetector:
         self.last_jump_ns = 0
 
     @classmethod
-    def open(cls, data_dir: Path) -> ClockJumpDetector:
+    def open(cls, data_dir: Path, corrector: TimestampCorrector) -> ClockJumpDetector:
         """Create the detector and check for jumps since a server last used the directory. This blocks."""
-        watch = cls(data_dir / CLOCK_FILE)
+        watch = cls(data_dir / CLOCK_FILE, corrector)
         watch.begin()
         return watch
 
@@ -106,7 +108,7 @@ class ClockJumpDetector:
                 self._notice_pause(self._path.stat().st_mtime_ns, now)
         elif power_may_be_lost(self._path.parent) and (written := _last_segment_write(self._path.parent)):
             self._notice_pause(written, now)
-        machine_clock.learn(self._history)
+        self._corrector.learn(self._history)
         self.note()
 
     def now(self) -> int:
@@ -203,7 +205,7 @@ class ClockJumpDetector:
         self.jumps += 1
         self.last_jump_ns = by
         self._history = self._history.after_jump(last, by)
-        machine_clock.learn(self._history)
+        self._corrector.learn(self._history)
 
 
 def _last_segment_write(data_dir: Path) -> int | None:

@@ -15,7 +15,7 @@ from liftbridge.broker.datadir.boot_marker import BOOT_FILE, power_may_be_lost, 
 from liftbridge.broker.datadir.clock import ClockJumpDetector
 from liftbridge.broker.datadir.free_space import DiskSpaceMonitor, write_trial
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
-from liftbridge.log import GroupCommitFlusher
+from liftbridge.log import GroupCommitFlusher, SharedLogResources
 from liftbridge.log.flusher import LATENCY_BOUNDS
 from liftbridge.util.prometheus import MetricFamilies
 
@@ -30,13 +30,16 @@ class StorageService(BaseServerService):
 
     def __init__(self, services: ServiceRegistry) -> None:
         self._path = services.data.path
+        self.log_resources = SharedLogResources()
         self.flusher = GroupCommitFlusher(services.read_cycle)
         self.space = DiskSpaceMonitor(self._path, services.config.streams.disk_min_free)
         self._trials_began: list[float] = []
         self._write_error = ""
 
     async def start(self) -> None:
-        self.clock = await trio.to_thread.run_sync(ClockJumpDetector.open, self._path)
+        self.clock = await trio.to_thread.run_sync(
+            ClockJumpDetector.open, self._path, self.log_resources.clock
+        )
         self.tasks.start_soon(self.clock.run)
         for role in (self.flusher, self.space):
             await self.tasks.start(role.run)

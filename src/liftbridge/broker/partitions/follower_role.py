@@ -14,7 +14,7 @@ from functools import partial
 
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.partitions.replica_log import ReplicaLog
-from liftbridge.broker.partitions.role import ReplicaRole, role_changes
+from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
 
 
@@ -53,7 +53,7 @@ class FollowerRole(ReplicaRole):
             )
             return
         self.fetcher = replicator.follow(self._replica)
-        role_changes.info("%s follows %s", self._replica, model.leader)
+        self._replica.services.role_changes.info("%s follows %s", self._replica, model.leader)
 
     async def _follow_later(self, fetcher: ReplicaFetcher) -> None:
         await fetcher.idle()

@@ -38,7 +38,7 @@ from liftbridge.broker.partitions.offline_role import OfflineRole
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.retry_scheduler import ReplicaRetryScheduler
-from liftbridge.broker.partitions.role import ReplicaRole, role_changes
+from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.state import ReplicaEvent, ReplicaState
 from liftbridge.broker.replication.replica import key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, TaskPacer
@@ -174,7 +174,8 @@ class ReplicaLifecycle:
         partition.transition(ReplicaEvent.LEADS)
         if partition.state is ReplicaState.LEADING and partition.records:
             text, end = "%s leads at offset %d on subject %s", partition.data.log.next_offset
-            role_changes.info(text, partition, end, ", ".join(partition.stream.partition_subjects(key[1])))
+            subjects = ", ".join(partition.stream.partition_subjects(key[1]))
+            partition.data.services.role_changes.info(text, partition, end, subjects)
         self._set_ready(partition)
 
     async def _follow(self, partition: PartitionReplica, role: FollowerRole) -> None:

@@ -47,7 +47,7 @@ from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.offline_role import OfflineRole
 from liftbridge.broker.partitions.problems import PartitionProblems
 from liftbridge.broker.partitions.replica_log import ReplicaDependencies, ReplicaLog
-from liftbridge.broker.partitions.role import ReplicaRole, role_changes
+from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.state import ENDED, ReplicaEvent, ReplicaState, after
 from liftbridge.broker.replication.fetcher import ReplicaFetcher
 from liftbridge.broker.replication.replica import key_of
@@ -586,7 +586,9 @@ class PartitionReplica:
             return
         self._stop_leading(self.leading)
         if self.leads:
-            role_changes.info("%s stopped leading at offset %d", self, self.data.log.next_offset)
+            self._services.role_changes.info(
+                "%s stopped leading at offset %d", self, self.data.log.next_offset
+            )
         self.transition(ReplicaEvent.DEPOSED, ReplicaRole())
 
     def _stop_leading(self, leading: LeaderRole) -> None:

@@ -39,9 +39,18 @@ from liftbridge.broker.partitions.writable_subjects import WritableSubjects
 from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
 from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.broker.replication.replicator import PartitionReplicator
+from liftbridge.broker.time_slices import BurstLogger
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
-from liftbridge.log import BatchBuilder, GroupCommitFlusher, Log, LogClosedError, LogError, MasterKeyring
+from liftbridge.log import (
+    BatchBuilder,
+    GroupCommitFlusher,
+    Log,
+    LogClosedError,
+    LogError,
+    MasterKeyring,
+    SharedLogResources,
+)
 from liftbridge.native._wire import AckRouter, PartitionSink, ReceiveCounters, ReplicaProgress, copy_mark
 from liftbridge.net.nats.connection import NatsConnection
 
@@ -73,6 +82,8 @@ class ReplicaDependencies(NamedTuple):
     writable_subjects: WritableSubjects
     answering: NatsAckSubjectLookup
     confirmer: LeaderConfirmer
+    log_resources: SharedLogResources
+    role_changes: BurstLogger
     clock: Callable[[], int] = time.time_ns
 
 
@@ -255,6 +266,7 @@ class ReplicaLog(ReplicaProgress):
                 options=self.settings.log,
                 keyring=keyring,
                 power_lost=power_lost,
+                shared=self.services.log_resources,
             )
         )
         self._log.writer.on_segment_full = self._segment_full

@@ -19,16 +19,12 @@ Invariants:
 
 from __future__ import annotations
 
-import logging
 import math
 from collections.abc import Awaitable, Callable, Set
 
 import trio
 
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
-from liftbridge.broker.time_slices import BurstLogger
-
-role_changes = BurstLogger(logging.getLogger("liftbridge.partition"))
 
 
 class ReplicaRole:

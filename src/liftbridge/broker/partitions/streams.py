@@ -62,7 +62,7 @@ from liftbridge.broker.partitions.replica_log import ReplicaDependencies
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
 from liftbridge.broker.periodic import next_check
 from liftbridge.broker.replication.service import ReplicationService
-from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
+from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, BurstLogger, in_slices
 from liftbridge.core.metadata.broker_operations import BrokerOperation, RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.features import replicates_paused
@@ -71,7 +71,6 @@ from liftbridge.core.metadata.operations import DeleteStreamOperation, Operation
 from liftbridge.core.metadata.replicas import ClusterOperationResult
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.metadata.validation import RESERVED_NAMES
-from liftbridge.log.open_files import open_files
 from liftbridge.native._wire import ReceiveCounters, StreamRoute
 from liftbridge.net.nats.connection import NatsUnavailableError
 
@@ -210,6 +209,8 @@ class ReplicaManager:
             WritableSubjects(state),
             self.answering,
             confirmer,
+            storage.log_resources,
+            BurstLogger(logging.getLogger("liftbridge.partition")),
         )
         self._on_replica_changed = self.mark_route  # one bound method for all replicas
         self._paths = publisher.paths
@@ -231,7 +232,7 @@ class ReplicaManager:
         self._paused_readers: Counter[PartitionKey] = Counter()
         self._replicates_paused = False  # whether all servers support replicating paused partitions
         self._nursery: trio.Nursery | None = None  # None while no tasks may start
-        open_files.capacity = _max_open_logs()
+        storage.log_resources.open_files.capacity = _max_open_logs()
         self._logger = logging.getLogger("liftbridge.streams")
         self.routes = publisher.routes
         self.counts = ReceiveCounters()
@@ -311,6 +312,7 @@ class ReplicaManager:
     async def _limit_open_files(self) -> None:
         """Periodically sync logs while too many files are open. A log can close its file only after a sync,
         which some sync policies never request."""
+        open_files = self._services.log_resources.open_files
         while True:
             await trio.sleep_until(next_check(OPEN_FILES_POLL_INTERVAL))
             if len(open_files) > open_files.capacity:

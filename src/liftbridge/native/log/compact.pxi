@@ -93,7 +93,8 @@ cdef class CompactionKeyMap:
         return self.keys.used
 
     def decide(
-        self, *, int64_t limit, int64_t tombstones_below, int64_t expired_below, int64_t now, int64_t counted_from
+        self, *, int64_t limit, int64_t tombstones_below, int64_t expired_below, int64_t now,
+        ClockSkewPeriodTable clock not None, int64_t counted_from,
     ):
         """Set the rules that decide which records survive.
 
@@ -102,13 +103,14 @@ cdef class CompactionKeyMap:
             tombstones_below: tombstones below this offset are removed.
             expired_below: expired records below this offset are removed.
             now: the current time, ns since the epoch.
+            clock: the errors of the clock, which correct the expiry times.
             counted_from: remaining tombstones are counted from this offset up to the limit.
         """
         self.rules.limit = limit
         self.rules.tombstones_below = min(tombstones_below, limit)
         self.rules.expired_below = min(expired_below, limit)
         self.rules.now = now
-        self.clock = current_clock_errors
+        self.clock = clock
         self.rules.clock = &self.clock.known
         self.rules.counted_from = counted_from
 

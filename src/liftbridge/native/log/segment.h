@@ -17,7 +17,6 @@
 #include <fcntl.h>
 #include <sys/types.h>
 #include <sys/uio.h>
-#include <time.h>
 #include <unistd.h>
 
 #include "../shared/batch.h"
@@ -225,11 +224,8 @@ static const uint8_t *window_records(window *w, const uint8_t *batch, const batc
 
 static int64_t window_now(window *w, const batch_info *info)
 {
-    if (w->now == 0 && info->attributes & BATCH_EXPIRY) {
-        struct timespec now;
-        clock_gettime(CLOCK_REALTIME, &now);
-        w->now = (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
-    }
+    if (w->now == 0 && info->attributes & BATCH_EXPIRY)
+        w->now = wall_clock();
     return w->now;
 }
 

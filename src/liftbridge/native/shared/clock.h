@@ -1,5 +1,5 @@
 /*
- * Converts timestamps of a wrong clock to the time at which a record was stored.
+ * Reads the wall clock, and converts timestamps of a wrong clock to the time at which a record was stored.
  *
  * Stored timestamps never change. The server knows in which periods the clock of this machine was wrong, and by how
  * much (log/clock.py).
@@ -11,6 +11,7 @@
 #define LIFTBRIDGE_CLOCK_H
 
 #include <stdint.h>
+#include <time.h>
 
 #define CLOCK_ERRORS_MAX 32
 #define CLOCK_TOLERANCE 1000000000 /* ns; the clocks of servers may differ by this */
@@ -24,6 +25,14 @@ typedef struct {
     int count;
     clock_error errors[CLOCK_ERRORS_MAX];
 } clock_errors;
+
+/* Returns ns since the epoch. C code reads the wall clock only here. */
+static inline int64_t wall_clock(void)
+{
+    struct timespec now;
+    clock_gettime(CLOCK_REALTIME, &now);
+    return (int64_t)now.tv_sec * 1000000000 + now.tv_nsec;
+}
 
 /* Corrects a record's timestamp for the known clock errors. The result is at most `bound`. */
 static inline int64_t clock_stored(const clock_errors *clock, int64_t timestamp, int64_t bound)

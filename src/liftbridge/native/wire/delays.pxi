@@ -171,7 +171,6 @@ def delay_of(bytes value not None) -> int:
 cdef JobDelay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, int64_t now) noexcept nogil:
     cdef JobDelay found
     cdef ProtoField field, value
-    cdef timespec current
     cdef int64_t at = 0
     cdef int kind
     found.delay, found.ttl = 0, TTL_NONE
@@ -187,10 +186,7 @@ cdef JobDelay find_delay(const uint8_t* p, const uint8_t* end, uint64_t number, 
     if at == DELAY_BAD or found.delay == DELAY_BAD:  # a job with an invalid delay is dead-lettered at once
         found.delay = 0
     elif at:
-        if not now:
-            clock_gettime(CLOCK_REALTIME, &current)
-            now = current.tv_sec * ONE_SECOND + current.tv_nsec
-        found.delay = max(found.delay, at - now)
+        found.delay = max(found.delay, at - (now if now else wall_clock()))
     return found
 
 

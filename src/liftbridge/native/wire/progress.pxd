@@ -2,8 +2,6 @@ cdef struct TimelineEntry:
     int64_t end  # the entry covers the offsets from the previous entry's end up to this one
     int64_t time  # when those offsets were reached, or 0 if that is unknown
 
-cdef int64_t wall_clock() noexcept nogil
-
 
 cdef class OffsetTimeline:
     cdef TimelineEntry* moves

@@ -10,11 +10,6 @@ cdef enum:
 
 cdef size_t shared_entries_left = SHARED_ENTRIES
 
-cdef inline int64_t wall_clock() noexcept nogil:
-    cdef timespec now
-    clock_gettime(CLOCK_REALTIME, &now)
-    return <int64_t> now.tv_sec * 1000000000 + now.tv_nsec
-
 
 @cython.final
 cdef class OffsetTimeline:

@@ -1,0 +1,16 @@
+"""What all logs of a server share. A program with a single log lets `Log.open` create its own."""
+
+from __future__ import annotations
+
+from liftbridge.log.clock import TimestampCorrector
+from liftbridge.log.open_files import OpenLogFileLimiter
+from liftbridge.log.segments import OpenSegmentCache
+
+
+class SharedLogResources:
+    """The known errors of the machine's clock, and the limits on open active and sealed segments."""
+
+    def __init__(self) -> None:
+        self.clock = TimestampCorrector()
+        self.open_files = OpenLogFileLimiter()
+        self.open_segments = OpenSegmentCache()
