@@ -145,21 +145,10 @@ class ReceivedBatches:
 
 def gap_batches(first: int, next_offset: int, epoch: int, timestamp: int) -> bytes: ...
 
-class ByteSource(Protocol):
-    """The bytes of a segment that is not a local file; for annotations only.
-
-    `read` returns `length` bytes from a position on, fewer only at the end. It may block, and several threads
-    may call it at the same time. Raises OSError.
-    """
-
-    @property
-    def size(self) -> int: ...
-    def read(self, position: int, length: int) -> bytes: ...
-
 class LogSegment:
     def __init__(
         self,
-        source: int | ByteSource,
+        fd: int,
         path: Path,
         base_offset: int,
         *,

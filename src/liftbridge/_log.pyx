@@ -16,7 +16,7 @@ Invariants:
 from cpython.buffer cimport PyBUF_READ
 from cpython.bytes cimport PyBytes_AS_STRING, PyBytes_FromStringAndSize
 from cpython.memoryview cimport PyMemoryView_FromMemory
-from libc.errno cimport EAGAIN, EIO, ENOMEM
+from libc.errno cimport ENOMEM
 from libc.stdint cimport INT32_MAX, INT64_MAX, INT64_MIN, UINT32_MAX, UINT64_MAX
 from libc.stdint cimport int64_t, uint8_t, uint16_t, uint32_t, uint64_t
 from libc.stdlib cimport calloc, free, malloc, realloc
@@ -138,11 +138,8 @@ cdef extern from "native/log/segment.h" nogil:
     ctypedef struct window
     ctypedef const uint8_t* (*body_opener)(
         window* w, const uint8_t* batch, const batch_info* info) noexcept nogil
-    ctypedef Py_ssize_t (*range_reader)(window* w, uint8_t* to, size_t length, uint64_t position) noexcept nogil
     ctypedef struct window:
         int fd
-        range_reader read_range
-        void* source
         int nowait
         uint8_t* data
         size_t ahead
@@ -516,22 +513,6 @@ cdef const uint8_t* open_body(window* w, const uint8_t* batch, const batch_info*
     return <const uint8_t*> PyBytes_AS_STRING(body)
 
 
-cdef Py_ssize_t read_range(window* w, uint8_t* to, size_t length, uint64_t position) noexcept with gil:
-    """Read from a segment that is not a local file. This is the `read_range` callback of a window."""
-    cdef const uint8_t[::1] data
-    if w.nowait:
-        return -EAGAIN
-    try:
-        data = (<object> w.source).read(position, length)
-        if data.shape[0] > <Py_ssize_t>length:
-            return -EIO
-        if data.shape[0]:
-            memcpy(to, &data[0], data.shape[0])
-        return data.shape[0]
-    except Exception as error:
-        return -(getattr(error, "errno", None) or EIO)
-
-
 cdef int _raise_for(window* w, path) except -1:
     if w.reason != NULL:
         raise CorruptBatchError(path, w.bad_at, w.reason.decode(), w.bad_first, w.bad_next)
@@ -553,8 +534,7 @@ cdef class LogSegment:
     reader can keep using a segment after the file was deleted.
 
     Arguments:
-        source: a file descriptor, which the segment closes; a `ByteSource` (see `_log.pyi`) for a segment that is not a
-            local file; or -1 for neither.
+        fd: a file descriptor, which the segment closes, or -1 for none.
         path: the path to show in error messages.
         base_offset: the first offset of the segment.
         last_timestamp, last_epoch, last_crc: the values of the batch that precedes the segment. `last_crc` is
@@ -564,8 +544,7 @@ cdef class LogSegment:
         codec: compresses and encrypts bodies (`liftbridge.log.batch_codec`). None leaves them unchanged.
     """
 
-    cdef readonly int fd                  # -1 without a local file
-    cdef object source                    # None with a local file
+    cdef readonly int fd
     cdef readonly object path
     cdef readonly object codec
     cdef readonly int64_t base_offset
@@ -599,15 +578,11 @@ cdef class LogSegment:
     cdef size_t epoch_capacity
 
     def __cinit__(
-        self, source, path, int64_t base_offset, *,
+        self, int fd, path, int64_t base_offset, *,
         int64_t last_timestamp=0, uint64_t last_epoch=0, int64_t last_crc=-1, int64_t end_offset=-1,
         codec=None,
     ):
-        if isinstance(source, int):
-            self.fd = source
-        else:
-            self.fd = -1
-            self.source = source
+        self.fd = fd
         self.path = path
         self.codec = codec
         self.encodes = codec is not None and codec.encodes
@@ -637,14 +612,12 @@ cdef class LogSegment:
 
     def read(self, uint64_t position, size_t length):
         """Return the bytes at a position, fewer at the end of the file. Raises OSError."""
-        if self.source is not None:
-            return self.source.read(position, length)
         return os.pread(self.fd, length, position)
 
     @property
     def size(self):
         """The size of the file in bytes, including any bytes after the valid data. Raises OSError."""
-        return os.fstat(self.fd).st_size if self.source is None else self.source.size
+        return os.fstat(self.fd).st_size
 
     # ---- writing ----
 
@@ -1139,8 +1112,6 @@ cdef class LogSegment:
         """Initialize a buffered reader (`window`) for the file. To read records, pass `bodies` and keep it alive."""
         memset(w, 0, sizeof(window))
         w.fd = self.fd
-        w.read_range = read_range
-        w.source = NULL if self.source is None else <void*> self.source
         w.end = end
         w.ahead = ahead
         w.nowait = nowait

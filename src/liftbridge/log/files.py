@@ -34,6 +34,13 @@ def summary_path(segment: Path) -> Path:
     return segment.with_suffix(SUMMARY_SUFFIX)
 
 
+def remove_segment(segment: Path) -> None:
+    """Remove a segment and then its index and summary, durably. Missing files are not an error."""
+    for path in (segment, index_path(segment), summary_path(segment)):
+        path.unlink(missing_ok=True)
+    sync_directory(segment.parent)
+
+
 if sys.platform == "darwin":
 
     def sync_data(fd: int) -> None:

@@ -37,7 +37,6 @@ from xxhash import xxh3_128_digest
 
 from liftbridge._log import SEGMENT_HEADER_BYTES, LogSegment, crc32c
 from liftbridge.log.files import index_path, replace_log_file
-from liftbridge.log.segment_store import SegmentStore, local_files
 
 _MAGIC = b"LBINDEX2"
 _FIELDS = struct.Struct("<8s16sqqQQIIQQqqQqQ")
@@ -133,13 +132,13 @@ def ends_with(summary: SegmentSummary, segment: LogSegment) -> bool:
     return known and bool(summary.last_position + length == summary.end)
 
 
-def load_index(segment: LogSegment, summary: SegmentSummary, store: SegmentStore = local_files) -> bool:
+def load_index(segment: LogSegment, summary: SegmentSummary) -> bool:
     """Load the index file of a segment that was not scanned. Returns False if there is no valid one.
 
     `summary` is what `read_summary` returned for this file, or the summary of the sealed segment.
     """
     try:
-        content = store.read_index(segment.path)
+        content = index_path(segment.path).read_bytes()
     except OSError:
         return False
     begin = _FIELDS.size + len(summary.epochs) * _EPOCH.size + _CHECKSUM.size

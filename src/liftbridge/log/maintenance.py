@@ -39,6 +39,7 @@ from liftbridge._log import (
 from liftbridge.log.compaction import CompactionResult, CompactionRun
 from liftbridge.log.erasure import ErasureResult, erase_records, sealed_early
 from liftbridge.log.errors import CleaningStoppedError
+from liftbridge.log.files import remove_segment
 from liftbridge.log.range_repair import ReplicaBatchRange, SegmentRepairOperation, first_bounds
 from liftbridge.log.reader import LogReader
 from liftbridge.log.recovery import DamagedLogRange
@@ -215,7 +216,7 @@ class LogMaintenance:
             try:
                 for sealed in self._removed:
                     self._state.shared.open_segments.forget(sealed)
-                    sealed.store.remove(sealed.path)
+                    remove_segment(sealed.path)
                     deleted += 1
             finally:
                 self._removed = self._removed[deleted:]

@@ -1,8 +1,5 @@
 """Reads a log: messages for subscribers, batches for other replicas, and offsets by time.
 
-The reader gets the bytes of a sealed segment from that segment's store (`segment_store.py`), and does not
-know where they are kept.
-
 Threads: any thread may read at any time. With `nowait`, a read does not block, so the event loop can use it.
 It raises BlockingIOError if it would have to wait, and the caller repeats it in a worker thread.
 
@@ -45,7 +42,7 @@ from liftbridge.log.segments import (
     MAX_TIMESTAMP,
     PreviousBatchInfo,
     SealedSegment,
-    open_source,
+    open_segment,
     scan_to,
 )
 from liftbridge.log.state import LogState, SegmentSnapshot
@@ -434,7 +431,7 @@ def _scan_incrementally(
 ) -> bool:
     """Scan a segment. Returns whether it is undamaged."""
     try:
-        segment, header = open_source(sealed.store.open(sealed.path), sealed.path, sealed.codecs, before)
+        segment, header = open_segment(sealed.path, os.O_RDONLY, sealed.codecs, before)
     except FileNotFoundError:
         return False
     end, size = sealed.summary.end, READ_CHUNK_BYTES

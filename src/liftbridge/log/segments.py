@@ -30,11 +30,10 @@ from liftbridge.log.files import (
 )
 from liftbridge.log.header import KEY_SLOTS, SegmentHeader
 from liftbridge.log.index import SegmentSummary, load_index
-from liftbridge.log.segment_store import SegmentStore, local_files
 from liftbridge.util.durable_files import write_all
 
 if TYPE_CHECKING:
-    from liftbridge._log import BodyCodec, ByteSource
+    from liftbridge._log import BodyCodec
 
 DEFAULT_OPEN_SEGMENTS = 512
 MAX_TIMESTAMP = (1 << 63) - 1
@@ -103,7 +102,6 @@ class SealedSegment:
     sparse: bool = False
     damaged: bool = False
     created: int = MAX_TIMESTAMP
-    store: SegmentStore = local_files
     older_than: int = field(default=MAX_TIMESTAMP, init=False)
 
     @classmethod
@@ -148,9 +146,8 @@ class SealedSegment:
         first batch must name it as the CRC of its predecessor. Raises OSError, FileNotFoundError if the file
         was removed, and LogError if the key of the segment is missing.
         """
-        source = self.store.open(self.path)
-        opened, _ = open_source(source, self.path, self.codecs, PreviousBatchInfo(last_crc=last_crc))
-        if believe_index and not self.damaged and load_index(opened, self.summary, self.store):
+        opened, _ = open_segment(self.path, os.O_RDONLY, self.codecs, PreviousBatchInfo(last_crc=last_crc))
+        if believe_index and not self.damaged and load_index(opened, self.summary):
             return opened
         size = opened.size
         if not self.damaged:
@@ -162,31 +159,21 @@ class SealedSegment:
 def open_segment(
     path: Path, flags: int, codecs: CodecFactory, before: PreviousBatchInfo
 ) -> tuple[LogSegment, SegmentHeader | None]:
-    """Open a segment file with `flags`, and return the result of `open_source`."""
-    return open_source(os.open(path, flags | os.O_CLOEXEC), path, codecs, before)
-
-
-def open_source(
-    source: int | ByteSource, path: Path, codecs: CodecFactory, before: PreviousBatchInfo
-) -> tuple[LogSegment, SegmentHeader | None]:
     """Open a segment without scanning it. Return it and its header, or None for a damaged header.
 
     Raises OSError; ValueError if the format of the header is unknown; LogError if a key is missing.
     """
+    fd = os.open(path, flags | os.O_CLOEXEC)
     try:
-        if isinstance(source, int):
-            block = os.pread(source, SEGMENT_HEADER_BYTES, 0)
-        else:
-            block = source.read(0, SEGMENT_HEADER_BYTES)
+        block = os.pread(fd, SEGMENT_HEADER_BYTES, 0)
         header = SegmentHeader.decode(block)
         # This works even if the header is damaged, because the key slots have their own checksums.
         codec = codecs.of(block, path)
     except BaseException:
-        if isinstance(source, int):
-            os.close(source)
+        os.close(fd)
         raise
     end_offset = header.end_offset if header is not None else -1
-    segment = LogSegment(source, path, int(path.stem), end_offset=end_offset, codec=codec, **vars(before))
+    segment = LogSegment(fd, path, int(path.stem), end_offset=end_offset, codec=codec, **vars(before))
     if header is not None:
         segment.created = header.created
     return segment, header

@@ -24,8 +24,8 @@ import repair_helpers  # noqa: F401
 import trio
 from log_helpers import MEMORY, numbered, open_log
 
+import liftbridge.log.maintenance
 import liftbridge.log.recovery
-import liftbridge.log.segment_store
 import liftbridge.log.start_note
 import liftbridge.log.writer
 from disk.workload import EVERYTHING, OPTIONS, Workload, note_nothing
@@ -127,9 +127,14 @@ def _no_data_sync() -> None:
     liftbridge.log.writer.sync_data = lambda fd: None
 
 
+def _remove_without_sync(segment) -> None:
+    for path in segment.parent.glob(f"{segment.stem}.*"):
+        path.unlink()
+
+
 def _no_directory_sync() -> None:
-    for module in (liftbridge.log.writer, liftbridge.log.segment_store):
-        module.sync_directory = lambda directory: None
+    liftbridge.log.writer.sync_directory = lambda directory: None
+    liftbridge.log.maintenance.remove_segment = _remove_without_sync
     liftbridge.log.start_note.sync_directory = lambda directory: None  # a note that fails syncs it as well
 
 

@@ -31,13 +31,8 @@ struct window;
  * NULL and sets w->error or w->reason. */
 typedef const uint8_t *(*body_opener)(struct window *w, const uint8_t *batch, const batch_info *info);
 
-/* Reads a range of a segment that is not a local file. Returns the number of bytes, or a negative errno. */
-typedef ssize_t (*range_reader)(struct window *w, uint8_t *to, size_t length, uint64_t position);
-
 typedef struct window {
-    int fd;             /* -1 if the segment is read through `read_range` */
-    range_reader read_range;
-    void *source;       /* what `read_range` reads from */
+    int fd;
     int nowait;         /* read only what is in the page cache */
     uint8_t *data;      /* the bytes of the file from `position` on */
     size_t capacity, length, ahead;
@@ -123,13 +118,7 @@ static int window_fill(window *w, size_t needed, size_t length)
         uint8_t *to = w->data + w->length;
         uint64_t at = w->position + w->length;
         size_t more = length - w->length;
-        ssize_t n;
-        if (w->source != NULL) {
-            n = w->read_range(w, to, more, at);
-            if (n < 0)
-                errno = (int)-n;
-        } else
-            n = w->nowait ? read_cached(w->fd, to, more, at) : pread(w->fd, to, more, (off_t)at);
+        ssize_t n = w->nowait ? read_cached(w->fd, to, more, at) : pread(w->fd, to, more, (off_t)at);
         if (n < 0) {
             if (errno == EINTR)
                 continue;
