@@ -326,10 +326,10 @@ def test_readonly_partition_refuses_messages(receiver):
 
 def test_negative_ack_has_a_reason(receiver):
     receiver.receive(msg(envelope(value=b"v", ackInbox="a", headers={"Nats-TTL": b"soon"})))
-    receiver.sink.reason = "the disk is full"
+    receiver.sink.refusal = "UNKNOWN", "the disk is full"
     receiver.sink.readonly = True
     receiver.receive(msg(envelope(value=b"v", ackInbox="a")))
-    receiver.sink.reason = "ä" * 1000
+    receiver.sink.refusal = "UNKNOWN", "ä" * 1000
     receiver.receive(msg(envelope(value=b"v", ackInbox="a")))
     reasons = [ack.reason for _, ack in receiver.acks()]
     assert reasons == [
@@ -341,7 +341,7 @@ def test_negative_ack_has_a_reason(receiver):
 
 def test_refused_waiting_acks_have_a_reason(receiver):
     receiver.receive(msg(envelope(value=b"v", ackInbox="a", ackPolicy="ALL")))
-    receiver.sink.reason = "the disk has failed"
+    receiver.sink.refusal = "UNKNOWN", "the disk has failed"
     receiver.sink.refuse_waiting(NOW)
     ((_, ack),) = published_acks(receiver.sink.refusals())
     assert (ack.ackError, ack.reason) == (api_pb2.Ack.UNKNOWN, "the disk has failed")

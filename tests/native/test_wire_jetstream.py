@@ -189,13 +189,13 @@ def test_last_id_is_known_when_the_next_message_could_not_be_appended(receiver):
 
 def test_refusals_tell_the_reason(receiver):
     receiver.sink.readonly = True
-    receiver.sink.reason = 'the "disk"\nis \\ full: \u00fc'
+    receiver.sink.refusal = "UNKNOWN", 'the "disk"\nis \\ full: \u00fc'
     assert publish(receiver, b"a") == error(503, 10077, 'the "disk"\nis \\ full: \u00fc')
 
 
 def test_message_that_could_not_be_appended_is_refused(receiver):
     receiver.on_messages = lambda: receiver.sink.refuse(NOW)
-    receiver.sink.reason = "no space"
+    receiver.sink.refusal = "UNKNOWN", "no space"
     receiver.receive(message(b"a") + message(b"b", reply=b"other"))
     assert answers(receiver.sink.refusals()) == [
         ("in", error(503, 10077, "no space")),

@@ -111,7 +111,7 @@ def test_reason_of_a_refusal_does_not_depend_on_the_number(receiver):
 def test_message_that_could_not_be_appended_can_be_sent_again(receiver):
     assert publish(receiver, 1, 0) == 0
     receiver.on_messages = lambda: receiver.sink.refuse(NOW)
-    receiver.sink.reason = "the disk is full"
+    receiver.sink.refusal = "UNKNOWN", "the disk is full"
     assert publish(receiver, 1, 1) == "the disk is full"
     assert publish(receiver, 2, 0) == "the disk is full"
     del receiver.on_messages

@@ -260,7 +260,7 @@ def test_requests_wait_for_a_resuming_partition(owner):
     assert (call.feed(whole[taken:]), call.obstacle) == (0, PublishWaitReason.PARTITION_NOT_READY)
     assert (call.upstream.take(), call.take_answers()) == (b"", b"")
     # Waiting was in vain for the first one; the next one waits anew.
-    more = call.feed(whole[taken:], "the disk is gone")
+    more = call.feed(whole[taken:], ("INTERNAL", "the disk is gone"))
     assert (more, call.obstacle) == (len(data[1]) + len(data[2]), PublishWaitReason.PARTITION_NOT_READY)
     (answer,) = unframe(call.take_answers(), api_pb2.PublishResponse)
     assert answer.asyncError == api_pb2.PublishAsyncError(
@@ -270,7 +270,7 @@ def test_requests_wait_for_a_resuming_partition(owner):
     assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders.2"]
     route.mark(1, readonly=False, waiting=False)
     # A failure that was overtaken by a resume refuses nothing.
-    assert call.feed(whole[taken + more :], "the disk is gone") == len(data[3])
+    assert call.feed(whole[taken + more :], ("INTERNAL", "the disk is gone")) == len(data[3])
     assert call.obstacle is PublishWaitReason.NO_OBSTACLE
     assert [subject for subject, _ in publishes(call.upstream.take())] == ["shop.orders.1"]
     assert call.take_answers() == b""
@@ -456,7 +456,9 @@ def test_each_message_gets_one_answer_in_any_order_of_acks(owner):
     owner.router.lose("no NATS")
     lost = unframe(call.take_answers(), api_pb2.PublishResponse)
     assert [answer.correlationId for answer in lost] == [message.correlationId for message in sent[2::3]]
-    assert {answer.asyncError.message for answer in lost} == {"no NATS"}
+    assert {answer.asyncError.message for answer in lost} == {
+        "no NATS; the message may have been stored or not"
+    }
     assert call.outstanding == 0
     for message in sent[2::3]:  # NATS has them after all
         owner.deliver(message.ackInbox.encode(), ack_envelope(stream="orders"))
@@ -483,7 +485,7 @@ def send(owner, call, *requests):
 
 def failures(call):
     answers = unframe(call.take_answers(), api_pb2.PublishResponse)
-    return [(answer.correlationId, answer.asyncError.message) for answer in answers]
+    return [(answer.correlationId, answer.asyncError.reasonCode) for answer in answers]
 
 
 def test_messages_to_a_refused_subject_fail_and_others_wait(owner):
@@ -493,17 +495,17 @@ def test_messages_to_a_refused_subject_fail_and_others_wait(owner):
         owner, call, ("orders", 0, 1), ("orders", 2, 1), ("strict", 0, 1), ("copy", 0, 1), ("orders", 2, 1)
     )
     for subject in (b"shop", b"shop.orders.1", b"shop.orders.3", b"shop.orders.02", b"shop.orders.x"):
-        owner.router.refuse_subject(subject, "refused", "?")
+        owner.router.refuse_subject(subject, "refused")
     assert failures(call) == []
-    owner.router.refuse_subject(b"shop.orders.2", "refused", "?")
-    assert sorted(failures(call)) == [("1", "refused"), ("3", "refused"), ("4", "refused")]
+    owner.router.refuse_subject(b"shop.orders.2", "refused")
+    assert sorted(failures(call)) == [("1", "INTERNAL"), ("3", "INTERNAL"), ("4", "INTERNAL")]
     assert call.outstanding == 2
     owner.deliver(sent[1].ackInbox.encode(), ack_envelope(stream="orders"))
     assert failures(call) == [], "it had its answer"
     owner.deliver(sent[0].ackInbox.encode(), ack_envelope(stream="orders", correlationId="0"))
     assert failures(call) == [("0", "")]
     owner.router.lose("lost")
-    assert failures(call) == [("2", "lost")]
+    assert failures(call) == [("2", "OUTCOME_UNKNOWN")]
 
 
 def test_refusal_leaves_a_doubt_if_messages_were_acked_before(owner):
@@ -511,9 +513,9 @@ def test_refusal_leaves_a_doubt_if_messages_were_acked_before(owner):
     (message,) = send(owner, call, ("orders", 0, 1))
     owner.deliver(message.ackInbox.encode(), ack_envelope(stream="orders"))
     call.take_answers()
-    for expected in ("refused?", "refused"):
+    for expected in ("OUTCOME_UNKNOWN", "INTERNAL"):
         send(owner, call, ("orders", 0, 1))
-        owner.router.refuse_subject(b"shop.orders", "refused", "?")
+        owner.router.refuse_subject(b"shop.orders", "refused")
         assert failures(call) == [("0", expected)]
 
 
@@ -522,14 +524,14 @@ def test_only_messages_above_a_new_limit_are_refused(owner):
     send(owner, call, ("orders", 0, 1), ("orders", 0, 5000), ("orders", 0, 1))
     other = owner.open(unary=True)
     assert other.offer(api_pb2.PublishRequest(stream="orders", value=bytes(3000)).SerializeToString())
-    owner.router.refuse_larger(4000, "too large", "?", "again")
-    assert failures(call) == [("1", "too large"), ("2", "again")]
+    owner.router.refuse_larger(4000, "too large", "again")
+    assert failures(call) == [("1", "MESSAGE_TOO_LARGE"), ("2", "PUBLISH_AGAIN")]
     assert (call.outstanding, other.outstanding, other.failed) == (1, 1, False)
     send(owner, call, ("orders", 0, 3000), ("orders", 0, 1))
-    owner.router.refuse_larger(2000, "too large", "?", "again")
-    assert failures(call) == [("0", "too large?")]
+    owner.router.refuse_larger(2000, "too large", "again")
+    assert failures(call) == [("0", "OUTCOME_UNKNOWN")]
     assert (call.outstanding, other.outstanding) == (2, False)
-    assert failures(other) == [("", "too large?")]
+    assert failures(other) == [("", "OUTCOME_UNKNOWN")]
 
 
 def test_refusal_without_ack_does_not_answer_another_message(owner):
@@ -582,7 +584,7 @@ def test_negative_first_ack_fails_a_unary_publish(owner):
     call, inbox = open_unary(owner, stream="orders")
     owner.deliver(inbox, ack_envelope(stream="orders", ackError="INCORRECT_OFFSET"))
     owner.deliver(inbox, ack_envelope(stream="orders"))
-    assert (call.failed, failures(call)) == (True, [("", "incorrect expected offset")])
+    assert (call.failed, failures(call)) == (True, [("", "INCORRECT_OFFSET")])
 
 
 def test_publish_to_a_subject_returns_a_negative_ack_of_any_stream(owner):
@@ -597,7 +599,7 @@ def test_ack_on_the_inbox_of_a_client_has_to_be_of_the_stream(owner):
     call.deliver(ack_envelope(stream="other"))
     assert (inbox, call.outstanding) == (b"mine", 1)
     call.deliver(b"garbage")
-    assert failures(call) == [("", "the message that arrived on the ackInbox is not an ack")]
+    assert failures(call) == [("", "INTERNAL")]
 
 
 @pytest.mark.parametrize("error", ["OK", "UNKNOWN"])

@@ -26,7 +26,7 @@ from liftbridge.broker.api.ack_inboxes import AckInboxValidator
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.partitions.pausing import PartitionLimitError
-from liftbridge.broker.partitions.publisher import ACKS_LOST, ACKS_TOO_LATE, AutoResetEvent
+from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.publishing import PublishThrottle
 from liftbridge.broker.quotas.service import QuotaService
@@ -168,13 +168,13 @@ class PublishServicer(api_grpc.APIServicer):
         self,
         call: PublishCall[_PublishCallWakeupEvents],
         frames: memoryview,
-        wait: Callable[[PublishWaitReason], Awaitable[str | None]],
+        wait: Callable[[PublishWaitReason], Awaitable[tuple[Reason, str] | None]],
     ) -> None:
         """Publish a batch of requests.
 
         If a request cannot be published yet, for example because its partition is paused, `wait` is called
-        with the reason. It returns None once the request can proceed, or an error message with which to fail
-        it. Raises ValueError if the frames are not PublishRequests, and _ServerStoppingError at shutdown.
+        with the reason. It returns None once the request can proceed, or the reason and text of its
+        error. Raises ValueError if the frames are not PublishRequests, and _ServerStoppingError at shutdown.
         """
         assert call.owner is not None
         failure = None
@@ -272,7 +272,7 @@ class PublishServicer(api_grpc.APIServicer):
         answer = call.take_answers()
         if call.failed:
             stream = api_pb2.PublishRequest.FromString(request).stream
-            rpc.fail(self._failure(answer, stream), not_run=not call.published)
+            rpc.fail(self._failure(call, answer, stream), not_run=not call.published)
         else:
             rpc.respond(answer or NO_ACK)
 
@@ -341,7 +341,7 @@ class PublishServicer(api_grpc.APIServicer):
             while call.outstanding:
                 await wakeups.answers.wait()
         if call.failed:
-            raise self._failure(call.take_answers(), message.stream)
+            raise self._failure(call, call.take_answers(), message.stream)
         return EncodedGrpcMessages(call.take_answers() or NO_ACK)
 
     async def _wait_unary(
@@ -371,7 +371,7 @@ class PublishServicer(api_grpc.APIServicer):
                 cleanup.callback(connection.unsubscribe, sid)
             call.inbox_checked = True
 
-    def _failure(self, answer: bytes, stream: str) -> RpcFailedError:
+    def _failure(self, call: PublishCall[Any], answer: bytes, stream: str) -> RpcFailedError:
         """Convert an error response of the pipeline to the status of a unary call.
 
         The stream name is added only for unary calls. Released clients match on the error text of
@@ -379,8 +379,11 @@ class PublishServicer(api_grpc.APIServicer):
         """
         error = api_pb2.PublishResponse.FromString(answer[PREFIX_SIZE:]).asyncError
         status, text = _STATUS_OF_ERROR.get(error.code, Reason.UNKNOWN), error.message
-        # Compare the text, because ACKS_LOST shares the reason code OUTCOME_UNKNOWN with other errors.
-        if text == ACKS_LOST:
+        # An error without a specific reason has the name of its code, which differs in a unary call.
+        reason = Reason.__members__.get(error.reasonCode, status)
+        if reason is reason.code:
+            reason = status
+        if call.lost:
             status = Reason.DEADLINE_EXCEEDED  # clients then treat it like an ack timeout
         elif error.code == _Error.NOT_FOUND:
             if not stream:
@@ -391,7 +394,7 @@ class PublishServicer(api_grpc.APIServicer):
                 refuse_mirror(self._state.streams[stream], "it is readonly")
             except MetadataError as mirror:
                 return rpc_error(Reason.READONLY, mirror.text)
-        return rpc_error(Reason.__members__.get(error.reasonCode, status), text, status)
+        return rpc_error(reason, text, status)
 
     # -- PublishAsync ----------------------------------------------------------------------------------
 
@@ -411,7 +414,7 @@ class PublishServicer(api_grpc.APIServicer):
                 with trio.move_on_after(timeout):
                     await _wait_until(call, wakeups, lambda: not call.outstanding)
                 if self._stopping:
-                    call.lose(ACKS_TOO_LATE)
+                    call.lose("the server stopped before the ack came")
                 closing.set()
                 wakeups.answers.set()
         finally:
@@ -467,7 +470,7 @@ class PublishServicer(api_grpc.APIServicer):
 
     async def _wait_async(
         self, call: PublishCall[Any], pace: PublishThrottle, obstacle: PublishWaitReason
-    ) -> str | None:
+    ) -> tuple[Reason, str] | None:
         stream, partition_id, correlation_id = call.blocked
         if obstacle is PublishWaitReason.QUOTA_EXCEEDED:
             assert call.meter is not None
@@ -476,9 +479,9 @@ class PublishServicer(api_grpc.APIServicer):
         try:
             await self._pausing.ready(stream, partition_id)
         except MetadataError as error:
-            return error.text
+            return (Reason.INTERNAL if error.reason is error.code else error.reason), error.text
         except PartitionLimitError as error:
-            return str(error)
+            return Reason.INTERNAL, str(error)
         return None
 
 

@@ -42,13 +42,8 @@ from liftbridge.broker.replication.followers import PartitionFollowerTracker
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.log import BatchBuilder
 from liftbridge.native._wire import BatchCommitter, NatsParser, PartitionSink, ProtocolError
+from liftbridge.protocol.reasons import Reason
 
-# Clients match these suffixes of error messages. PUBLISH_AGAIN makes them resend the message, and
-# MAY_BE_STORED makes them report an unknown outcome.
-PUBLISH_AGAIN = "; publish again"
-MAY_BE_STORED = "; the message may have been stored or not"
-# Negative acks cut off their reason after 1,024 bytes, which must leave room for these suffixes.
-MAX_REASON_BYTES = 960
 READONLY = "the partition is readonly; SetStreamReadonly makes it writable"
 # Health problems from these sources are cleared when the leadership ends.
 _LEADER_PROBLEMS = (
@@ -202,7 +197,7 @@ class LeaderRole(ReplicaRole):
 
     def _set_readonly(self) -> None:
         self._sink.readonly = self._replica.model.readonly
-        self._sink.reason = READONLY if self._sink.readonly else ""
+        self._sink.refusal = Reason.READONLY, READONLY
 
     def apply_settings(self) -> None:
         """Apply changed settings, subjects and guarantees of the stream."""
@@ -259,17 +254,17 @@ class LeaderRole(ReplicaRole):
         while not self.ended and self._replica.high_watermark + 1 < self._log.next_offset:
             await self._replica.waiters.wait()
 
-    def stop(self, reason: str) -> None:
+    def stop(self, cause: str, reason: Reason) -> None:
         """Stop storing, and send negative acks for all unacknowledged and all future messages."""
         self._committer.ended = True
         self._sink.readonly = True
-        self._sink.reason = reason
+        self._sink.refusal = reason, cause
         self.store_held()
-        self._refuse_waiting(reason)
+        self._refuse_waiting(cause)
         super().end()
         self.refusals, self._subscriptions = self._subscriptions, None
 
-    def hand_over(self, reason: str) -> tuple[PartitionSink, Sequence[int], str]:
+    def hand_over(self, cause: str) -> tuple[PartitionSink, Sequence[int], str]:
         """Stop storing, and send negative acks for all unacknowledged messages.
 
         Returns the sink, which can hold new messages for the next leader, with the ids and the queue group of
@@ -278,7 +273,7 @@ class LeaderRole(ReplicaRole):
         reception = self._subscriptions
         assert reception is not None, f"{self._replica} receives no messages"
         self._committer.ended = True
-        self._refuse_waiting(reason)
+        self._refuse_waiting(cause)
         return self._sink, reception.detach(), reception.group
 
     async def finish(self) -> None:
@@ -367,7 +362,7 @@ class LeaderRole(ReplicaRole):
 
     def refuse_batch(self, problem: PartitionHealthProblem) -> None:
         """Send negative acks for the batch in the sink."""
-        self._sink.reason = str(problem)
+        self._sink.refusal = Reason.UNKNOWN, str(problem)
         self._discard_batch()
         self._replica.send_refusals(self._sink)
 
@@ -411,8 +406,8 @@ class LeaderRole(ReplicaRole):
         the ISR is too small, which can last a long time, the messages get negative acks.
         """
         if not enough_in_sync:
-            reason = str(self._replica.problems.get(PartitionProblemCategory.METADATA) or "")
-            self._report_unknown(reason, lambda: self._sink.refuse_uncommitted(self._clock()))
+            cause = str(self._replica.problems.get(PartitionProblemCategory.METADATA) or "")
+            self._report_unknown(cause, lambda: self._sink.refuse_uncommitted(self._clock()))
         else:
             self._ingest.pause_reads(self)
 
@@ -474,15 +469,15 @@ class LeaderRole(ReplicaRole):
         """Commit the messages that the sync policy considers stored, and request a sync of the rest."""
         self._committer.commit_stored()
 
-    def _refuse_waiting(self, reason: str) -> None:
+    def _refuse_waiting(self, cause: str) -> None:
         """Send negative acks for the messages that were accepted but not yet acked."""
-        self._report_unknown(reason, self._discard_batch)
-        self._report_unknown(reason, self._committer.refuse_waiting)
+        self._report_unknown(cause, self._discard_batch)
+        self._report_unknown(cause, self._committer.refuse_waiting)
 
     def _discard_batch(self) -> None:
         self._sink.refuse(self._clock())
 
-    def _report_unknown(self, reason: str, refuse: Callable[[], None]) -> None:
+    def _report_unknown(self, cause: str, refuse: Callable[[], None]) -> None:
         """Send the negative acks that `refuse` queues, and report an unknown outcome in them.
 
         The next leader may have the messages from this log or from NATS, and even a failed disk may turn out
@@ -490,10 +485,9 @@ class LeaderRole(ReplicaRole):
         """
         sink = self._sink
         self._replica.send_refusals(sink)
-        cause = reason.removesuffix(PUBLISH_AGAIN).encode()[:MAX_REASON_BYTES].decode(errors="ignore")
-        before, sink.reason = sink.reason, cause + MAY_BE_STORED
+        before, sink.refusal = sink.refusal, (Reason.OUTCOME_UNKNOWN, cause)
         refuse()
-        sink.reason = before
+        sink.refusal = before
         if refusals := sink.refusals():
             self._replica.services.acks.enqueue(refusals)
 

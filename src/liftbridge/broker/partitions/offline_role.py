@@ -12,6 +12,7 @@ from liftbridge.broker.partition_health import PartitionHealthProblem, Partition
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
+from liftbridge.protocol.reasons import Reason
 
 
 class OfflineRole(ReplicaRole):
@@ -38,7 +39,7 @@ class OfflineRole(ReplicaRole):
         if problem.cause is self.problem.cause:
             problem = replace(problem, since_ns=self.problem.since_ns)
         self.problem = problem
-        self._sink.reason = str(problem)
+        self._sink.refusal = Reason.UNKNOWN, str(problem)
 
     @property
     def is_lost(self) -> bool:

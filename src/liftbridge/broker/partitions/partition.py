@@ -55,12 +55,13 @@ from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log import LogError
 from liftbridge.native._wire import ReceiveCounters, message_prefix
+from liftbridge.protocol.reasons import Reason
 
 __all__ = ["LOST", "PartitionReplica", "ReplicaState"]
 
 # The position of a replica that may have lost messages.
 LOST = LogEndPosition(0, 0, 0, lost=True)
-NOT_LEADER = "another server leads the partition, or nobody does; publish again"
+NOT_LEADER = "another server leads the partition, or nobody does"
 
 # All ready replicas share this event, to save memory.
 _READY = trio.Event()
@@ -378,7 +379,7 @@ class PartitionReplica:
             offline.explain(problem)
         else:
             if self.leading is not None:
-                self.leading.stop(str(problem))
+                self.leading.stop(str(problem), Reason.UNKNOWN)
             # In a load-balance group, unsubscribe instead of rejecting, so that NATS picks another stream.
             refusals = None if self.stream.group else self.data.role.take_refusals()
             offline = OfflineRole(self.data, problem, refusals)
@@ -535,7 +536,7 @@ class PartitionReplica:
         """Stop the replica, because its stream was deleted."""
         self.stop()
         if self.leading is not None:
-            self.leading.stop("the stream was deleted")
+            self.leading.stop("the stream was deleted", Reason.UNKNOWN)
         self.transition(ReplicaEvent.DELETED, ReplicaRole(self.data.role.take_refusals()))
 
     def mark_moved(self, stream: StreamRecord, model: PartitionRecord) -> None:
@@ -599,7 +600,7 @@ class PartitionReplica:
             held = leading.hand_over(NOT_LEADER)
             self._services.held_messages.hold(key_of(self), str(self), *held)
         else:
-            leading.stop(NOT_LEADER)
+            leading.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 
     def _hands_over(self, broker: str, model: PartitionRecord) -> bool:
         """Return whether the previous leader `broker` is alive and can hand over the messages that it holds.

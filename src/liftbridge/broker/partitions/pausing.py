@@ -21,7 +21,6 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import leaderless_problem
 from liftbridge.broker.partitions.auto_pause import is_idle
-from liftbridge.broker.partitions.leader_role import PUBLISH_AGAIN
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.streams import ReplicaManager
@@ -143,8 +142,8 @@ class PartitionPauseManager:
         if not await self._readiness.wait_led(name, partition_id, until):
             model = state.partition(name, partition_id)
             advice = leaderless_problem(state.stream(name), model).advice
-            text = f"nobody leads partition {partition_id} of stream {name!r}; {advice}"
-            raise MetadataError(Reason.PUBLISH_AGAIN, text + PUBLISH_AGAIN)
+            text = f"nobody leads partition {partition_id} of stream {name!r}; {advice}; publish again"
+            raise MetadataError(Reason.PUBLISH_AGAIN, text)
         # Stop blocking publishers now. Otherwise, calls with short deadlines could all time out before the
         # leader responds, and no publish would ever succeed.
         self._streams.found_leader(key)

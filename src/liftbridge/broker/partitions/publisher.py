@@ -27,14 +27,7 @@ from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.net.nats.connection import NatsUnavailableError as NatsUnavailableError
 from liftbridge.net.sockets import ReadCycle
 from liftbridge.proto import api_pb2
-
-# Clients match the suffixes of these error texts to tell an unknown outcome from a safe resend.
-MAYBE_STORED = "the message may have been stored or not"
-ACKS_LOST = f"the server lost its connection to NATS before the ack came: {MAYBE_STORED}"
-NOT_READ = (
-    "NATS has closed the connection because of another message, and has not read this one; publish again"
-)
-ACKS_TOO_LATE = f"the server stopped before the ack came: {MAYBE_STORED}"
+from liftbridge.protocol.reasons import Reason
 
 Owner = TypeVar("Owner")
 
@@ -89,8 +82,9 @@ class NatsPublisher:
         self.copies.lose()
         limit = self.connection.max_payload
         text = f"the message is larger than NATS accepts ({limit} bytes with its envelope, max_payload)"
-        self.router.refuse_larger(limit, text, f"; {MAYBE_STORED}", NOT_READ)
-        self.router.lose(ACKS_LOST)
+        behind = "NATS has closed the connection because of another message, and has not read this one"
+        self.router.refuse_larger(limit, text, behind)
+        self.router.lose("the server lost its connection to NATS before the ack came")
 
     def _on_refused(self, subject: str) -> None:
         self.paths.close(subject)
@@ -106,13 +100,15 @@ class NatsPublisher:
                 f"NATS does not permit this server to publish to {shown(subject)}; "
                 "let its NATS user publish there"
             )
-            self.router.refuse_subject(subject.encode(), text, f"; {MAYBE_STORED}")
+            self.router.refuse_subject(subject.encode(), text)
 
     def open(self, owner: Owner, *, unary: bool) -> PublishCall[Owner]:
         """Return a publish call with its own ack inbox. The caller must release it with `router.close`."""
         return self.router.open(owner, self.routes, self.connection.writer, unary)
 
-    async def feed(self, call: PublishCall[Any], frames: memoryview, failure: str | None) -> int:
+    async def feed(
+        self, call: PublishCall[Any], frames: memoryview, failure: tuple[Reason, str] | None
+    ) -> int:
         """Wait for space in the send buffer, then call `PublishCall.feed`."""
         await self.connection.wait_room()
         with self._read_cycle:

@@ -81,16 +81,16 @@ cdef class AckRouter(SubscriptionSink):
     def __len__(self):
         return len(self.calls) - len(self.free_slots)
 
-    def lose(self, str reason) -> None:
-        """Fail all unacked messages with `reason`, because the NATS connection for acks was lost."""
+    def lose(self, str cause) -> None:
+        """Report an unknown outcome for all unacked messages, because the NATS connection for acks was lost."""
         for call in [call for call in self.calls if call is not None]:
-            call.lose(reason)
+            call.lose(cause)
 
-    def refuse_larger(self, size_t limit, str reason, str doubt, str behind) -> None:
+    def refuse_larger(self, size_t limit, str cause, str behind) -> None:
         """Fail the unacked messages larger than `limit`, after NATS closed the connection over an oversized one.
 
-        If there is exactly one such message, the later messages of its call fail with the error `behind`. If there are
-        several, NATS may have accepted some of them, so `doubt` is appended to their errors.
+        If there is exactly one such message, the later messages of its call fail with the cause `behind`. If there are
+        several, NATS may have accepted some of them, so their outcome is unknown.
         """
         cdef PublishCall call
         cdef list calls = [call for call in self.calls if call is not None]
@@ -100,18 +100,18 @@ cdef class AckRouter(SubscriptionSink):
         if count:
             for call in calls:
                 if count == 1:
-                    call.refuse_larger(limit, reason, behind)
+                    call.refuse_larger(limit, "MESSAGE_TOO_LARGE", cause, behind)
                 else:
-                    call.refuse_larger(limit, reason + doubt, None)
+                    call.refuse_larger(limit, "OUTCOME_UNKNOWN", cause, None)
 
-    def refuse_subject(self, bytes subject, str reason, str doubt) -> None:
+    def refuse_subject(self, bytes subject, str cause) -> None:
         """Fail the unacked messages to a subject that NATS has refused. If the stream has acked any message since the
-        last refusal, NATS may have accepted some of the failed ones too, so `doubt` is appended to their errors."""
+        last refusal, NATS may have accepted some of the failed ones too, so their outcome is unknown."""
         cdef PublishCall call
         cdef StreamRoute route
         cdef set concerned = set()
         for call in [call for call in self.calls if call is not None]:
-            call.refuse_subject(subject, reason, doubt, concerned)
+            call.refuse_subject(subject, cause, concerned)
         for route in concerned:
             route.acked = False
 

@@ -180,6 +180,6 @@ cdef class BatchCommitter:
         return 0
 
     def refuse_waiting(self) -> None:
-        """Replace all pending acks with negative acks that carry the sink's `reason`."""
+        """Replace all pending acks with negative acks that carry the sink's `refusal`."""
         self.timed_end = 0
         self.sink.refuse_waiting(self.clock())

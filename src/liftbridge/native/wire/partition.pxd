@@ -78,9 +78,9 @@ cdef class PartitionSink(SubscriptionSink):
     cdef bytes plain_mark
     cdef const uint8_t* plain_data
     cdef public object is_answered_by
-    cdef bytes refusal  # `reason` in UTF-8
-    cdef const uint8_t* reason_data
-    cdef size_t reason_length
+    cdef tuple cause  # the value of `refusal`
+    cdef Refusal closed  # its encoded form
+    cdef bytes closed_reason, closed_text  # they own the strings of `closed`
     cdef const uint8_t* stream_data
     cdef const uint8_t* base_data
     cdef const uint8_t* local_data
@@ -125,10 +125,10 @@ cdef class PartitionSink(SubscriptionSink):
     cdef int check_conditions(self, PublishConditions* conditions, int64_t offset) noexcept nogil
     cdef bint is_addressed(self, const Envelope* envelope) noexcept nogil
     cdef bint is_for_another(self, const Envelope* envelope) noexcept nogil
-    cdef const char* check_number(self, const ProducerNumber* numbered, int64_t place, int64_t now) noexcept nogil
+    cdef const Refusal* check_number(self, const ProducerNumber* numbered, int64_t place, int64_t now) noexcept nogil
     cdef void pass_number(self, const ProducerNumber* numbered, int64_t now) noexcept nogil
     cdef int refuse_number(
-        self, Envelope* envelope, const uint8_t* subject, size_t subject_length, const char* reason, int64_t now,
+        self, Envelope* envelope, const uint8_t* subject, size_t subject_length, const Refusal* refusal, int64_t now,
     ) except -1 nogil
     cdef int add_duplicate(
         self, Envelope* envelope, const uint8_t* subject, size_t subject_length, int64_t first, int64_t now,
@@ -136,16 +136,15 @@ cdef class PartitionSink(SubscriptionSink):
     ) except -1 nogil
     cdef int push_ack(
         self, AckQueue queue, Envelope* envelope, const uint8_t* subject, size_t subject_length,
-        int64_t offset, int64_t now, bint duplicate=*, const char* refusal=*,
+        int64_t offset, int64_t now, bint duplicate=*, const Refusal* refusal=*,
     ) noexcept nogil
     cdef int push_refusal(
         self, Envelope* envelope, const uint8_t* subject, size_t subject_length,
-        int64_t reception, int64_t now, int error, const uint8_t* reason, size_t reason_length,
+        int64_t reception, int64_t now, const Refusal* refusal,
     ) noexcept nogil
     cdef int encode_ack(
         self, ByteBuffer* b, size_t base, AckEntry* entry, Envelope* envelope, const uint8_t* subject,
-        size_t subject_length, int64_t reception, int64_t now, int error, const uint8_t* reason, size_t reason_length,
-        bint duplicate=*,
+        size_t subject_length, int64_t reception, int64_t now, const Refusal* refusal, bint duplicate=*,
     ) noexcept nogil
     cdef int encode_jetstream_ack(
         self, ByteBuffer* b, size_t base, AckEntry* entry, Envelope* envelope, int error,

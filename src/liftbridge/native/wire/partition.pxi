@@ -12,16 +12,20 @@ cdef enum:
     LONG_TAG_BYTES = 2  # the size of the tags of REASON_FIELD and DUPLICATE_FIELD
     BATCH_BYTES = 262144  # the maximum size of a batch, so that reads can return whole batches
     MAX_HELD = 16777216  # the maximum size of the messages that a partition holds during a leader change
-    MAX_REASON = 1024  # the maximum length of the reason in a negative ack
+    MAX_REASON = 1024  # the maximum length of the cause in a negative ack
     # Until the year 2262, a timestamp in ns takes nine bytes as a varint, so the commit timestamp can be patched into
     # an ack that is already encoded.
     TIMESTAMP_BYTES = 9
 
 cdef int64_t MIN_TIMESTAMP = 1 << 56
 
-# Errors for a message whose producer sequence number is not the expected one. Clients match the ends of these texts.
-cdef const char* NUMBER_TOO_EARLY = b"earlier messages of its producer are missing"
-cdef const char* NUMBER_IN_DOUBT = b"its producer is not known any more; the message may have been stored or not"
+# The refusals of a message whose producer sequence number is not the expected one.
+cdef Refusal NUMBER_TOO_EARLY = refusal_for(
+    b"EARLIER_MESSAGES_MISSING", b"earlier messages of its producer are missing", ACK_UNKNOWN
+)
+cdef Refusal NUMBER_IN_DOUBT = refusal_for(
+    b"PRODUCER_FORGOTTEN", b"its producer is not known any more; the message may have been stored or not", ACK_UNKNOWN
+)
 
 
 @cython.final
@@ -158,7 +162,7 @@ cdef class AckQueue:
             envelope.json = entry.json
             sink.push_refusal(
                 &envelope, self.data.data + (entry.subject - self.base), entry.subject_length,
-                entry.reception, now, ACK_UNKNOWN, sink.reason_data, sink.reason_length,
+                entry.reception, now, &sink.closed,
             )
         end = self.entries[keep - 1].end if keep > self.head else self.base
         self.count = keep
@@ -174,6 +178,10 @@ cdef class AckQueue:
             free(self.entries)
             self.entries = NULL
             self.head = self.count = self.capacity = 0
+
+
+cdef inline Refusal bad_request(const char* text) noexcept nogil:
+    return refusal_for(b"BAD_REQUEST", text, ACK_UNKNOWN)
 
 
 cdef inline void patch_timestamp(uint8_t* p, int64_t timestamp) noexcept nogil:
@@ -257,7 +265,7 @@ cdef class PartitionSink(SubscriptionSink):
     If a JetStream publisher expects another stream, `is_answered_by` is called with that stream's name and the subject.
     If it returns True, that stream sends the ack, and this one stores the message without conditions or an ack.
 
-    While `readonly`, every message is refused. `reason` says why the partition stores nothing, and negative acks
+    While `readonly`, every message is refused. `refusal` says why the partition stores nothing, and negative acks
     contain it.
 
     Messages get the current time. If the clock is set back by up to a second, as time servers do, they get the previous
@@ -293,7 +301,7 @@ cdef class PartitionSink(SubscriptionSink):
         self.skip_subjects(internal)
         self.batch_offset = next_offset
         self.last_timestamp = last_timestamp
-        self.reason = ""
+        self.refusal = "UNKNOWN", ""
         self.max_message_bytes = max_message_bytes
         self.max_ack_bytes = max_ack_bytes
         self.batch_max_messages = batch_max_messages
@@ -319,15 +327,16 @@ cdef class PartitionSink(SubscriptionSink):
         bytes_free(&self.held)
 
     @property
-    def reason(self) -> str:
-        """Why messages are refused, or "". At most MAX_REASON bytes."""
-        return self.refusal.decode()
+    def refusal(self) -> tuple:
+        """The `Reason` and the cause with which messages are refused. Acks have MAX_REASON bytes of the cause."""
+        return self.cause
 
-    @reason.setter
-    def reason(self, str reason):
-        self.refusal = reason.encode()[:MAX_REASON].decode(errors="ignore").encode()
-        self.reason_data = <const uint8_t*> PyBytes_AS_STRING(self.refusal)
-        self.reason_length = len(self.refusal)
+    @refusal.setter
+    def refusal(self, tuple refusal):
+        reason, cause = self.cause = refusal
+        text = with_advice(reason, cause.encode()[:MAX_REASON].decode(errors="ignore"))
+        self.closed_reason, self.closed_text = reason.encode(), text.encode()
+        self.closed = refusal_for(self.closed_reason, self.closed_text, ACK_UNKNOWN)
 
     @property
     def json_name(self) -> bytes:
@@ -442,8 +451,8 @@ cdef class PartitionSink(SubscriptionSink):
         cdef int64_t first = NO_ID  # the offset of an earlier message with the same id
         cdef int64_t place
         cdef int status
-        cdef const char* reason = NULL
-        cdef const char* refusal
+        cdef Refusal refusal
+        cdef const Refusal* misnumbered
         if self.is_internal(subject, subject_length):
             return 0
         if self.is_private(subject, subject_length):
@@ -511,31 +520,32 @@ cdef class PartitionSink(SubscriptionSink):
             envelope.value = payload  # without a key, a missing value is stored as empty, not as a tombstone
         if envelope.ttl == TTL_NONE:
             envelope.ttl = self.ttl
-        status = ACK_OK
+        refusal.error, refusal.length = ACK_OK, 0
         offset = self.batch_offset + self.builder.count
         if payload_length > self.max_message_bytes:
-            status = ACK_TOO_LARGE
+            refusal = refusal_for(b"MESSAGE_TOO_LARGE", b"", ACK_TOO_LARGE)
         elif self.readonly:
-            status = ACK_UNKNOWN
+            refusal = self.closed
         elif self.keeping:
-            status = ACK_UNKNOWN
-            reason = b"the partition is changing its leader, and too many messages are waiting; publish again"
+            refusal = refusal_for(
+                b"PUBLISH_AGAIN",
+                b"the partition is changing its leader, and too many messages are waiting; publish again", ACK_UNKNOWN,
+            )
         elif envelope.headers_refused:
-            status = ACK_UNKNOWN
-            reason = b"the message has too many headers, or one with too long a name"
+            refusal = bad_request(b"the message has too many headers, or one with too long a name")
         elif envelope.ttl == TTL_BAD:
-            status = ACK_UNKNOWN
-            reason = b"the header Nats-TTL is not a duration; write seconds, a duration such as 1h30m, or never"
+            refusal = bad_request(
+                b"the header Nats-TTL is not a duration; write seconds, a duration such as 1h30m, or never"
+            )
         elif subject_length > 65535 or reply_length > 65535:
-            status = ACK_UNKNOWN
-            reason = b"the subject or the reply subject is longer than 65535 bytes"
+            refusal = bad_request(b"the subject or the reply subject is longer than 65535 bytes")
         elif conditional:
-            status = conditions.status
-            if status == ACK_OK and conditions.stream.value_length and not bytes_equal(
+            refusal.error = conditions.status
+            if refusal.error == ACK_OK and conditions.stream.value_length and not bytes_equal(
                 conditions.stream.value, conditions.stream.value_length, self.stream_data, self.stream_length
             ):
-                status = WRONG_STREAM
-        if status == ACK_OK and self.known.window and self.headers.length:
+                refusal.error = WRONG_STREAM
+        if refusal.error == ACK_OK and self.known.window and self.headers.length:
             first = self.known.find(self.headers.data, self.headers.length, now)
             if first >= 0:
                 self.pass_number(&envelope.numbered, now)
@@ -550,36 +560,24 @@ cdef class PartitionSink(SubscriptionSink):
             if place >= 0:
                 return self.add_duplicate(&envelope, subject, subject_length, place, now, False)
             if self.is_addressed(&envelope):
-                refusal = self.check_number(&envelope.numbered, place, now)
-                if refusal != NULL:
-                    return self.refuse_number(&envelope, subject, subject_length, refusal, now)
+                misnumbered = self.check_number(&envelope.numbered, place, now)
+                if misnumbered != NULL:
+                    return self.refuse_number(&envelope, subject, subject_length, misnumbered, now)
             elif place == NUMBER_PASSED:
                 # Higher sequence numbers of this producer are already stored, so store this message without its number.
                 envelope.numbered.producer = 0
-        if status == ACK_OK and conditional:
-            status = self.check_conditions(&conditions, offset)
-        if status == ACK_OK and self.check_offsets and envelope.expected_offset not in (-1, offset):
-            status = ACK_INCORRECT_OFFSET
-        if status != ACK_OK:
+        if refusal.error == ACK_OK and conditional:
+            refusal.error = self.check_conditions(&conditions, offset)
+        if refusal.error == ACK_OK and self.check_offsets and envelope.expected_offset not in (-1, offset):
+            refusal = refusal_for(b"INCORRECT_OFFSET", b"", ACK_INCORRECT_OFFSET)
+        if refusal.error != ACK_OK:
             self.pass_number(&envelope.numbered, now)
             self.counts.refused(1)
-            if envelope.inbox_length:
-                if status in (UNSUPPORTED_HEADER, WRONG_ID):
-                    status = self.push_refusal(
-                        &envelope, subject, subject_length, now, now, status,
-                        conditions.named, min(conditions.named_length, <size_t> MAX_REASON),
-                    )
-                elif reason != NULL:
-                    status = self.push_refusal(
-                        &envelope, subject, subject_length, now, now, status, <const uint8_t*> reason, strlen(reason),
-                    )
-                else:
-                    status = self.push_refusal(
-                        &envelope, subject, subject_length, now, now, status,
-                        self.reason_data, self.reason_length if status == ACK_UNKNOWN else 0,
-                    )
-                if status < 0:
-                    return out_of_memory()
+            if refusal.error in (UNSUPPORTED_HEADER, WRONG_ID):
+                refusal.text = <const char*> conditions.named
+                refusal.length = min(conditions.named_length, <size_t> MAX_REASON)
+            if envelope.inbox_length and self.push_refusal(&envelope, subject, subject_length, now, now, &refusal) < 0:
+                return out_of_memory()
             return 0
         self.builder.add(
             subject, subject_length, reply, reply_length, envelope.key, envelope.key_length,
@@ -599,6 +597,7 @@ cdef class PartitionSink(SubscriptionSink):
             self.builder.attributes |= ATTRIBUTE_IDS
             self.known.add(self.headers.data, self.headers.length, offset, now)
         if envelope.inbox_length:
+            status = 0
             if envelope.policy == POLICY_LEADER:
                 status = self.push_ack(self.leader_acks, &envelope, subject, subject_length, offset, now)
             elif envelope.policy == POLICY_ALL:
@@ -646,16 +645,16 @@ cdef class PartitionSink(SubscriptionSink):
     cdef bint is_for_another(self, const Envelope* envelope) noexcept nogil:
         return (envelope.stream_length or envelope.mark != NULL) and not self.is_addressed(envelope)
 
-    cdef const char* check_number(self, const ProducerNumber* numbered, int64_t place, int64_t now) noexcept nogil:
+    cdef const Refusal* check_number(self, const ProducerNumber* numbered, int64_t place, int64_t now) noexcept nogil:
         """Return why a message with this number cannot be stored, or NULL. `place` is the result of `find_number`."""
         if place == NUMBER_PASSED:
-            return NUMBER_IN_DOUBT
+            return &NUMBER_IN_DOUBT
         if place == NUMBER_UNKNOWN and numbered.age:  # only a resent message can be a duplicate
             if not self.known.knows_since(now - <int64_t> numbered.age * 1000000):
-                return NUMBER_IN_DOUBT
+                return &NUMBER_IN_DOUBT
         # Accept a gap in the numbers if the producer has no older unacked message, because it will never resend the
         # missing ones. They were either acked and then lost, or abandoned.
-        return NULL if place == NUMBER_NEXT or numbered.unacked == 0 else NUMBER_TOO_EARLY
+        return NULL if place == NUMBER_NEXT or numbered.unacked == 0 else &NUMBER_TOO_EARLY
 
     cdef void pass_number(self, const ProducerNumber* numbered, int64_t now) noexcept nogil:
         """Record that this sequence number will never be stored, so that later messages do not wait for it."""
@@ -663,7 +662,7 @@ cdef class PartitionSink(SubscriptionSink):
             self.known.pass_number(numbered.producer, number_place(numbered), now)
 
     cdef int refuse_number(
-        self, Envelope* envelope, const uint8_t* subject, size_t subject_length, const char* reason, int64_t now,
+        self, Envelope* envelope, const uint8_t* subject, size_t subject_length, const Refusal* refusal, int64_t now,
     ) except -1 nogil:
         """Refuse a message because of its producer sequence number.
 
@@ -672,7 +671,7 @@ cdef class PartitionSink(SubscriptionSink):
         """
         self.counts.refused(1)
         if envelope.inbox_length:
-            if self.push_ack(self.leader_acks, envelope, subject, subject_length, 0, now, False, reason) < 0:
+            if self.push_ack(self.leader_acks, envelope, subject, subject_length, 0, now, False, refusal) < 0:
                 return out_of_memory()
         return 0
 
@@ -690,9 +689,9 @@ cdef class PartitionSink(SubscriptionSink):
 
     cdef int push_ack(
         self, AckQueue queue, Envelope* envelope, const uint8_t* subject, size_t subject_length,
-        int64_t offset, int64_t now, bint duplicate=False, const char* refusal=NULL,
+        int64_t offset, int64_t now, bint duplicate=False, const Refusal* refusal=NULL,
     ) noexcept nogil:
-        """Queue an ack, or a negative one with the reason `refusal`."""
+        """Queue an ack, or a negative one if `refusal` is given."""
         cdef AckEntry entry
         cdef int status
         entry.offset = offset
@@ -703,9 +702,7 @@ cdef class PartitionSink(SubscriptionSink):
             and memcmp(envelope.inbox, self.local_data, self.local_length) == 0
         )
         status = self.encode_ack(
-            &queue.data, queue.base, &entry, envelope, subject, subject_length, now, now,
-            ACK_OK if refusal == NULL else ACK_UNKNOWN, <const uint8_t*> refusal,
-            0 if refusal == NULL else strlen(refusal), duplicate,
+            &queue.data, queue.base, &entry, envelope, subject, subject_length, now, now, refusal, duplicate,
         )
         if status != 1:
             return status
@@ -714,26 +711,27 @@ cdef class PartitionSink(SubscriptionSink):
 
     cdef int push_refusal(
         self, Envelope* envelope, const uint8_t* subject, size_t subject_length,
-        int64_t reception, int64_t now, int error, const uint8_t* reason, size_t reason_length,
+        int64_t reception, int64_t now, const Refusal* refusal,
     ) noexcept nogil:
         """Encode a negative ack, to be sent immediately."""
         cdef AckEntry entry
         entry.offset = 0
         return 0 if self.encode_ack(
-            &self.refused, 0, &entry, envelope, subject, subject_length, reception, now, error, reason, reason_length,
+            &self.refused, 0, &entry, envelope, subject, subject_length, reception, now, refusal,
         ) >= 0 else -1
 
     cdef int encode_ack(
         self, ByteBuffer* b, size_t base, AckEntry* entry, Envelope* envelope, const uint8_t* subject,
-        size_t subject_length, int64_t reception, int64_t now, int error, const uint8_t* reason, size_t reason_length,
-        bint duplicate=False,
+        size_t subject_length, int64_t reception, int64_t now, const Refusal* refusal, bint duplicate=False,
     ) noexcept nogil:
         """Append a PUB command with an ack to `b`. Returns 1, 0 if it cannot be sent, or -1 if out of memory.
 
         The ack of a message that was too large has no commit timestamp.
         """
         cdef size_t length
-        cdef const char* why = NULL
+        cdef int error = ACK_OK if refusal == NULL else refusal.error
+        cdef const uint8_t* text = NULL if refusal == NULL else <const uint8_t*> refusal.text
+        cdef size_t text_length = 0 if refusal == NULL else refusal.length
         cdef size_t commit = 1 + TIMESTAMP_BYTES if error != ACK_TOO_LARGE else 0
         if now < MIN_TIMESTAMP:
             now = MIN_TIMESTAMP
@@ -742,16 +740,17 @@ cdef class PartitionSink(SubscriptionSink):
             return 0
         entry.json = envelope.json
         if envelope.json:
-            return self.encode_jetstream_ack(b, base, entry, envelope, error, reason, reason_length, duplicate)
-        why = reason_code_of_ack(error, reason, reason_length)
+            return self.encode_jetstream_ack(b, base, entry, envelope, error, text, text_length, duplicate)
         length = (
             ENVELOPE_HEADER + field_size(self.stream_length) + field_size(self.base_length)
             + field_size(subject_length) + number_size(<uint64_t> entry.offset) + field_size(envelope.inbox_length)
             + field_size(envelope.correlation_length) + number_size(<uint64_t> envelope.policy)
-            + number_size(<uint64_t> reception) + commit + number_size(error) + reason_code_size(why)
+            + number_size(<uint64_t> reception) + commit + number_size(error)
         )
-        if reason_length:
-            length += LONG_TAG_BYTES + varint_size(reason_length) + reason_length
+        if refusal != NULL:
+            length += reason_code_size(strlen(refusal.reason))
+        if text_length:
+            length += LONG_TAG_BYTES + varint_size(text_length) + text_length
         if duplicate:
             length += LONG_TAG_BYTES + 1
         if length > self.max_ack_bytes:
@@ -787,11 +786,12 @@ cdef class PartitionSink(SubscriptionSink):
             patch_timestamp(b.data + b.length, now)
             b.length += TIMESTAMP_BYTES
         put_number(b, 10, <uint64_t> error)
-        put_reason_code(b, why)
-        if reason_length:
+        if refusal != NULL:
+            put_reason_code(b, refusal.reason, strlen(refusal.reason))
+        if text_length:
             put_varint(b, (REASON_FIELD << 3) | 2)
-            put_varint(b, reason_length)
-            put(b, reason, reason_length)
+            put_varint(b, text_length)
+            put(b, text, text_length)
         if duplicate:
             put_varint(b, DUPLICATE_FIELD << 3)
             put_byte(b, 1)

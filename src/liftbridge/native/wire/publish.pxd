@@ -51,6 +51,7 @@ cdef class PublishCall(InlineRequestHandler):
     cdef readonly tuple blocked  # the stream, partition and correlation id of that request
     cdef public bint limit_checked, inbox_checked  # set after handling PAYLOAD_LIMIT and ACK_INBOX_UNCHECKED
     cdef readonly bint failed  # whether any response was an error
+    cdef readonly bint lost  # whether `lose` has failed a message
     cdef readonly uint64_t acks_of_others  # the number of acks from other streams on the same subject
     cdef ByteBuffer other_name
     cdef StreamRoute subject_route  # see `use_subject`
@@ -78,15 +79,15 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int add_ack(self, const uint8_t* ack, size_t length, uint64_t number, uint64_t message) except -1 nogil
     # Return how many of the waiting messages are larger than this.
     cdef size_t count_larger(self, size_t limit) noexcept
-    # Fail the unacked messages larger than `limit`, and the later ones with the error `behind` unless it is None.
-    cdef int refuse_larger(self, size_t limit, str reason, str behind) except -1
+    # Fail the unacked messages larger than `limit`, and the later ones with the cause `behind` unless it is None.
+    cdef int refuse_larger(self, size_t limit, str reason, str cause, str behind) except -1
     # Fail the unacked messages to a subject that NATS refuses, and add their routes to `concerned`.
-    cdef int refuse_subject(self, bytes subject, str reason, str doubt, set concerned) except -1
+    cdef int refuse_subject(self, bytes subject, str cause, set concerned) except -1
 
     # Internal to this part:
     cdef Py_ssize_t take_in(self, const uint8_t* data, size_t size) except -1
-    cdef Py_ssize_t take(self, const uint8_t* data, size_t size, bytes failure, const char** problem) except -1
-    cdef int publish(self, DecodedRequest* request, bytes failure) except -1
+    cdef Py_ssize_t take(self, const uint8_t* data, size_t size, tuple failure, const char** problem) except -1
+    cdef int publish(self, DecodedRequest* request, tuple failure) except -1
     cdef object find(self, DecodedRequest* request)
     cdef object authorize(self, bytes name)
     cdef bytes check_delay(self, DecodedRequest* request, StreamRoute route)
@@ -97,10 +98,13 @@ cdef class PublishCall(InlineRequestHandler):
     cdef bint goes_directly(self, PartitionSink sink, size_t size) except -1
     cdef int flush(self) except -1
     cdef int store(self) except -1
-    cdef int refuse(self, DecodedRequest* request, int code, bytes text) except -1
-    cdef int put_error(self, const uint8_t* correlation, size_t correlation_length, int code, bytes text) except -1
+    cdef int refuse(self, DecodedRequest* request, int code, bytes reason, bytes text) except -1
+    cdef int refuse_invalid(self, DecodedRequest* request, bytes text) except -1
+    cdef int put_error(
+        self, const uint8_t* correlation, size_t correlation_length, int code, bytes reason, bytes text,
+    ) except -1
     cdef bint counts(self, uint64_t number, const uint8_t* stream, size_t length) noexcept nogil
     cdef int put_negative(
-        self, const uint8_t* correlation, size_t length, uint64_t error, const uint8_t* reason, size_t reason_length,
+        self, const uint8_t* correlation, size_t length, uint64_t error, ProtoField* reason, ProtoField* text,
     ) except -1 nogil
-    cdef uint64_t fail_each(self, bytes text, Destination* place, size_t least, uint64_t since) except? 0
+    cdef uint64_t fail_each(self, str reason, str cause, Destination* place, size_t least, uint64_t since) except? 0

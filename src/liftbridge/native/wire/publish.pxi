@@ -111,20 +111,18 @@ cdef class PublishCall(InlineRequestHandler):
 
     # -- entering the pipeline
 
-    def feed(self, frames, str failure=None) -> int:
+    def feed(self, frames, tuple failure=None) -> int:
         """Publish the requests in `frames` until one has to wait (see `obstacle`). Returns the bytes consumed.
 
         If `failure` is given, waiting for the partition of the first request has failed, and that request gets
-        `failure` as its error. Also stops before an invalid request, and raises ValueError if it is the first one.
+        this reason and text. Also stops before an invalid request, and raises ValueError if it is the first one.
         """
         cdef Py_buffer view
         cdef size_t taken
         cdef const char* problem = NULL
         PyObject_GetBuffer(frames, &view, PyBUF_SIMPLE)
         try:
-            taken = self.take(
-                <const uint8_t*> view.buf, view.len, failure.encode() if failure is not None else None, &problem,
-            )
+            taken = self.take(<const uint8_t*> view.buf, view.len, failure, &problem)
         finally:
             PyBuffer_Release(&view)
         if problem != NULL and taken == 0:
@@ -156,7 +154,7 @@ cdef class PublishCall(InlineRequestHandler):
             self.send_answers()
         return taken
 
-    cdef Py_ssize_t take(self, const uint8_t* data, size_t size, bytes failure, const char** problem) except -1:
+    cdef Py_ssize_t take(self, const uint8_t* data, size_t size, tuple failure, const char** problem) except -1:
         """Implement `feed`. If a request is invalid, stop there and set `problem` to the error message."""
         cdef const uint8_t* p = data
         cdef const uint8_t* end = data + size
@@ -187,7 +185,7 @@ cdef class PublishCall(InlineRequestHandler):
 
     # -- the steps
 
-    cdef int publish(self, DecodedRequest* request, bytes failure) except -1:
+    cdef int publish(self, DecodedRequest* request, tuple failure) except -1:
         """Publish a request, or answer it with an error. Returns the `PublishWaitReason` if neither is possible yet."""
         cdef object found = self.find(request)
         cdef StreamRoute route
@@ -195,58 +193,60 @@ cdef class PublishCall(InlineRequestHandler):
         cdef EnvelopeLayout layout
         cdef size_t size
         if found is None:
-            return self.refuse(request, ERROR_NOT_FOUND, b"no such stream")
+            return self.refuse(request, ERROR_NOT_FOUND, b"STREAM_NOT_FOUND", b"no such stream")
         if not isinstance(found, StreamRoute):
             self.denied += 1
-            return self.refuse(request, ERROR_PERMISSION_DENIED, found)
+            return self.refuse(request, ERROR_PERMISSION_DENIED, b"PERMISSION_DENIED", found)
         route = <StreamRoute> found
         if route.internal:
-            return self.refuse(request, ERROR_PERMISSION_DENIED, b"only servers publish to this stream")
+            return self.refuse(
+                request, ERROR_PERMISSION_DENIED, b"PERMISSION_DENIED", b"only servers publish to this stream",
+            )
         if request.partition == PARTITION_BY_KEY:
             if request.numbered.producer:
-                return self.refuse(
-                    request, ERROR_BAD_REQUEST,
+                return self.refuse_invalid(
+                    request,
                     b"a message with a producer number has to name its partition, because the numbers count per "
                     b"partition; with PARTITION_BY_KEY, use the header Nats-Msg-Id instead",
                 )
             choose_partition(request, route.partitions)
         if request.partition < 0 or request.partition >= route.partitions:
-            return self.refuse(request, ERROR_NOT_FOUND, b"no such partition")
+            return self.refuse(request, ERROR_NOT_FOUND, b"PARTITION_NOT_FOUND", b"no such partition")
         flags = route.flags[request.partition] if route.flags != NULL else 0
         if flags & ROUTE_READONLY:
             return self.refuse(
-                request, ERROR_READONLY, b"the partition is readonly; SetStreamReadonly makes it writable",
+                request, ERROR_READONLY, b"READONLY", b"the partition is readonly; SetStreamReadonly makes it writable",
             )
         if route.check_offsets and request.policy == POLICY_NONE:
-            return self.refuse(request, ERROR_BAD_REQUEST, b"stream with concurrency control must have AckPolicy set")
+            return self.refuse_invalid(request, b"stream with concurrency control must have AckPolicy set")
         if request.policy < POLICY_LEADER or request.policy > POLICY_NONE:
-            return self.refuse(
-                request, ERROR_BAD_REQUEST, b"unknown ack policy %d; it is LEADER, ALL or NONE" % request.policy,
-            )
+            return self.refuse_invalid(request, b"unknown ack policy %d; it is LEADER, ALL or NONE" % request.policy)
         if request.headers_size and (refusal := self.check_delay(request, route)) is not None:
-            return self.refuse(request, ERROR_BAD_REQUEST, refusal)
+            return self.refuse_invalid(request, refusal)
         if not self.unary:
             request.inbox_length = 0
         elif request.inbox_length and not self.inbox_checked:
             return ACK_INBOX_UNCHECKED
         if not self.upstream.is_open:
-            return self.refuse(
-                request, ERROR_INTERNAL, self.upstream.closed_reason or b"the server has no connection to NATS",
-            )
+            if self.upstream.closed_reason is not None:
+                return self.refuse(request, ERROR_INTERNAL, b"PUBLISH_AGAIN", self.upstream.closed_reason)
+            return self.refuse(request, ERROR_INTERNAL, b"NATS_UNAVAILABLE", b"the server has no connection to NATS")
         self.measure(request, route, &layout)
         if layout.plain_block < 0:
-            return self.refuse(request, ERROR_BAD_REQUEST, INVALID_PLAIN_HEADER)
+            return self.refuse_invalid(request, INVALID_PLAIN_HEADER)
         size = max(layout.size, layout.plain_block + request.value_length)
         if size > self.upstream.max_message:
             if not self.limit_checked:
                 return PAYLOAD_LIMIT
             return self.refuse(
-                request, ERROR_INTERNAL,
+                request, ERROR_INTERNAL, b"MESSAGE_TOO_LARGE",
                 b"the message is larger than NATS max_payload: it takes %d bytes with its envelope, and NATS accepts %d"
                 % (size, self.upstream.max_message),
             )
         if flags & ROUTE_WAITING:
-            return PARTITION_NOT_READY if failure is None else self.refuse(request, ERROR_INTERNAL, failure)
+            if failure is None:
+                return PARTITION_NOT_READY
+            return self.refuse(request, ERROR_INTERNAL, failure[0].encode(), failure[1].encode())
         if self.meter is not None and not self.meter.charge(route.quota_owner, request.end - request.start):
             return QUOTA_EXCEEDED
         self.send(request, route, &layout)
@@ -501,16 +501,20 @@ cdef class PublishCall(InlineRequestHandler):
         """Return the publish responses since the last call, as gRPC messages."""
         return bytes_take(&self.answers) if self.answers.length else b""
 
-    cdef int refuse(self, DecodedRequest* request, int code, bytes text) except -1:
+    cdef int refuse(self, DecodedRequest* request, int code, bytes reason, bytes text) except -1:
         if self.meter is not None:
             self.meter.paid = 0
-        self.put_error(request.correlation, request.correlation_length, code, text)
+        self.put_error(request.correlation, request.correlation_length, code, reason, text)
         return NO_OBSTACLE
 
-    cdef int put_error(self, const uint8_t* correlation, size_t correlation_length, int code, bytes text) except -1:
+    cdef int refuse_invalid(self, DecodedRequest* request, bytes text) except -1:
+        return self.refuse(request, ERROR_BAD_REQUEST, b"BAD_REQUEST", text)
+
+    cdef int put_error(
+        self, const uint8_t* correlation, size_t correlation_length, int code, bytes reason, bytes text,
+    ) except -1:
         cdef ByteBuffer* b = &self.answers
-        cdef const char* reason = reason_code(code, text, NULL, 0)
-        cdef size_t detail = number_size(code) + field_size(len(text)) + reason_code_size(reason)
+        cdef size_t detail = number_size(code) + field_size(len(text)) + reason_code_size(len(reason))
         cdef size_t length = 2 + 1 + varint_size(detail) + detail + field_size(correlation_length)
         if bytes_reserve(b, GRPC_PREFIX + length) < 0:
             raise MemoryError
@@ -520,7 +524,7 @@ cdef class PublishCall(InlineRequestHandler):
         put_varint(b, detail)
         put_number(b, 1, code)
         put_field(b, 2, text, len(text))
-        put_reason_code(b, reason)
+        put_reason_code(b, reason, len(reason))
         put_field(b, 3, correlation, correlation_length)
         self.failed = True
         return 0
@@ -542,7 +546,7 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const uint8_t* p = envelope
         cdef const uint8_t* ack = envelope_payload(p, len(envelope), TYPE_ACK)
         if ack == NULL or self.add_ack(ack, len(envelope) - (ack - p), 0, 0) == ACK_INVALID:
-            self.fail_each(b"the message that arrived on the ackInbox is not an ack", NULL, 0, 0)
+            self.fail_each("INTERNAL", "the message that arrived on the ackInbox is not an ack", NULL, 0, 0)
         self.send_answers()
 
     cdef int add_ack(self, const uint8_t* ack, size_t length, uint64_t number, uint64_t message) except -1 nogil:
@@ -550,18 +554,19 @@ cdef class PublishCall(InlineRequestHandler):
         cdef const uint8_t* end = ack + length
         cdef const uint8_t* correlation = ack
         cdef const uint8_t* stream = ack
-        cdef const uint8_t* reason = ack
-        cdef size_t correlation_length = 0, stream_length = 0, reason_length = 0, size
+        cdef size_t correlation_length = 0, stream_length = 0, size
         cdef uint64_t error = ACK_OK
-        cdef ProtoField field
+        cdef ProtoField field, reason, text
         cdef ByteBuffer* b = &self.answers
         cdef SentMessage* sent = self.unacked.find(message)
         cdef uint64_t chosen = sent.partition if sent != NULL and sent.by_key else 0
+        reason.data = text.data = ack
+        reason.length = text.length = 0
         while p < end:
             p = get_field(p, end, &field)
             if p == NULL:
                 return ACK_INVALID
-            if field.wire == 2 and (1 <= field.number <= 3 or 5 <= field.number <= 6 or field.number == REASON_FIELD):
+            if field.wire == 2 and field.number in (1, 2, 3, 5, 6, REASON_FIELD, REASON_CODE_FIELD):
                 # The client gets this ack unchanged, and must be able to decode it.
                 if not is_utf8(field.data, field.length):
                     return ACK_INVALID
@@ -572,8 +577,9 @@ cdef class PublishCall(InlineRequestHandler):
                     correlation = field.data
                     correlation_length = field.length
                 elif field.number == REASON_FIELD:
-                    reason = field.data
-                    reason_length = field.length
+                    text = field
+                elif field.number == REASON_CODE_FIELD:
+                    reason = field
             elif field.number == 10 and field.wire == 0:
                 error = field.value
         if not self.counts(number, stream, stream_length):
@@ -583,7 +589,7 @@ cdef class PublishCall(InlineRequestHandler):
         if message != NO_NUMBER and not self.unacked.take(message) and (self.unary or message < self.given_up):
             return ACK_IGNORED
         if error != ACK_OK and self.subject_route is None:
-            self.put_negative(correlation, correlation_length, error, reason, reason_length)
+            self.put_negative(correlation, correlation_length, error, &reason, &text)
             return ACK_ANSWERED
         if self.unary:
             correlation_length = 0  # a unary response has the correlation id only inside the ack
@@ -603,18 +609,18 @@ cdef class PublishCall(InlineRequestHandler):
         return ACK_ANSWERED
 
     cdef int put_negative(
-        self, const uint8_t* correlation, size_t length, uint64_t error, const uint8_t* reason, size_t reason_length,
+        self, const uint8_t* correlation, size_t length, uint64_t error, ProtoField* reason, ProtoField* text,
     ) except -1 with gil:
-        cdef const char* text = NULL
-        cdef int code = refusal_of(error, reason, &reason_length, &text)
-        return self.put_error(correlation, length, code, <bytes> text + reason[:reason_length])
+        code, name, message = error_of_ack(error, reason.data[:reason.length], text.data[:text.length])
+        return self.put_error(correlation, length, code, name, message)
 
     # -- messages whose acks will not come
 
-    def lose(self, str reason) -> None:
-        """Fail every unacked message with `reason` and notify the owner, because no more acks will arrive."""
+    def lose(self, str cause) -> None:
+        """Report an unknown outcome for every unacked message and notify the owner, because no acks will arrive."""
         if self.unacked.waiting:
-            self.fail_each(reason.encode(), NULL, 0, 0)
+            self.lost = True
+            self.fail_each("OUTCOME_UNKNOWN", cause, NULL, 0, 0)
             self.given_up = self.unacked.next_number()
             self.send_answers()
 
@@ -627,15 +633,15 @@ cdef class PublishCall(InlineRequestHandler):
             count += message != NULL and message.size > limit
         return count
 
-    cdef int refuse_larger(self, size_t limit, str reason, str behind) except -1:
-        cdef uint64_t last = self.fail_each(reason.encode(), NULL, limit + 1, 0)
+    cdef int refuse_larger(self, size_t limit, str reason, str cause, str behind) except -1:
+        cdef uint64_t last = self.fail_each(reason, cause, NULL, limit + 1, 0)
         if last:
             if behind is not None:
-                self.fail_each(behind.encode(), NULL, 1, last)
+                self.fail_each("PUBLISH_AGAIN", behind, NULL, 1, last)
             self.send_answers()
         return 0
 
-    cdef int refuse_subject(self, bytes subject, str reason, str doubt, set concerned) except -1:
+    cdef int refuse_subject(self, bytes subject, str cause, set concerned) except -1:
         cdef StreamRoute route
         cdef Destination place
         cdef bint failed = False
@@ -648,20 +654,21 @@ cdef class PublishCall(InlineRequestHandler):
             if place.partition >= 0:
                 concerned.add(route)
                 # With `nats-plain`, NATS may have refused only the plain copy, so the message may be stored.
-                text = reason + doubt if route.acked or route.marks is not None else reason
-                if self.fail_each(text.encode(), &place, 1, 0):
+                reason = "OUTCOME_UNKNOWN" if route.acked or route.marks is not None else "INTERNAL"
+                if self.fail_each(reason, cause, &place, 1, 0):
                     failed = True
         if failed:
             self.send_answers()
         return 0
 
-    cdef uint64_t fail_each(self, bytes text, Destination* place, size_t least, uint64_t since) except? 0:
+    cdef uint64_t fail_each(self, str reason, str cause, Destination* place, size_t least, uint64_t since) except? 0:
         """Fail the unacked messages that have at least `least` bytes, starting at message number `since`.
 
         If `place` is not NULL, only messages to that partition fail. Returns the number of the last failed message plus
         one, or 0 if none failed.
         """
         cdef uint64_t number, last = 0
+        cdef bytes name = reason.encode(), text = with_advice(reason, cause).encode()
         cdef SentMessage* message
         for number in range(max(since, self.unacked.first), self.unacked.next_number()):
             message = self.unacked.find(number)
@@ -669,7 +676,7 @@ cdef class PublishCall(InlineRequestHandler):
                 continue
             if place != NULL and (message.stream != place.stream or message.partition != place.partition):
                 continue
-            self.put_error(self.unacked.correlation(message), message.length, ERROR_INTERNAL, text)
+            self.put_error(self.unacked.correlation(message), message.length, ERROR_INTERNAL, name, text)
             self.unacked.take(number)
             last = number + 1
         self.given_up = max(self.given_up, last)

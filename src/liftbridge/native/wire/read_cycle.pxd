@@ -27,7 +27,7 @@ cdef class SendBuffer:
     cdef public bint is_open  # whether writers may use the buffer; without a connection, bytes wait for the next one
     cdef public size_t max_message  # the maximum size of a message for the peer, in bytes
     cdef public size_t limit  # how many bytes may be queued before `has_room` returns False
-    cdef public bytes closed_reason  # the error that publishers get while the buffer is closed
+    cdef public bytes closed_reason  # if set, publishers get PUBLISH_AGAIN with this text while the buffer is closed
 
     cpdef bint has_room(self) noexcept
     cpdef int write(self, bytes data) except -1

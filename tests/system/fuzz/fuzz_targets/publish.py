@@ -127,7 +127,7 @@ def feed(call, wire: bytes, cuts: bytes) -> bool:
                 at += call.feed(memoryview(arrived)[at:end])
                 if call.obstacle is PublishWaitReason.PARTITION_NOT_READY:
                     assert at < end and call.blocked[:2] == ("closed", 1)
-                    at += call.feed(memoryview(arrived)[at:end], "waited in vain")
+                    at += call.feed(memoryview(arrived)[at:end], ("INTERNAL", "waited in vain"))
                 call.limit_checked = call.obstacle is PublishWaitReason.PAYLOAD_LIMIT
         except ValueError:
             return True
