@@ -109,7 +109,8 @@ STREAMS = _area(
         "1.5",
         "expect 0: stored; 0 again: `INCORRECT_OFFSET`; -1: stored; policy `NONE`: `BAD_REQUEST`",
         "",
-        "`streams.concurrency.control` is the default of streams; the original ignores it",
+        "`streams.concurrency.control` is the default of streams; the original ignores it; "
+        "`PublishToSubject` has no condition, where the original expects offset 0",
     ),
     (
         "Encryption at rest",

@@ -291,14 +291,17 @@ def test_publish_to_subject_needs_a_subject(api, subject):
         api.PublishToSubject(PublishToSubjectRequest(subject=subject), timeout=TIMEOUT)
 
 
+def test_publish_to_subject_has_no_expected_offset(api):
+    request = PublishToSubjectRequest(subject=concurrency_controlled(api))
+    acks = [api.PublishToSubject(request, timeout=TIMEOUT).ack for _ in range(2)]
+    assert [(ack.ackError, ack.offset) for ack in acks] == [(Ack.OK, 0), (Ack.OK, 1)]
+
+
 def test_publish_to_subject_returns_a_negative_ack_unchanged(api):
-    stream = concurrency_controlled(api)
-    request = PublishToSubjectRequest(subject=stream, correlationId="c")
-    assert (
-        api.PublishToSubject(request, timeout=TIMEOUT).ack.ackError == Ack.OK
-    )  # it carries 0, which is next
+    stream = create(api)
+    request = PublishToSubjectRequest(subject=stream, correlationId="c", headers={"Nats-TTL": b"soon"})
     ack = api.PublishToSubject(request, timeout=TIMEOUT).ack
-    assert (ack.ackError, ack.offset, ack.correlationId) == (Ack.INCORRECT_OFFSET, 0, "c")
+    assert (ack.ackError, ack.reasonCode, ack.correlationId) == (Ack.UNKNOWN, "BAD_REQUEST", "c")
     assert (ack.stream, ack.msgSubject) == (stream, stream)
     assert ack.receptionTimestamp and ack.commitTimestamp
 
@@ -317,7 +320,7 @@ def test_every_publish_reaches_nats_as_an_envelope(api, nats):
         b"1",
         stream,
         NONE,
-        0,
+        -1,
     )
     assert (second.stream, second.subject, second.value, second.headers["h"]) == (stream, stream, b"2", b"1")
     assert (third.value, third.correlationId, third.offset) == (b"3", "c", -1)

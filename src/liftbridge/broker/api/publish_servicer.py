@@ -306,6 +306,7 @@ class PublishServicer(api_grpc.APIServicer):
             ackInbox=input_message.ackInbox,
             correlationId=input_message.correlationId,
             ackPolicy=input_message.ackPolicy,
+            expectedOffset=-1,  # no condition; the default would demand offset 0
         )
         call = self._publisher.open(_PublishCallWakeupEvents(), unary=True)
         # The response has the same encoding as that of `Publish`.
