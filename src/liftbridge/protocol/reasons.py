@@ -123,6 +123,22 @@ class Reason(str, enum.Enum):
     """Perhaps stored: the leader no longer knows this producer's numbers. Resend only if a duplicate is
     acceptable."""
 
+    # Raised by the Python client
+    CONNECT_FAILED = "CONNECT_FAILED", UNAVAILABLE
+    """No connection could be opened. Start the server, or correct its address."""
+    HOST_NOT_FOUND = "HOST_NOT_FOUND", UNAVAILABLE
+    """The host name does not resolve. Correct it."""
+    WRONG_PORT = "WRONG_PORT", UNAVAILABLE
+    """Another protocol, such as NATS or HTTP/1, answers on this port. Correct the port."""
+    TLS_REQUIRED = "TLS_REQUIRED", UNAVAILABLE
+    """The server uses TLS, and the client does not. Connect with TLS."""
+    TLS_NOT_OFFERED = "TLS_NOT_OFFERED", UNAVAILABLE
+    """The client uses TLS, and the server does not. Connect without TLS."""
+    NO_LEADER = "NO_LEADER", UNAVAILABLE
+    """The partition has no leader. Start the servers that have its replicas."""
+    TOO_MANY_CALLS = "TOO_MANY_CALLS", DEADLINE_EXCEEDED
+    """The connection stayed at its limit of concurrent calls. Make fewer calls, or raise the limit."""
+
     def __new__(cls, name: str, code: str = "") -> Reason:
         member = str.__new__(cls, name)
         member._value_, member._code = name, code or name
@@ -159,6 +175,8 @@ _PHRASES: tuple[tuple[Reason, tuple[str, ...], str], ...] = (
     (Reason.SUBJECT_MISSING, _INVALID, r"^the stream needs a NATS subject$"),
     (Reason.NOTHING_TO_CHANGE, _INVALID, r" is to be changed$"),
     (Reason.STOP_REACHED, _EXHAUSTED, r"^the stop position is reached|^stop offset reached"),
+    (Reason.STOP_REACHED, _EXHAUSTED, r"^(the partition|stream) is empty|^there is nothing to deliver"),
+    (Reason.STOP_REACHED, _EXHAUSTED, r"^beginning of partition"),
     (Reason.END_OF_READONLY, _EXHAUSTED, r"^end of readonly partition"),
     (Reason.EMPTY_RANGE, _INVALID, r"^(the|a reverse) subscription would stop at |^stop offset is before"),
     (Reason.EMPTY_RANGE, ("INTERNAL",), r"^the stop timestamp is before the first message"),
