@@ -331,8 +331,8 @@ class PartitionReplica:
         """The brokers that could lead instead of this one, according to the metadata."""
         return {*self.model.isr, *self.model.elr} - {self._broker}
 
-    def is_in_touch(self, since: float) -> bool:
-        """Return whether this replica has been in touch with all that could lead, at or after the time
+    def has_contact_since(self, since: float) -> bool:
+        """Return whether this replica has had contact with all that could lead, at or after the time
         `since`. It then needs no controller to know the leader."""
         if (fetcher := self._fetcher) is not None:
             return fetcher.is_served and self.data.rivals <= {fetcher.leader}

@@ -151,7 +151,7 @@ class PartitionService(BaseServerService):
                 continue
             before, since = problem, trio.current_time() - self._lease_seconds
             async for partition in in_slices(self.streams):
-                reason = "" if problem is None or partition.is_in_touch(since) else str(problem)
+                reason = "" if problem is None or partition.has_contact_since(since) else str(problem)
                 if reason != partition.cut_off:
                     partition.cut_off = reason
                     partition.waiters.wake()
