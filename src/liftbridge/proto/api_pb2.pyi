@@ -287,7 +287,7 @@ class Broker(_message.Message):
     def __init__(self, id: _Optional[str] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., partitionCount: _Optional[int] = ..., leaderCount: _Optional[int] = ...) -> None: ...
 
 class StreamMetadata(_message.Message):
-    __slots__ = ("name", "subject", "error", "partitions", "creationTimestamp", "moreSubjects", "mirrorSource", "mirrorStream")
+    __slots__ = ("name", "subject", "error", "partitions", "creationTimestamp", "moreSubjects", "mirrorSource", "mirrorStream", "ignoresExpectedOffset")
     class Error(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         OK: _ClassVar[StreamMetadata.Error]
@@ -309,6 +309,7 @@ class StreamMetadata(_message.Message):
     MORESUBJECTS_FIELD_NUMBER: _ClassVar[int]
     MIRRORSOURCE_FIELD_NUMBER: _ClassVar[int]
     MIRRORSTREAM_FIELD_NUMBER: _ClassVar[int]
+    IGNORESEXPECTEDOFFSET_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     error: StreamMetadata.Error
@@ -317,7 +318,8 @@ class StreamMetadata(_message.Message):
     moreSubjects: _containers.RepeatedScalarFieldContainer[str]
     mirrorSource: str
     mirrorStream: str
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., error: _Optional[_Union[StreamMetadata.Error, str]] = ..., partitions: _Optional[_Mapping[int, PartitionMetadata]] = ..., creationTimestamp: _Optional[int] = ..., moreSubjects: _Optional[_Iterable[str]] = ..., mirrorSource: _Optional[str] = ..., mirrorStream: _Optional[str] = ...) -> None: ...
+    ignoresExpectedOffset: bool
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., error: _Optional[_Union[StreamMetadata.Error, str]] = ..., partitions: _Optional[_Mapping[int, PartitionMetadata]] = ..., creationTimestamp: _Optional[int] = ..., moreSubjects: _Optional[_Iterable[str]] = ..., mirrorSource: _Optional[str] = ..., mirrorStream: _Optional[str] = ..., ignoresExpectedOffset: bool = ...) -> None: ...
 
 class ConsumerGroupMetadata(_message.Message):
     __slots__ = ("groupId", "error", "coordinator", "epoch")

@@ -719,12 +719,14 @@ class DeleteGroupResponse(_message.Message):
     def __init__(self, positions: _Optional[int] = ...) -> None: ...
 
 class DescribeReadersRequest(_message.Message):
-    __slots__ = ("stream", "partitions")
+    __slots__ = ("stream", "partitions", "positions_only")
     STREAM_FIELD_NUMBER: _ClassVar[int]
     PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    POSITIONS_ONLY_FIELD_NUMBER: _ClassVar[int]
     stream: str
     partitions: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ...) -> None: ...
+    positions_only: bool
+    def __init__(self, stream: _Optional[str] = ..., partitions: _Optional[_Iterable[int]] = ..., positions_only: bool = ...) -> None: ...
 
 class CursorDescription(_message.Message):
     __slots__ = ("cursor", "positions")

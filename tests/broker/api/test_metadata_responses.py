@@ -11,6 +11,7 @@ import trio
 from rounds import soak
 
 from liftbridge.broker.api.metadata_responses import MetadataResponseBuilder, describe_partition
+from liftbridge.broker.config import load
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, UnfenceBrokerOperation
 from liftbridge.core.metadata.model import StreamSettings
@@ -46,7 +47,7 @@ class World:
             )
             self.apply(UnfenceBrokerOperation(name, self.state.brokers[name].epoch))
         self.answers = MetadataResponseBuilder(
-            HERE, AdvertisedAddresses(("localhost", 9292), ()), self.state, self
+            HERE, AdvertisedAddresses(("localhost", 9292), ()), self.state, self, load(None, {}, {})
         )
 
     def partition(self, stream: str, number: int) -> SimpleNamespace | None:
@@ -86,6 +87,7 @@ class World:
                 entry.error = api_pb2.StreamMetadata.UNKNOWN_STREAM
                 continue
             entry.subject, entry.creationTimestamp = stream.subject, stream.creation_ns
+            entry.ignoresExpectedOffset = True
             for model in stream.partitions:
                 replica = self.partition(name, model.id) or SimpleNamespace(model=model, data=nothing())
                 describe_partition(entry.partitions[model.id], replica)
@@ -225,7 +227,7 @@ async def test_clients_of_a_single_server_get_the_address_they_connected_to(
             number, RegisterBrokerOperation(name, uuid.UUID(int=number), (f"{name}:9292",), feature_level=2)
         )
     answers = MetadataResponseBuilder(
-        HERE, AdvertisedAddresses(("10.0.0.1", 9292), (), dialled), state, World()
+        HERE, AdvertisedAddresses(("10.0.0.1", 9292), (), dialled), state, World(), load(None, {}, {})
     )
     for _ in range(2):
         frames = await answers.of_cluster(api_pb2.FetchMetadataRequest(), authority)

@@ -22,6 +22,8 @@ from urllib.parse import urlsplit
 
 import trio
 
+from liftbridge.broker.config import ServerConfig
+from liftbridge.broker.config.partition_settings import partition_settings
 from liftbridge.broker.connections.own_addresses import Address, AdvertisedAddresses
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.streams import ReplicaManager
@@ -57,13 +59,19 @@ class MetadataResponseBuilder:
     """The builder of `FetchMetadata` responses. `encoded` counts partition encodings, for tests."""
 
     def __init__(
-        self, server_id: str, own: AdvertisedAddresses, state: ClusterState, streams: ReplicaManager
+        self,
+        server_id: str,
+        own: AdvertisedAddresses,
+        state: ClusterState,
+        streams: ReplicaManager,
+        config: ServerConfig,
     ) -> None:
         self.encoded = 0
         self._server_id = server_id
         self._own = own
         self._state = state
         self._streams = streams
+        self._config = config
         self._known: dict[str, _StreamMetadataCache] = {}
         self._encoding = trio.Lock()
         self._external = ExternalAddressTable(own.external)
@@ -170,7 +178,7 @@ class MetadataResponseBuilder:
                     continue
                 known = self._known.get(name)
                 if known is None or not known.describes(stream):
-                    known = self._known[name] = _StreamMetadataCache(stream)
+                    known = self._known[name] = _StreamMetadataCache(stream, self._config)
                 for model in stream.partitions:
                     self.encoded += known.update(model, self._streams.partition(name, model.id))
                     checked += 1
@@ -195,17 +203,20 @@ class _StreamMetadataCache:
         "_more_subjects",
         "_partitions",
         "_seen",
+        "_settings",
         "_stream_id",
     )
 
-    def __init__(self, stream: StreamRecord) -> None:
+    def __init__(self, stream: StreamRecord, config: ServerConfig) -> None:
         self._stream_id = stream.stream_id
         self._more_subjects = stream.more_subjects
+        self._settings = stream.settings
         self._head = api_pb2.StreamMetadata(
             name=stream.name,
             subject=stream.subject,
             moreSubjects=stream.more_subjects,
             creationTimestamp=stream.creation_ns,
+            ignoresExpectedOffset=not partition_settings(config, stream).check_offsets,
         ).SerializeToString()
         self._mirror = stream.mirror
         if stream.mirror is not None:
@@ -223,7 +234,7 @@ class _StreamMetadataCache:
     def describes(self, stream: StreamRecord) -> bool:
         """Return whether the cache is still valid for a stream, apart from changes in its partitions."""
         same = self._stream_id == stream.stream_id and self._more_subjects == stream.more_subjects
-        return same and self._mirror is stream.mirror
+        return same and self._mirror is stream.mirror and self._settings is stream.settings
 
     def update(self, model: PartitionRecord, partition: PartitionReplica | None) -> bool:
         """Re-encode a partition if it has changed, and return True in that case.

@@ -141,7 +141,7 @@ class ApiService(BaseServerService):
             controller.subscribe(activity.note, activity.on_snapshot)
             self.tasks.start_soon(activity.run)
         authorizer = self._services[AccessControlService].authorizer
-        responses = MetadataResponseBuilder(broker, self._connections.addresses, state, streams)
+        responses = MetadataResponseBuilder(broker, self._connections.addresses, state, streams, config)
         forwarder = self._forwarder = RpcForwarder(
             self._services, self.tasks, self._callers, responses.servers_at
         )

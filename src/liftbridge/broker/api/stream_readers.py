@@ -106,8 +106,9 @@ class DescribeReadersHandler:
         stored = self._state.streams.get(CURSORS_STREAM)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(add_bounds)
-            nursery.start_soon(self._add_subscriptions, response, request, stream, partitions)
-            nursery.start_soon(self._add_queues, response, stream.name, partitions)
+            if not request.positions_only:
+                nursery.start_soon(self._add_subscriptions, response, request, stream, partitions)
+                nursery.start_soon(self._add_queues, response, stream.name, partitions)
             for each in () if stored is None else stored.partitions:
                 for found in (groups, cursors):
                     nursery.start_soon(self._add_stored, response, found, each.id, stream.name, partitions)
