@@ -18,11 +18,11 @@ from liftbridge.proto import api_pb2
 # A server that is starting, or does not know a stream yet, answers with errors.
 until = functools.partial(waiting.until, retry_on=grpc.RpcError)
 
-# A server that the machine starves of processor time stays a member. So does a killed one, unless the test
-# uses `Servers.crash`. Under pytest, these servers run with `steady_member.py`. Their heartbeats are too
-# infrequent for the default timeouts, so all servers of a cluster need this setting, or none.
+# A server that the machine starves of processor time stays a member. So does a killed one, for a long time,
+# while one that stops gracefully leaves at once.
 NO_FAILOVER = {"clustering.session.timeout": "15s"}
-_STEADY_MEMBER = str(Path(__file__).with_name("steady_member.py"))
+# For the few tests that wait for a failover with real processes. Others belong in tests/virtual.
+SLOW_FAILOVER = {"clustering.session.timeout": "6s"}
 
 
 def constants(module: str, **values: float) -> str:
@@ -33,39 +33,20 @@ def constants(module: str, **values: float) -> str:
     return "\n".join([*lines, ""])
 
 
-class _Member(Server):
-    """A server of `Servers`."""
-
-    def spawn(self) -> None:
-        own = self.prepare
-        # A prefix or another PYTHONPATH may run other code than that of this checkout.
-        ordinary = self.under_pytest and not self.prefix and "PYTHONPATH" not in self.environment
-        if ordinary and NO_FAILOVER.items() <= self.config.items():
-            arguments = f"{str(self.directory.parent)!r}, {self.server_id!r}"
-            self.prepare = f"import runpy; runpy.run_path({_STEADY_MEMBER!r})['adapt']({arguments})\n{own}"
-        try:
-            super().spawn()
-        finally:
-            self.prepare = own
-
-
 class Servers:
     """Servers of one cluster, by number; the first begins it, the others join.
 
-    `config` and `prepare` apply to every server.
+    `config` applies to every server.
 
     Attributes:
         all: the servers, running or not.
         nats: the NATS server that they share.
     """
 
-    def __init__(
-        self, directory: Path, count: int, config: dict[str, Any] | None = None, *, prepare: str = ""
-    ) -> None:
+    def __init__(self, directory: Path, count: int, config: dict[str, Any] | None = None) -> None:
         self.nats = Nats(directory / "nats")
         self._directory = directory
         self._config = config or {}
-        self._prepare = prepare
         self._apis: dict[tuple[str, object], Api] = {}
         self.all = [self._make(number) for number in range(count)]
 
@@ -76,7 +57,7 @@ class Servers:
             "logging.level": "info",
             **self._config,
         }
-        server = _Member(self._directory / f"server{number}", config, embedded=False, prepare=self._prepare)
+        server = Server(self._directory / f"server{number}", config, embedded=False)
         server.server_id = f"s{number}"
         return server
 
@@ -89,13 +70,6 @@ class Servers:
         self.all.append(self._make(len(self.all)))
         self._start(self.all[-1])
         return self.all[-1]
-
-    def crash(self, *servers: Server) -> None:
-        """Kill servers. With `NO_FAILOVER`, their sessions expire at once."""
-        for server in servers:
-            server.kill()
-        for server in servers:
-            (self._directory / f"{server.server_id}.crashed").touch()
 
     def start_together(self, *servers: Server) -> None:
         """Start servers that need each other for a majority."""

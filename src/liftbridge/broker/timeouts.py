@@ -9,7 +9,7 @@ Invariants:
 - The lease is the same on every server, and shorter than every permitted session timeout. Whichever server is
   the controller, it fences a leader only after the lease of that leader has expired.
 
-Tests: tests/system/clustering/test_session_timeout.py.
+Tests: tests/virtual/test_virtual_sessions.py.
 """
 
 from __future__ import annotations

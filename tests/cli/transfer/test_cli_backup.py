@@ -268,7 +268,7 @@ def test_a_backup_names_what_a_dead_server_has(tmp_path):
             cli(three[0], "cursor", "set", "c", "s", "41", "-p", str(number))
         dead = three[2]
         (lost,) = (number for number in range(3) if three.leader_of("s", number) is dead)
-        three.crash(dead)
+        assert dead.stop() == 0
         until(lambda: not described(api, "s", lost).leader)
         three.leader_of("__cursors")
         file = tmp_path / "nightly"

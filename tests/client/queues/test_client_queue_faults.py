@@ -1,16 +1,13 @@
 """Workers while connections break, servers fail and tokens change."""
 
-import os
-import signal
 from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-from harness import Server, freeze
+from harness import Server
 from queue_support import GROUP, counted, filled
 from relay import Relay
 from renewed_tokens import QUICK_RELOAD, RULES, issue, revoke, write
 from secured import MODEL, Files
-from servers import Servers, until
 
 import liftbridge.client as lc
 from liftbridge.client import sync
@@ -101,23 +98,6 @@ def test_worker_waits_for_a_server_that_restarts(server):
             server.start()
             running.done()
             assert next(jobs).offset == 2
-
-
-def test_job_stays_with_its_worker_when_the_leader_is_frozen(tmp_path):
-    with Servers(tmp_path, 3, CURSORS) as servers:
-        with sync.connect(*(each.address for each in servers.all)) as client:
-            name = filled(client, 2, replication_factor=3)
-            until(lambda: len(client.stream("__cursors").partitions[0].isr) == 3)
-        leader = servers.leader_of(name)
-        with sync.connect(leader.address) as client, client.queue(name, group=GROUP) as jobs:
-            job = next(jobs)
-            freeze(leader.pid)
-            try:
-                job.done()
-                following = next(jobs)
-                assert (following.offset, following.delivery) == (1, 1)
-            finally:
-                os.kill(leader.pid, signal.SIGCONT)
 
 
 def test_worker_continues_with_a_renewed_token_and_ends_without_its_right(tmp_path):

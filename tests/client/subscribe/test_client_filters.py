@@ -173,7 +173,7 @@ def test_a_subscription_continues_across_an_upgrade_and_back(tmp_path):
     """Each server decides anew who applies the filter."""
     servers = Servers(tmp_path, 2)
     old, new = servers.all
-    new.config["clustering.session.timeout"] = "10s"  # the old server needs the real heartbeat intervals
+    new.config["clustering.session.timeout"] = "10s"
     old.environment = released.environment("820495f")
     with servers, sync.connect(*(each.address for each in servers.all)) as client:
         name = create(client, replication_factor=2)

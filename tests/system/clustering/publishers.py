@@ -17,7 +17,7 @@ from typing import Any
 
 from calls import TIMEOUT, NatsClient, ack_of, envelope
 from rounds import soak
-from servers import Servers, constants, until, values
+from servers import Servers, until, values
 
 from liftbridge.proto import api_pb2
 
@@ -27,13 +27,6 @@ WINDOW = 64  # messages of the pipelining client without an ack
 # leadership transfer, while messages from NATS must arrive in the middle of one.
 PAUSE = soak(0.05, 0.004)
 NATS_PAUSE = soak(0.02, 0.004)
-# For `Server.prepare`: a stopping server does not give up on its handover because a process is starved.
-PATIENT_STOP = (
-    constants("broker.partitions.leadership_transfer", SHUTDOWN_TRANSFER_TIMEOUT=10)
-    + constants("broker.cluster.cluster", TRANSFER_TIMEOUT=12)
-    + constants("broker.api.publish_servicer", SHUTDOWN_ACK_TIMEOUT=8)
-    + constants("broker.api.service", SHUTDOWN_GRACE_PERIOD=10)
-)
 
 
 class Publishers:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shutil
 import uuid
 from itertools import takewhile
 
@@ -12,7 +11,6 @@ from calls import create, publish, refused, subscribe
 from erasure_support import files_with, secret
 from in_sync_reads import wait_readable
 from operating import Operator
-from repair_helpers import spoil
 from servers import NO_FAILOVER, Servers, described, until
 
 from liftbridge.client import AckPolicy, sync
@@ -26,8 +24,8 @@ def three(tmp_path_factory):
         assert not any("Traceback" in server.log for server in servers.all)
 
 
-def filled(three, count=5, replicas=3):
-    api, values = three.any_api(), [secret() for _ in range(count)]
+def filled(three, replicas=3):
+    api, values = three.any_api(), [secret() for _ in range(5)]
     name = create(api, replicationFactor=replicas)
     with (
         sync.connect(three[0].address) as client,
@@ -39,10 +37,9 @@ def filled(three, count=5, replicas=3):
 
 
 def roles(three, name):
-    """The leader, and another server whose death needs no election of a controller."""
+    """The leader, and another server."""
     leader = three.leader_of(name)
-    needed = leader.server_id, Operator(leader).Status().controller
-    return leader, next(server for server in three.all if server.server_id not in needed)
+    return leader, next(server for server in three.all if server is not leader)
 
 
 def in_sync(three, name, count):
@@ -70,11 +67,6 @@ def read_from(three, server, name):
         call.cancel()
 
 
-def directory_of(server, name):
-    (found,) = Operator(server).DescribeStreams(streams=[name]).streams
-    return server.data_dir / "streams" / found.stream_id / "0"
-
-
 def test_paused_replicas_erase_and_stay_paused(three):
     name, values = filled(three)
     three.any_api().PauseStream(api_pb2.PauseStreamRequest(name=name))
@@ -99,39 +91,3 @@ def test_new_replicas_get_behind_an_erased_last_message(three):
     Operator(leader).wait_still()
     assert read_from(three, other, name) == [1, 2, 3]
     assert not any(files_with(server, values[each]) for server in three.all for each in (0, 4))
-
-
-def test_replica_that_was_down_erases_when_it_returns_and_repairs_itself(three):
-    (name, values), (damaged, others) = filled(three), filled(three)
-    leaders = three.leader_of(name), three.leader_of(damaged)
-    away = next(server for server in three.all if server not in leaders)
-    three.crash(away)
-    in_sync(three, name, 2)
-    late = secret()
-    publish(leaders[0].api(), name, late, ackPolicy=api_pb2.ALL)
-    done = erase(leaders[0], name, 1, 5)
-    assert [(each.broker, each.reason) for each in done.pending] == [(away.server_id, "it does not answer")]
-    erase(leaders[0], damaged, 1)
-    (segment,) = files_with(away, others[1])
-    spoil(segment, segment.read_bytes().index(others[1]) - 3)
-    assert files_with(away, values[1])
-    away.start()
-    until(lambda: not any(files_with(away, each) for each in (values[1], others[1])))
-    assert read_from(three, away, name) == read_from(three, away, damaged) == [0, 2, 3, 4]
-    assert not files_with(away, late) and not erase(away, name, 1, 5).pending
-
-
-def test_old_copy_is_replaced_after_the_metadata_has_forgotten_its_erasures(three, tmp_path):
-    name, values = filled(three, 2150)
-    leader, other = roles(three, name)
-    directory = directory_of(other, name)
-    shutil.copytree(directory, tmp_path / "copy")
-    for first in range(0, 2100, 700):  # more than the metadata can remember
-        assert not erase(leader, name, *range(first, first + 700)).pending
-    three.crash(other)
-    shutil.rmtree(directory)
-    shutil.copytree(tmp_path / "copy", directory)
-    other.start()
-    until(lambda: "its log is deleted, and copied again" in other.log, 30)
-    assert read_from(three, other, name) == list(range(2100, 2150))
-    assert not files_with(other, values[0]) and not erase(leader, name, 0, 2099).pending

@@ -1,17 +1,13 @@
-"""The Python client stores each message once and in order, whatever happens to the leader."""
+"""The Python client stores each message once and in order, with real NATS, syncs and timeouts."""
 
 from __future__ import annotations
 
-import os
-import signal
 import threading
 
 import pytest
 from calls import TIMEOUT, create
-from harness import freeze
-from reuse import reused
 from rounds import soak
-from servers import NO_FAILOVER, Servers, described, until, values
+from servers import Servers, until, values
 
 from liftbridge.client import AckPolicy, Options, sync
 
@@ -19,17 +15,6 @@ pytestmark = pytest.mark.soak
 
 BATCH = 20
 OPTIONS = Options(timeout=TIMEOUT, ack_timeout=1)
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with Servers(tmp_path_factory.mktemp("cluster"), 3, NO_FAILOVER) as servers:
-        yield servers
-
-
-@pytest.fixture
-def three(cluster):
-    yield from reused(cluster)
 
 
 class Publisher(threading.Thread):
@@ -70,60 +55,40 @@ def wait_rounds(publishers: list[Publisher], count: int) -> None:
         assert not each.errors
 
 
-def test_messages_are_stored_once_and_in_order_while_leaders_are_frozen(tmp_path):
-    """The default session timeout detects it."""
-    with Servers(tmp_path, 3) as servers:
-        publish_during(servers, "frozen")
-
-
-@pytest.mark.parametrize("fault", ["killed", "stopped"])
-def test_messages_are_stored_once_and_in_order_while_leaders_are(three, fault):
-    publish_during(three, fault)
-
-
-def test_messages_are_stored_once_and_in_order_while_nats_restarts(three):
-    publish_during(three, "without NATS")
-
-
-def publish_during(servers, fault):
-    create(servers.any_api(), "orders", replicationFactor=3)
-    publishers = [Publisher(servers, "single"), Publisher(servers, "many")]
-    for publisher in publishers:
-        publisher.start()
-    try:
-        for _ in range(soak(1, 2)):
-            interrupt(servers, publishers, fault)
-            servers.wait_in_sync("orders", 3)
-            wait_rounds(publishers, 3)
-    finally:
+def test_messages_are_stored_once_and_in_order_while_nats_and_the_leader_are_killed(tmp_path):
+    servers = Servers(tmp_path, 3)
+    for server in servers.all:
+        server.real_syncs = True
+    with servers:
+        create(servers.any_api(), "orders", replicationFactor=3)
+        publishers = [Publisher(servers, "single"), Publisher(servers, "many")]
         for publisher in publishers:
-            publisher.over.set()
-            publisher.join()
-    stored = values(servers.leader_of("orders").api(), "orders", sum(len(each.sent) for each in publishers))
+            publisher.start()
+        try:
+            for _ in range(soak(1, 2)):
+                interrupt(servers, publishers, servers.nats.stop, servers.nats.start)
+                leader = servers.leader_of("orders")
+                interrupt(servers, publishers, leader.kill, leader.start)
+        finally:
+            for publisher in publishers:
+                publisher.over.set()
+                publisher.join()
+        stored = until(
+            lambda: values(servers.any_api(), "orders", sum(len(each.sent) for each in publishers))
+        )
     for publisher in publishers:
         assert not publisher.errors
         assert [each for each in stored if each.startswith(publisher.name.encode())] == publisher.sent
 
 
-def interrupt(servers, publishers, fault):
+def interrupt(servers, publishers, cause, repair):
     """Cause a fault while messages are in flight, and repair it."""
-    leader = servers.leader_of("orders")
     for publisher in publishers:
         publisher.pause = 0
     wait_rounds(publishers, soak(5, 25))
-    {
-        "without NATS": servers.nats.stop,
-        "frozen": lambda: freeze(leader.pid),
-        "killed": leader.kill,
-        "stopped": leader.stop,
-    }[fault]()
+    cause()
     for publisher in publishers:
         publisher.pause = 0.05
-    if fault == "without NATS":
-        servers.nats.start()
-    elif fault == "frozen":
-        other = next(each for each in servers.all if each is not leader).api()
-        until(lambda: described(other, "orders").leader != leader.server_id)
-        os.kill(leader.pid, signal.SIGCONT)
-    else:
-        leader.start()
+    repair()
+    servers.wait_in_sync("orders", 3)
+    wait_rounds(publishers, 3)

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import os
 import re
-import signal
 import urllib.request
 
 import grpc
 import pytest
 from calls import TIMEOUT, create, drain, fresh, publish, publish_many, refused, subscribe, take
-from harness import freeze
 from operating import Operator
 from queue_calls import Worker, call, wait_figures
 from servers import NO_FAILOVER, Servers, described, until
@@ -67,33 +65,6 @@ def test_stopping_server_ends_subscriptions_before_the_go_client_closes_their_co
         staying.append(subscribe(leader.api(**go, **balanced), name))
         publish(leader.api(), name, b"x")
         assert [next(reading).value for reading in staying] == [b"x"] * 3
-
-
-def test_calls_continue_when_leaders_are_frozen_and_killed(tmp_path):
-    with Servers(tmp_path, 3, CONFIG) as servers:
-        name, first, other = stream_and_servers(servers, replicationFactor=3)
-        api = other.api()
-        until(lambda: len(described(api, name).isr) == 3)
-        publish(first.api(), name, b"stored", ackPolicy=api_pb2.ALL)
-        reading = subscribe(api, name)
-        freeze(first.pid)
-        try:
-            assert drain(reading)[1] is Code.UNAVAILABLE
-            # The link closes before the session expires, so the leader could otherwise change at any time.
-            until(lambda: described(api, name).leader not in ("", first.server_id))
-        finally:
-            os.kill(first.pid, signal.SIGCONT)
-
-        until(lambda: len(described(api, name).isr) == 3)
-        second = servers.leader_of(name)
-        api = next(server for server in servers.all if server is not second).api()
-        reading = until(lambda: subscribe(api, name))
-        second.kill()
-        assert drain(reading)[1] is Code.UNAVAILABLE
-        assert "forwards this call to server" in reading.details()
-        reading = until(lambda: subscribe(api, name, startPosition="EARLIEST"))
-        assert next(reading).value == b"stored"
-        reading.cancel()
 
 
 @pytest.mark.parametrize("replicas", [1, 3])

@@ -1,22 +1,19 @@
-"""Servers that lost their identity file, and servers with the same id."""
+"""Servers that lost their identity file, or have that of another server or cluster."""
 
 from __future__ import annotations
 
 import os
 import shutil
-import signal
 import uuid
 
 import pytest
 from calls import create, nullable, publish, publish_many
-from harness import Nats, Server, freeze, run_command
-from servers import NO_FAILOVER, Servers, constants, until, values
+from harness import Nats, Server, run_command
+from servers import until, values
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory
-from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
 from liftbridge.broker.metadata.journal import MetadataJournal
 from liftbridge.core.raft import EntryKind, RaftLogEntry, RaftMembership, encode_members
-from liftbridge.proto import api_pb2
 
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "k" * 32}
 VALUES = [b"%d" % number for number in range(100)]
@@ -41,27 +38,6 @@ def restore(server: Server, *arguments: object) -> str:
 def nats(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         yield nats
-
-
-def test_copy_of_a_server_starts_only_after_the_original_stops(tmp_path, nats):
-    config = {"nats.servers": [nats.url], "clustering.server.id": "one"}
-    with Server(tmp_path / "original", config, embedded=False) as original:
-        create(original.api(), "orders")
-        original.kill()
-        patient = constants("broker.cluster.duplicate_ids", PROBE_TIMEOUT=30)
-        copy = Server(tmp_path / "copy", config, embedded=False, prepare=patient)
-        shutil.copytree(original.data_dir, copy.data_dir)
-        original.start()
-        copy.spawn()
-        assert copy.wait_end(90) == 1
-        copy.wait_log(f"server one runs already, at {original.address} since ")
-        original.wait_log("another server was started under the id of this one, one, at 127.0.0.1:")
-        publish_many(original.api(), "orders", VALUES)
-        assert values(original.api(), "orders", len(VALUES)) == VALUES
-        original.kill()
-        with copy:
-            assert "counts as gone" not in copy.log, "NATS says at once that nobody listens"
-            assert publish(copy.api(), "orders", b"to the copy").offset == 0
 
 
 def test_server_without_identity_file_keeps_its_data(tmp_path):
@@ -100,23 +76,6 @@ def test_logs_of_a_lost_cluster_are_kept_and_restored(tmp_path):
         assert until(lambda: values(server.api(), "again", 1)) == [b"value"]
 
 
-def test_server_without_its_logs_does_not_lead(tmp_path):
-    """Its metadata still says that it is in sync."""
-    often = constants("broker.cluster.cluster", INVENTORY_INTERVAL=0.1)
-    with Servers(tmp_path, 2, NO_FAILOVER, prepare=often) as servers:
-        create(servers.any_api(), "orders", replicationFactor=2)
-        publish_many(servers.any_api(), "orders", VALUES, ackPolicy=api_pb2.ALL)
-        leader = servers.leader_of("orders")
-        until(lambda: (leader.data_dir / INVENTORY_FILE).stat().st_size)
-        for server in servers.all:
-            server.kill()
-        shutil.rmtree(leader.data_dir / "streams")
-        servers.start_together(*servers.all)
-        leader.wait_log("has lost the logs of 1 partitions")
-        assert values(servers.leader_of("orders").api(), "orders", len(VALUES)) == VALUES
-        until(lambda: len(files(leader)) == 1)
-
-
 def test_data_directory_of_another_cluster_is_reported_on_both_sides(tmp_path, nats):
     """Its metadata names a second server, which is absent."""
     config = {"nats.servers": [nats.url], "clustering.server.id": "one"}
@@ -133,26 +92,6 @@ def test_data_directory_of_another_cluster_is_reported_on_both_sides(tmp_path, n
         wrong.wait_log("If the directory holds no streams, move it away")
         server.wait_log(f"server two at {wrong.address.partition(':')[0]}:")
         assert f"belongs to cluster {cluster_id} and this one to" in server.log
-
-
-def test_copy_stops_when_the_suspended_original_returns(tmp_path, nats):
-    """The original is suspended while the copy starts."""
-    config = {"nats.servers": [nats.url], "clustering.server.id": "one"}
-    with Server(tmp_path / "original", config, embedded=False) as original:
-        create(original.api(), "orders")
-        original.stop()
-        copy = Server(tmp_path / "copy", config, embedded=False)
-        shutil.copytree(original.data_dir, copy.data_dir)
-        original.start()
-        freeze(original.pid)
-        copy.prepare = constants("broker.cluster.duplicate_ids", PROBE_TIMEOUT=0.3)
-        with copy:
-            assert "has not answered for 0.3 s: it counts as gone" in copy.log
-            os.kill(original.pid, signal.SIGCONT)
-            assert copy.wait_end(90) == 1
-            copy.wait_log(f"server one runs already, at {original.address} since ")
-        publish_many(original.api(), "orders", VALUES)
-        assert values(original.api(), "orders", len(VALUES)) == VALUES
 
 
 def test_only_copy_of_a_replica_is_never_deleted(tmp_path):

@@ -3,72 +3,17 @@
 from __future__ import annotations
 
 from datetime import timedelta
-from functools import partial
 
-import grpc
 import pytest
-from calls import TIMEOUT, create, publish, publish_many, refused
+from calls import create, publish, publish_many
 from harness import Server, run_command
-from mirroring import content, problem, stored_form, wait_copied, write_sources
+from mirroring import content, stored_form, wait_copied, write_sources
 from operating import Operator
-from peer_links import wait_linked
 from queue_support import GROUP, counted, filled
-from servers import NO_FAILOVER, Servers, constants, described, messages, until
+from servers import SLOW_FAILOVER, Servers, messages, until
 
 from liftbridge.client import sync
 from liftbridge.proto import api_pb2
-
-
-@pytest.fixture
-def three(tmp_path):
-    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
-        yield servers
-
-
-def test_server_that_is_down_costs_a_mirror_no_replica(tmp_path):
-    # The cluster is its own source, so that three servers are enough.
-    config = write_sources(file := tmp_path / "eu.yaml", eu={"servers": ["127.0.0.1:1"]})
-    with Servers(tmp_path, 3, config | NO_FAILOVER) as three:
-        write_sources(file, eu={"servers": [three[0].address]})
-        create(three[0].api(), "orders", replicationFactor=3)
-        three[2].stop()
-        mirror = partial(Operator(three[0]).CreateMirror, stream="copy", source="eu", source_stream="orders")
-        with refused(grpc.StatusCode.INVALID_ARGUMENT, "not counting 1 that is down; lower it or try again"):
-            mirror()
-        three[2].start()
-        assert until(mirror).replication_factor == 3
-
-
-def test_unclean_election_stops_only_the_mirrors_that_have_lost_messages(three, tmp_path):
-    wait_linked(three[2])
-    api = three[2].api()
-    create(api, "orders", replicationFactor=2)  # on the first two, as nobody has anything yet
-    publish_many(api, "orders", [b"common"] * 3, ackPolicy=api_pb2.ALL)
-    config = write_sources(tmp_path / "eu.yaml", eu={"servers": [each.address for each in three.all]})
-    report_at_once = constants("broker.mirrors.copier", PROBLEM_DELAY=0.1)
-    with Server(tmp_path / "target", config, prepare=report_at_once) as target:
-        here = target.api()
-        for name in ("ahead", "behind"):
-            Operator(target).CreateMirror(stream=name, source="eu", source_stream="orders")
-            wait_copied(target, name, 3)
-        here.PauseStream(api_pb2.PauseStreamRequest(name="behind"), timeout=TIMEOUT)
-        three.crash(three[0])
-        # Only the new leader knows when it receives messages. Others may publish before that.
-        successor = three[1].api()
-        until(lambda: list(described(successor, "orders").isr) == ["s1"])
-        publish_many(successor, "orders", [b"lost"] * 2, ackPolicy=api_pb2.ALL)
-        wait_copied(target, "ahead", 5)
-        three.crash(three[1])
-        three[0].start()
-        operator = Operator(three[2])
-        until(lambda: operator.Status().offline)
-        operator.ElectLeaders(stream="orders", unclean=True)
-        until(lambda: "3 to 4 in an unclean election" in problem(target, "ahead", "mirror_diverged").reason)
-        publish_many(three[0].api(), "orders", [b"after"] * 4, ackPolicy=api_pb2.ALL)
-        (promoted,) = Operator(target).PromoteMirror(stream="behind", catch_up_ms=30_000).partitions
-        assert promoted.last_offset == 6
-        assert content(here, "behind") == content(three[0].api(), "orders")
-        assert [each[3] for each in content(here, "ahead")] == [b"common"] * 3 + [b"lost"] * 2
 
 
 @pytest.fixture(scope="module")
@@ -84,7 +29,7 @@ def failed_over(tmp_path_factory):
         publish_many(there, create(there, "orders"), [b"purged"] * 5 + [b"a"])
         Operator(source).PurgeStream(stream="orders", before_offset=5)
         config = write_sources(file := directory / "eu.yaml", eu=other) | {"cursors.stream.partitions": 3}
-        with Servers(directory, 3, config | NO_FAILOVER) as three:
+        with Servers(directory, 3, config | SLOW_FAILOVER) as three:
             addresses = [each.address for each in three.all]
             write_sources(file, eu=other, own={"servers": addresses})
             with sync.connect(*addresses) as client:
@@ -100,7 +45,7 @@ def failed_over(tmp_path_factory):
                 Operator(victim).ElectLeaders(stream="orders", leader=victim.server_id)
                 until(lambda: three.leader_of("orders") is victim)
 
-                three.crash(victim)
+                victim.kill()
                 publish(there, "orders", b"b")
                 assert three.leader_of("copy") is not victim
                 wait_copied(three.leader_of("orders"), "orders", 7)

@@ -6,7 +6,6 @@ What has moved is asked of the server that was asked whether it has: another may
 from __future__ import annotations
 
 import glob
-import shutil
 
 import grpc
 import pytest
@@ -14,7 +13,7 @@ from calls import create, publish, publish_many, refused
 from operating import Operator
 from publishers import Publishers, all_stored_once
 from reuse import reused
-from servers import NO_FAILOVER, Servers, described, until, values
+from servers import NO_FAILOVER, Servers, described, until
 
 from liftbridge.proto import api_pb2
 
@@ -88,30 +87,6 @@ def test_paused_partition_moves_and_stays_paused(four):
     found = described(api, "orders")
     assert (found.leader, found.paused) == ("s3", True)
     assert publish(api, "orders", b"more", ackPolicy=api_pb2.ALL).offset == 10
-
-
-def test_replica_moved_during_an_outage_is_deleted_at_return(four):
-    """The server learns of the move from an operation, or from a snapshot."""
-    api, operator = four[3].api(), Operator(four[3])
-    create(api, "orders", replicationFactor=2)
-    publish_many(api, "orders", [b"x"] * 10, ackPolicy=api_pb2.ALL)
-    absent = next(server for server in four.all[:2] if server is not four.leader_of("orders"))
-    four.crash(absent)
-    assert files(absent)
-    until(lambda: len(described(api, "orders").isr) == 1)
-    leader = described(api, "orders").leader
-    operator.ReassignPartitions(moves=[{"stream": "orders", "partition": 0, "replicas": [leader, "s3"]}])
-    operator.wait_still()
-    (directory,) = absent.data_dir.glob("streams/*/0")
-    shutil.copytree(directory, four.nats.directory / "kept")
-    absent.start()
-    until(lambda: not files(absent))
-    # As if it had been stopped before it got so far.
-    assert absent.stop() == 0
-    shutil.copytree(four.nats.directory / "kept", directory, dirs_exist_ok=True)
-    absent.start()
-    until(lambda: not files(absent))
-    assert len(values(four.leader_of("orders").api(), "orders", 10)) == 10
 
 
 def test_added_partitions_take_messages_at_once(four):

@@ -3,7 +3,7 @@
 import pytest
 from calls import NatsClient, ack_of, create, envelope, nullable, partition_metadata, publish, read_all
 from harness import Server, run_command
-from servers import NO_FAILOVER, Servers, until
+from servers import until
 
 from liftbridge.proto import api_pb2
 
@@ -125,25 +125,3 @@ def test_numbered_message_is_stored_once_whoever_gets_its_ack(shared, inbox):
         fields = {"producer": 7, "number": number, "unacked": number, "ackInbox": inbox}
         assert publish(api, name, b"%d" % number, **fields).offset == offset
     assert [message.value for message in read_all(api, name)] == [b"0", b"1", b"2"]
-
-
-def test_new_leader_knows_the_ids(tmp_path):
-    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
-        create(servers.any_api(), "orders", subject="orders", replicationFactor=3)
-        leader = servers.leader_of("orders")
-        with servers.client(leader) as api:
-            for number in range(10):
-                assert send(api, b"%d" % number, b"%d" % number).offset == number
-        servers.crash(leader)
-        with servers.client(until(lambda: other_leader(servers, leader))) as api:
-            assert [(ack.offset, ack.duplicate) for ack in (send(api, b"0"), send(api, b"9"))] == [
-                (0, True),
-                (9, True),
-            ]
-            assert send(api, b"10", b"10").offset == 10
-            assert values(api) == [b"%d" % number for number in range(11)]
-
-
-def other_leader(servers, old):
-    leader = servers.leader_of("orders")
-    return leader if leader is not old else None

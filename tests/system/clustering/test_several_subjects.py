@@ -1,11 +1,11 @@
-"""Streams with several subjects during transfers and failures of their leaders."""
+"""Streams with several subjects during transfers of their leadership."""
 
 import pytest
 from calls import create, until
 from operating import Operator
 from publishers import Publishers, all_stored_once
 from rounds import soak
-from servers import NO_FAILOVER, Servers, constants
+from servers import NO_FAILOVER, Servers
 
 from liftbridge.client import sync
 
@@ -30,16 +30,3 @@ def test_transfers_and_edits_store_each_message_once(tmp_path):
         all_stored_once(servers, publishers)
         for server in servers.all:
             server.wait_log("orders/0 stopped leading")
-
-
-def test_edit_warns_about_a_leader_that_does_not_subscribe(tmp_path):
-    impatient = constants("broker.api.stream_admin", LEADER_TIMEOUT=0.3)
-    with Servers(tmp_path, 3, {"clustering.session.timeout": "60s"}, prepare=impatient) as servers:
-        create(servers[0].api(), "orders", replicationFactor=3)
-        Operator(servers[0]).ElectLeaders(stream="orders", leader="s2")
-        assert servers.leader_of("orders") is servers[2]
-        servers[2].kill()
-        edited = Operator(servers[0]).EditStream(stream="orders", add_subjects=["refunds"])
-        assert edited.subjects == ["orders", "refunds"]
-        (warning,) = edited.warnings
-        assert "s2 did not confirm the new NATS subscriptions" in warning

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from calls import partition_metadata
-from servers import NO_FAILOVER, Servers, until
+from servers import SLOW_FAILOVER, Servers, until
 
 from liftbridge.client import Outgoing, sync
 
@@ -12,7 +12,7 @@ def test_table_has_what_was_acked_and_survives_the_death_of_a_leader(tmp_path):
     from table_support import orders, publish, read  # slow to import
 
     with (
-        Servers(tmp_path, 3, NO_FAILOVER) as servers,
+        Servers(tmp_path, 3, SLOW_FAILOVER) as servers,
         sync.connect(*map(servers.address, servers.all)) as client,
     ):
         client.create_stream("orders", partitions=3, replication_factor=3)
@@ -28,7 +28,7 @@ def test_table_has_what_was_acked_and_survives_the_death_of_a_leader(tmp_path):
 
         def kill(_):
             table.on_progress = None
-            servers.crash(leader)
+            leader.kill()
 
         table.on_progress = kill
         found = read(table).to_pydict()

@@ -33,7 +33,7 @@ from conformance_calls import (
 )
 from erasure_support import files_with
 from operating import Operator
-from servers import NO_FAILOVER, Servers, until
+from servers import SLOW_FAILOVER, Servers, until
 
 MEMBERS = ["s0", "s1", "s2"]
 
@@ -102,7 +102,7 @@ def coordinated_by(api, server, stream):
 
 @pytest.fixture(scope="module")
 def outage(tmp_path_factory):
-    config = {**NO_FAILOVER, "groups.consumer.timeout": "1h"}
+    config = {**SLOW_FAILOVER, "groups.consumer.timeout": "1h"}
     with Servers(tmp_path_factory.mktemp("outage"), 3, config) as three:
         victim = three.named(until(lambda: Operator(three[0]).Status().controller))
         others = [server for server in three.all if server is not victim]
@@ -119,7 +119,7 @@ def outage(tmp_path_factory):
         publish(strict, seen.strict, b"0", ackPolicy=api_pb2.ALL)
         seen.before = settled(api, 3)
 
-        three.crash(victim)
+        victim.kill()
         seen.late_ack = publish(followed, seen.followed, b"x", ackPolicy=api_pb2.ALL)
         seen.isr_at_late_ack = sorted(partition_metadata(followed, seen.followed).isr)
         for consumer in ("one", "two"):
@@ -191,7 +191,7 @@ def test_minimum_isr_of_several_servers(outage):
 
 @pytest.fixture
 def three(tmp_path):
-    with Servers(tmp_path, 3, NO_FAILOVER) as servers:
+    with Servers(tmp_path, 3, SLOW_FAILOVER) as servers:
         yield servers
 
 
@@ -218,7 +218,7 @@ def test_log_truncation_by_leader_epoch(three):
     # Without a majority, the followers stay in the ISR, and so there is no ack.
     with refused(EXPIRED):
         publish(Api(leader), name, b"alone", ackPolicy=api_pb2.ALL, timeout=NOTHING_SECONDS)
-    three.crash(leader)
+    leader.kill()
     for follower in followers:
         follower.spawn()
     for follower in followers:

@@ -116,7 +116,8 @@ def test_two_seeds_detected(cluster):
 
 def test_limited_quorum(cluster):
     five = cluster(5, {**NO_FAILOVER, "clustering.raft.max.quorum.size": 3})
-    five.crash(*five.all[3:])
+    for server in five.all[3:]:
+        server.kill()
     create(Api(five[0]))
 
 

@@ -3,6 +3,7 @@
 Invariants:
 - A call has its own connection. It is never retried or routed elsewhere, and has no deadline or keepalive.
 - No code of the product's client takes part.
+- A request must fit into one frame of HTTP/2, which is 16 kB.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ import trio
 from google.protobuf.message_factory import GetMessageClass
 
 from liftbridge.client import StatusCode
-from liftbridge.proto import api_pb2, health_pb2
+from liftbridge.proto import api_pb2, cluster_pb2, health_pb2, queue_pb2
 from virtual_cluster.network import HOST, PORTS, as_stream
 from virtual_cluster.world import world
 
@@ -29,7 +30,7 @@ PREFIX_SIZE = 5
 NO_FORWARDING = {"liftbridge-forwarded": ""}  # a call that was forwarded is not forwarded again
 METHODS = {
     method.name: method
-    for module in (api_pb2, health_pb2)
+    for module in (api_pb2, cluster_pb2, health_pb2, queue_pb2)
     for service in module.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }
@@ -38,9 +39,10 @@ METHODS = {
 class CallEndedError(Exception):
     """The server has ended the call with a status. A lost connection is a `ConnectionError` instead."""
 
-    def __init__(self, code: StatusCode, text: str) -> None:
-        super().__init__(f"{code.name}: {text}")
-        self.code = code
+    def __init__(self, trailers: dict[str, str]) -> None:
+        self.code = StatusCode(int(trailers["grpc-status"]))
+        self.trailers = trailers
+        super().__init__(f"{self.code.name}: {unquote(trailers.get('grpc-message', ''))}")
 
 
 class RawCall:
@@ -50,8 +52,9 @@ class RawCall:
         self._http = h2.connection.H2Connection(h2.config.H2Configuration(header_encoding="utf-8"))
         self._events: deque[h2.events.Event] = deque()
         self._data = bytearray()
+        self._sending = trio.StrictFIFOLock()  # one task may send while another receives
 
-    async def send(self, server: str, fields: dict[str, Any], metadata: dict[str, str]) -> None:
+    def begin(self, server: str, metadata: dict[str, str]) -> None:
         headers = {
             ":method": "POST",
             ":scheme": "http",
@@ -60,11 +63,20 @@ class RawCall:
             "content-type": "application/grpc",
             "te": "trailers",
         }
-        request = GetMessageClass(self._method.input_type)(**fields).SerializeToString()
         self._http.initiate_connection()
         self._http.send_headers(1, list((headers | metadata).items()))
-        self._http.send_data(1, len(request).to_bytes(PREFIX_SIZE, "big") + request, end_stream=True)
-        await self._stream.send_all(self._http.data_to_send())
+
+    async def send(self, **fields: Any) -> None:
+        """Send a request. It is the last one, unless the method takes a stream of them."""
+        request = GetMessageClass(self._method.input_type)(**fields).SerializeToString()
+        frame = len(request).to_bytes(PREFIX_SIZE, "big") + request
+        self._http.send_data(1, frame, end_stream=not self._method.client_streaming)
+        await self._flush()
+
+    async def _flush(self) -> None:
+        if pending := self._http.data_to_send():
+            async with self._sending:
+                await self._stream.send_all(pending)
 
     async def receive(self) -> Any:
         """Return the next response. Raises CallEndedError at the end of the call."""
@@ -77,8 +89,7 @@ class RawCall:
     async def _next_event(self) -> h2.events.Event:
         while not self._events:
             try:
-                if pending := self._http.data_to_send():
-                    await self._stream.send_all(pending)
+                await self._flush()
                 data = await self._stream.receive_some()
                 self._events.extend(self._http.receive_data(data))
             except (trio.BrokenResourceError, h2.exceptions.ProtocolError):  # h2 takes no frame after GOAWAY
@@ -94,8 +105,7 @@ class RawCall:
         elif isinstance(event, h2.events.ResponseReceived | h2.events.TrailersReceived):
             headers = dict(event.headers)
             if "grpc-status" in headers:
-                code = StatusCode(int(headers["grpc-status"]))
-                raise CallEndedError(code, unquote(headers.get("grpc-message", "")))
+                raise CallEndedError(headers)
         elif isinstance(event, h2.events.StreamReset):
             raise ConnectionResetError("the server has reset the call")
 
@@ -104,10 +114,11 @@ class RawCall:
 async def open_call(
     server: str, method: str, *, metadata: dict[str, str] | None = None, **fields: Any
 ) -> AsyncIterator[RawCall]:
-    """Send a request with these fields to a method of the API or the health service."""
+    """Begin a call of a method with a request that has these fields."""
     async with as_stream(await world.network.connect(PORTS[server])) as stream:
         opened = RawCall(stream, METHODS[method])
-        await opened.send(server, fields, metadata or {})
+        opened.begin(server, metadata or {})
+        await opened.send(**fields)
         yield opened
 
 

@@ -9,7 +9,7 @@ Invariants:
   shown as unknown.
 - The response contains no key, value or header, and no details of an erased or purged message.
 
-Tests: tests/system/server/test_server_explain.py, tests/system/clustering/test_explain.py.
+Tests: tests/system/server/test_server_explain.py, tests/virtual/test_virtual_reports.py.
 """
 
 from __future__ import annotations

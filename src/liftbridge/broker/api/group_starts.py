@@ -15,7 +15,7 @@ Invariants:
   written last, so that after an interruption, partitions without a position are not mistaken for added ones.
 - Only the coordinator of a group stores its start positions, for one request at a time.
 
-Tests: tests/system/server/test_server_group_starts.py, tests/system/clustering/test_group_starts.py.
+Tests: tests/system/server/test_server_group_starts.py, tests/virtual/test_virtual_consumers.py.
 """
 
 from __future__ import annotations

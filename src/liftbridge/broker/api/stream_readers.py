@@ -6,7 +6,7 @@ every server with a replica of the stream. All sources are queried concurrently,
 Invariant: a slow, dead or outdated server never fails the call. The field `incomplete` explains whatever is
 missing from the response.
 
-Tests: tests/system/server/test_server_readers.py, tests/system/clustering/test_readers.py.
+Tests: tests/system/server/test_server_readers.py, tests/virtual/test_virtual_reports.py.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ Invariants:
 - The time without a lease is counted in polls, so a process that resumes after a suspension can renew its
   lease first. Until then, it gives no answer that needs one.
 
-Tests: tests/virtual/test_virtual_cut_off.py, tests/system/clustering/test_cluster_health.py.
+Tests: tests/virtual/test_virtual_cut_off.py, tests/virtual/test_virtual_reports.py.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ depend on a controller. Each problem is logged once when it begins and once when
 Delays are counted in polls and not in seconds, so that a process that resumes after a suspension does not
 report the other servers as down.
 
-Tests: tests/system/clustering/test_cluster_health.py.
+Tests: tests/virtual/test_virtual_reports.py.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ It keeps its logs, which count as incomplete until the partition leaders have co
 Invariant: the metadata is moved aside only if two other members respond. With fewer, this server may be
 needed for a majority, and its metadata may be the last copy. Startup then fails and reports the damage.
 
-Tests: tests/system/clustering/test_damaged_metadata.py.
+Tests: tests/virtual/test_virtual_lost_data.py.
 """
 
 from __future__ import annotations

@@ -11,7 +11,7 @@ Invariants:
 - A voter is unregistered only if the other running voters form a majority. An operator may stop it at once,
   and without a majority the others could not even remove it from Raft.
 
-Tests: tests/system/clustering/test_reassignment.py, tests/system/clustering/test_broker_removal.py.
+Tests: tests/system/clustering/test_reassignment.py, tests/virtual/test_virtual_broker_removal.py.
 """
 
 from __future__ import annotations

@@ -14,7 +14,7 @@ is assigned back before that, its log is compared with the leader's.
 
 All calls block. Use them in worker threads.
 
-Tests: tests/system/clustering/test_rejoining.py.
+Tests: tests/virtual/test_virtual_broker_removal.py.
 """
 
 from __future__ import annotations

@@ -2,7 +2,7 @@
 
 `datadir/revision.py` explains revisions. Every handshake also carries them, so a lost message is harmless.
 
-Tests: tests/broker/datadir/test_revision.py, tests/system/clustering/test_lost_data.py.
+Tests: tests/broker/datadir/test_revision.py, tests/virtual/test_virtual_lost_data.py.
 """
 
 from __future__ import annotations

@@ -3,7 +3,7 @@
 Startup has two steps. `start` loads the metadata, which the server needs to open its partitions. `join` makes
 the server a member later, once it is able to respond to the other servers.
 
-Tests: tests/system/clustering/test_cluster.py, tests/system/clustering/test_stop_wait.py.
+Tests: tests/system/clustering/test_cluster.py, tests/virtual/test_virtual_leadership_transfer.py.
 """
 
 from __future__ import annotations

@@ -23,7 +23,7 @@ Invariants:
 - Only the controller proposes operations of the state machine. After a change of controller, they are
   computed again from the current metadata.
 
-Tests: tests/system/clustering/test_leases.py, tests/system/clustering/test_stalled_leaders.py.
+Tests: tests/virtual/test_virtual_sessions.py.
 """
 
 from __future__ import annotations

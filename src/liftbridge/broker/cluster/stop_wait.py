@@ -7,7 +7,7 @@ active and all replicas are in sync.
 When all servers stop at once, none will catch up. Servers therefore ask each other whether they are stopping,
 and a server does not wait if all its connected peers are.
 
-Tests: tests/system/clustering/test_stop_wait.py.
+Tests: tests/virtual/test_virtual_leadership_transfer.py.
 """
 
 from __future__ import annotations

@@ -8,7 +8,7 @@ the partition of each cursor.
 The first server of a cluster creates the streams with a single replica. They gain replicas as other servers
 join (`cluster/reassignment.py`), so that cursors survive the loss of any one server.
 
-Tests: tests/system/clustering/test_cluster_growth.py.
+Tests: tests/virtual/test_virtual_broker_removal.py.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ A consumer may concurrently store a later position, which must not be overwritte
 cursor's partition can order the two, so other servers send it a request. Earlier versions do not support that
 request. With them, the position is published unconditionally, and may replace one that was just stored.
 
-Tests: tests/system/clustering/test_group_starts.py.
+Tests: tests/virtual/test_virtual_consumers.py.
 """
 
 from __future__ import annotations

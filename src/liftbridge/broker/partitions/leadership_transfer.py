@@ -21,7 +21,7 @@ Invariants:
 - A broker transfers one batch at a time. Two transfers of the same partition would interfere: the end of the
   first would resume appends, and the second would leave uncommitted messages behind.
 
-Tests: tests/system/clustering/test_leadership_transfer.py.
+Tests: tests/virtual/test_virtual_leadership_transfer.py.
 """
 
 from __future__ import annotations

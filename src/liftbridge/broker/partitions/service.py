@@ -3,7 +3,7 @@
 A graceful shutdown closes the partitions, and waits until their messages are on disk and NATS has received
 the outstanding acks and copies.
 
-Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_lost_data.py.
+Tests: tests/system/server/test_server_streams.py, tests/virtual/test_virtual_lost_data.py.
 """
 
 from __future__ import annotations

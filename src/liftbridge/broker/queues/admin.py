@@ -3,7 +3,7 @@
 A queue exists as soon as it has stored state in one partition. In its other partitions, all messages count
 as waiting jobs.
 
-Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
+Tests: tests/system/server/test_server_queues.py, tests/virtual/test_virtual_consumers.py.
 """
 
 from __future__ import annotations

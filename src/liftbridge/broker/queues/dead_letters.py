@@ -8,7 +8,7 @@ A queue's leader can die after storing a dead letter but before recording that i
 pending job therefore records the lowest offset at which its dead letter may already exist. The leader of the
 dead-letter stream searches from that offset before it appends.
 
-Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
+Tests: tests/system/server/test_server_queues.py, tests/virtual/test_virtual_consumers.py.
 """
 
 from __future__ import annotations

@@ -4,7 +4,7 @@ Queues store their state and dead letters without going through NATS, so no othe
 The leader of the target partition validates a request and appends its records atomically, so a delayed or
 repeated request cannot overwrite the effect of a newer one.
 
-Tests: tests/system/clustering/test_queue_cluster.py.
+Tests: tests/virtual/test_virtual_consumers.py.
 """
 
 from __future__ import annotations

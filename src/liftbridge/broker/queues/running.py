@@ -10,7 +10,7 @@ Invariants:
 - Only committed messages become jobs.
 - Nothing is sent after the queue has stopped.
 
-Tests: tests/system/server/test_server_queues.py, tests/system/clustering/test_queue_cluster.py.
+Tests: tests/system/server/test_server_queues.py, tests/virtual/test_virtual_consumers.py.
 """
 
 from __future__ import annotations

@@ -1,0 +1,172 @@
+"""Servers that have lost messages or metadata get them back from the others."""
+
+import os
+import shutil
+
+import pytest
+from virtual_cluster.calls import create, own_values, poll, rpc, send, send_all, values
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.servers import (
+    choose_leader,
+    failure_of,
+    flip_bit,
+    form_quiet,
+    leader,
+    restart,
+    segments,
+    start,
+    stop,
+    wait_isr,
+    wait_log,
+)
+from virtual_cluster.steps import STREAM, wait_healthy
+
+from liftbridge.broker.datadir.replica_inventory import INVENTORY_FILE
+
+VALUES = [b"%d" % number for number in range(100)]
+
+
+async def form_filled(cluster, size=3):
+    """Form a cluster in which s1 leads the stream, and all servers have its messages."""
+    await form_quiet(cluster, size=size)
+    await create("s1", replicationFactor=size)
+    await choose_leader(cluster, "s1")
+    await send_all("s1", VALUES)
+
+
+def cut_log(cluster, name, *, unnoticed):
+    """Cut the only log of a server to half. Without the index file it looks as if it was never longer."""
+    (log,) = segments(cluster, name)
+    os.truncate(log, len(log.read_bytes().rstrip(b"\0")) // 2)
+    if unnoticed:
+        log.with_suffix(".index").unlink(missing_ok=True)
+
+
+@pytest.mark.parametrize("loss", ["unnoticed", "noticed"])
+@scenario
+async def test_complete_replica_leads_after_a_common_start(cluster, loss):
+    """The damaged server ran last, so the metadata lists only that one as in sync."""
+    await form_filled(cluster)
+    await stop(cluster, "s2", "s3", "s1")
+    cut_log(cluster, "s1", unnoticed=loss == "unnoticed")
+    await start(cluster, *cluster.names)
+    assert (name := await leader(cluster)) != "s1"
+    assert await values(name, len(VALUES)) == VALUES
+    await wait_isr(cluster)
+    assert await own_values("s1", len(VALUES)) == VALUES
+
+
+@scenario
+async def test_server_with_lost_messages_leaves_the_isr_until_it_catches_up(cluster):
+    await form_filled(cluster)
+    cluster.kill("s2")
+    cut_log(cluster, "s2", unnoticed=True)
+    await start(cluster, "s2")
+    await wait_isr(cluster)
+    cluster.kill("s1")
+    assert await values(await leader(cluster), len(VALUES)) == VALUES
+    assert await own_values("s2", len(VALUES)) == VALUES
+
+
+@scenario
+async def test_paused_partition_gets_a_complete_leader_after_a_resume(cluster):
+    """During the pause, the damaged server gets the lost messages, and then becomes the leader."""
+    await form_filled(cluster)
+    await rpc("s1", "PauseStream", name=STREAM)
+    cluster.kill("s2")
+    cut_log(cluster, "s2", unnoticed=True)
+    await start(cluster, "s2")
+    while (name := await leader(cluster)) != "s2":
+        await wait_isr(cluster)
+        await restart(cluster, name)
+    assert (await send("s2", b"after")).offset == len(VALUES)
+    assert await values(await leader(cluster), len(VALUES) + 1) == [*VALUES, b"after"]
+
+
+@scenario
+async def test_old_copy_of_a_data_directory_catches_up(cluster):
+    await form_filled(cluster)
+    await stop(cluster, "s1")
+    shutil.copytree(cluster.directories["s1"], "copy")
+    await start(cluster, "s1")
+    await create("s2", "later", replicationFactor=3)
+    await send_all("s2", VALUES)
+    cluster.kill("s1")
+    shutil.rmtree(cluster.directories["s1"])
+    os.rename("copy", cluster.directories["s1"])
+    await start(cluster, "s1")
+    await wait_log("s1", "because its data directory was restored from an outdated copy")
+    await wait_isr(cluster)
+    assert await own_values("s1", 2 * len(VALUES)) == VALUES * 2
+    await wait_isr(cluster, stream="later")
+    await wait_healthy(cluster)
+
+
+@scenario
+async def test_server_with_an_empty_disk_gets_all_replicas(cluster):
+    await form_filled(cluster)
+    cluster.kill("s1")
+    shutil.rmtree(cluster.directories["s1"])
+    await start(cluster, "s1")
+    await wait_isr(cluster)
+    assert await own_values("s1", len(VALUES)) == VALUES
+
+
+@scenario
+async def test_server_without_its_logs_does_not_lead(cluster):
+    """Its metadata still says that it is in sync."""
+    await form_filled(cluster, size=2)
+    await poll((cluster.directories["s1"] / INVENTORY_FILE).stat, lambda file: file.st_size)
+    cluster.kill(*cluster.names)
+    shutil.rmtree(cluster.directories["s1"] / "streams")
+    await start(cluster, *cluster.names)
+    await wait_log("s1", "has lost the logs of 1 partitions")
+    assert await values(await leader(cluster), len(VALUES)) == VALUES
+    await poll(lambda: len(segments(cluster, "s1")) == 1)
+
+
+# Damaged metadata.
+
+
+def damage_journal(cluster, name):
+    """Damage a record that is followed by others, and return the file."""
+    (journal,) = cluster.directories[name].glob("metadata/journal-*")
+    flip_bit(journal, 1034)
+    return journal
+
+
+@scenario
+async def test_damaged_metadata_stops_a_server_needed_for_a_majority(cluster):
+    await form_quiet(cluster, size=2)
+    await stop(cluster, "s2")
+    journal = damage_journal(cluster, "s2")
+    damaged = journal.read_bytes()
+    cluster.start("s2")
+    assert "is damaged at byte 1024" in str(await failure_of(cluster, "s2"))
+    assert journal.read_bytes() == damaged
+
+
+@scenario
+async def test_metadata_is_replaced_when_two_others_answer(cluster):
+    await form_filled(cluster)
+    await stop(cluster, "s1")
+    damage_journal(cluster, "s1")
+    await start(cluster, "s1")
+    await wait_log("s1", "is damaged at byte 1024")
+    await wait_log("s1", "The metadata is copied from s2, s3")
+    await wait_isr(cluster)
+    await create("s1", "later", replicationFactor=3)
+    assert (await send("s1", b"new")).offset == len(VALUES)
+    assert await values(await leader(cluster), len(VALUES)) == VALUES
+
+
+@scenario
+async def test_metadata_and_identity_are_replaced_together(cluster):
+    await form_filled(cluster)
+    await stop(cluster, "s1")
+    damage_journal(cluster, "s1")
+    (cluster.directories["s1"] / "liftbridge").write_bytes(b"?")
+    await start(cluster, "s1")
+    await wait_log("s1", "The metadata is copied from s2, s3")
+    await wait_isr(cluster)
+    await wait_log("s1", "filled from other servers, because its metadata was damaged")
