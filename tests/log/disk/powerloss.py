@@ -74,8 +74,11 @@ class Event:
 
 
 def read_journal(path: Path) -> list[Event]:
+    return parse_journal(path.read_bytes())
+
+
+def parse_journal(content: bytes) -> list[Event]:
     """Return the events of a journal in their order."""
-    content = path.read_bytes()
     events = []
     at = 0
     while at < len(content):
@@ -319,6 +322,10 @@ class Disk:
     def current(self) -> Tree:
         """What the process sees."""
         return dict(self._walk(self._root, "", lambda node: node.entries(), lambda node: node.content()))
+
+    def synced(self) -> Tree:
+        """What is there after a loss of power that leaves only what was synced."""
+        return dict(self._walk(self._root, "", lambda node: node.durable, lambda node: node.durable))
 
     def lose_power(self, seed: int | str, order: Order) -> Tree:
         """What is there after a loss of power now; the seed chooses among all that could be."""

@@ -278,10 +278,10 @@ static int open_file(int directory, const char *path, int flags, mode_t mode)
     if (favours_syncfs && strcmp(path, "/proc/meminfo") == 0)
         return open_idle_meminfo();
     const char *name = path_at(directory, path, buffer);
-    if (name == NULL)
+    if (name == NULL || (flags & O_TMPFILE) == O_TMPFILE) /* a file without a name does not survive */
         return REAL(openat)(directory, path, flags, mode);
-    if ((flags & (O_DSYNC | O_APPEND)) || (flags & O_TMPFILE) == O_TMPFILE)
-        die("O_SYNC, O_DSYNC, O_APPEND and O_TMPFILE are not modelled");
+    if (flags & (O_DSYNC | O_APPEND))
+        die("O_SYNC, O_DSYNC and O_APPEND are not modelled");
     int missing = faccessat(directory, path, F_OK, AT_SYMLINK_NOFOLLOW) < 0;
     int creates = (flags & O_CREAT) && missing;
     int empties = (flags & O_TRUNC) && !missing;

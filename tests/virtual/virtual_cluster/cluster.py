@@ -2,19 +2,16 @@
 
 Invariants:
 - Servers have the default settings, apart from addresses, busy polling and what the scenario sets.
-- A killed server affects nothing any more: its connections are closed, and the next start uses a copy of the
-  data directory as it was at the kill.
+- A killed server runs no more code. Its connections are closed and its locks released.
 - A server that ends with an exception fails the run, unless its syncs fail or the scenario expects it.
 """
 
 from __future__ import annotations
 
 import contextvars
-import itertools
 import json
-import socket
-from contextlib import AbstractAsyncContextManager, suppress
-from dataclasses import dataclass
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -30,7 +27,7 @@ from virtual_cluster import raw_rpc
 from virtual_cluster.disk import Disk
 from virtual_cluster.nats import Nats
 from virtual_cluster.network import HOST, PORTS
-from virtual_cluster.world import CURRENT, Process, describe, world
+from virtual_cluster.world import CURRENT, Machine, Process, describe, world
 
 
 @dataclass(frozen=True)
@@ -46,8 +43,8 @@ class Readiness:
 class _Life:
     process: Process
     server: LiftbridgeServer
-    scope: trio.CancelScope
-    serving: trio.Event
+    serving: trio.Event = field(default_factory=trio.Event)
+    ended: trio.Event = field(default_factory=trio.Event)
     must_fail: bool = False
     error: Exception | None = None
 
@@ -66,12 +63,12 @@ class Cluster:
         self._prefix = prefix
         self.network = world.network
         self.names: tuple[str, ...] = ()
+        self.machines: dict[str, Machine] = {}
         self.disks: dict[str, Disk] = {}
         self.directories: dict[str, Path] = {}
         self._settings: dict[str, object] = {}
         self._servers = servers
         self._lives: dict[str, _Life] = {}
-        self._copies = itertools.count(1)
         servers.start_soon(Nats(self.nats).run)
 
     def another(self) -> Cluster:
@@ -84,9 +81,15 @@ class Cluster:
         self._settings = {"clustering.raft.bootstrap.peers": self.names, "busy.polling": False}
         self._settings |= settings or {}
         for name in self.names:
-            self.disks[name], self.directories[name] = Disk(name), Path(f"{name}-0")
             self.start(name)
         await self.wait_serving(*self.names)
+
+    def machine(self, name: str) -> Machine:
+        """Return the machine of a server, which is new if the server has not started before."""
+        if name not in self.machines:
+            self.disks[name] = disk = Disk(name)
+            self.machines[name], self.directories[name] = Machine(name, disk), disk.directory
+        return self.machines[name]
 
     def others(self, *names: str) -> list[str]:
         return [name for name in self.names if name not in names]
@@ -101,6 +104,8 @@ class Cluster:
     def start(self, name: str, settings: dict[str, object] | None = None) -> None:
         assert name not in self._lives or not self.is_alive(name), f"{name} is already running"
         world.log(f"start {name}")
+        machine = self.machine(name)
+        machine.disk.note_start()
         own = {
             "listen": f"{HOST}:{PORTS[name]}",
             "data.dir": self.directories[name],
@@ -108,24 +113,22 @@ class Cluster:
             "nats.servers": [f"nats://{HOST}:{PORTS[self.nats]}"],
         }
         server = LiftbridgeServer(load(None, self._settings | own | (settings or {}), {}))
-        life = _Life(Process(name, self.disks[name]), server, trio.CancelScope(), trio.Event())
+        life = _Life(Process(name, machine), server)
         self._lives[name] = life
         self._servers.start_soon(self._serve, life)
 
     async def _serve(self, life: _Life) -> None:
         CURRENT.set(process := life.process)
+        await trio.lowlevel.checkpoint()  # it may have been paused or killed already
         try:
-            with life.scope:
-                await life.server.serve(SimpleNamespace(started=lambda _: life.serving.set()))
+            await life.server.serve(SimpleNamespace(started=lambda _: life.serving.set()))
         except Exception as error:
-            if process.alive:
-                world.log(text := f"{process.name} has crashed:\n{describe(error)}")
-                life.error = error
-                if not (process.disk.fails or life.must_fail):
-                    world.faults.append(text)
-        if process.alive:
-            world.log(f"{process.name} has exited")
-            self._end(life)
+            world.log(text := f"{process.name} has crashed:\n{describe(error)}")
+            life.error = error
+            if not (process.machine.disk.fails or life.must_fail):
+                world.faults.append(text)
+        world.log(f"{process.name} has exited")
+        self._end(life)
 
     async def wait_serving(self, *names: str) -> None:
         for name in names:
@@ -134,8 +137,7 @@ class Cluster:
     async def wait_failure(self, name: str) -> Exception:
         """Wait until a server exits with an error, such as a refused start, and return the error."""
         (life := self._lives[name]).must_fail = True
-        while life.process.alive:
-            await life.process.disk.changes.wait()
+        await life.ended.wait()
         assert life.error is not None, f"{name} has exited normally"
         return life.error
 
@@ -143,39 +145,37 @@ class Cluster:
         return self._lives[name].process.alive
 
     def is_paused(self, name: str) -> bool:
-        return self._lives[name].process.paused
+        return self.is_alive(name) and self._lives[name].process.paused
 
     def stop(self, name: str) -> None:
         """Begin a graceful shutdown, like SIGTERM."""
         world.log(f"stop {name}")
         self._in_process(name, self._lives[name].server.stop)
 
-    def kill(self, *names: str, power_lost: bool = False) -> None:
-        """Act like kill -9. With `power_lost`, the disk also loses what was not synced."""
+    def kill(self, *names: str, power_lost: bool = False, torn: bool = False) -> None:
+        """Act like kill -9. With `power_lost`, the disk loses what was not synced, or if `torn` a part."""
         for name in names:
             world.log(f"kill {name}{' and drop what it has not synced' if power_lost else ''}")
-            old, self.directories[name] = self.directories[name], Path(f"{name}-{next(self._copies)}")
-            if old.exists():
-                self.disks[name].copy(old, self.directories[name], power_lost=power_lost)
-            self._end(self._lives[name])
+            if self.is_alive(name):
+                self._end(self._lives[name])
+            if power_lost:
+                machine = self.machines[name]
+                machine.boots += 1
+                machine.disk.lose_power(machine.time_ns(), torn=torn)
 
     def pause(self, name: str) -> None:
         """Act like SIGSTOP: no task of the server runs, but its sockets still accept data."""
         world.log(f"pause {name}")
-        self._lives[name].process.paused = True
+        self._lives[name].process.pause()
 
     def resume(self, name: str) -> None:
         world.log(f"resume {name}")
-        self._lives[name].process.release()
+        self._lives[name].process.resume()
 
     def _end(self, life: _Life) -> None:
-        life.process.alive = False
-        for sock in life.process.sockets:
-            with suppress(OSError):
-                sock.shutdown(socket.SHUT_RDWR)
-        life.scope.cancel()
-        life.process.release()
-        life.process.disk.changes.announce()
+        life.process.end()
+        life.process.machine.disk.note_stop()
+        life.ended.set()
 
     # Faults of the network that concern a whole server.
 
@@ -191,14 +191,20 @@ class Cluster:
 
     def readiness(self, name: str) -> Readiness:
         """Return what `/readyz` says now."""
-        page = MonitoringEndpoint(self._lives[name].server.services).pages["/readyz"]
-        status, _, body = self._in_process(name, page)
+        status, _, body = self._page(name, "/readyz")
         content = json.loads(body)
         return Readiness(status == 200, content["reasons"], content["problems"])
 
     async def health(self, name: str) -> str:
         """Return the status of the gRPC health check, such as "SERVING"."""
         return HealthCheckResponse.ServingStatus.Name((await raw_rpc.call(name, "Check")).status)
+
+    def metrics(self, name: str) -> str:
+        """Return what `/metrics` says now."""
+        return self._page(name, "/metrics")[2].decode()
+
+    def _page(self, name: str, path: str) -> tuple[int, str, bytes]:
+        return self._in_process(name, MonitoringEndpoint(self._lives[name].server.services).pages[path])
 
     def _in_process(self, name: str, function: Any) -> Any:
         context = contextvars.copy_context()

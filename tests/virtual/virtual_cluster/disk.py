@@ -4,41 +4,58 @@ Files are real, and syncs never reach the real disk. A fault affects every sync 
 partition logs, of the metadata journal and of directories. `only` limits it to one folder of the data
 directory.
 
-After a power loss, each file has the content that it had when its last successful sync began. Creating,
-renaming and deleting a file count as durable at once; the torture tests of the log cover those.
+A power loss uses the simulated disk of the torture tests (tests/log/disk). Its preloaded library records each
+change of a file in a journal, and its model computes from that and from the syncs what is left.
 
 Invariants:
 - A fault belongs to the machine, so it outlasts a restart of the server.
-- A sync of a killed server returns at once, so that the server can unwind.
+- A sync covers only what was written before it began, and only once it has returned.
+- If a scenario changes files while their server is down, all files of that server count as synced.
 """
 
 from __future__ import annotations
 
+import ctypes
 import errno
 import math
 import os
 import shutil
-import stat
+from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
 import trio
+from disk import powerloss
+from disk.powerloss import Event, Kind
 
 from virtual_cluster.threads import block_on
-from virtual_cluster.world import CURRENT, Changes, Process, world
+from virtual_cluster.world import Changes, world
 
 LOGS, JOURNAL = "streams", "metadata"  # values of `only`
+BLOCKS, INODES = 1 << 26, 1 << 24
+
+_CHANGES = Path("../changes")  # the library's journal, which must be outside of the watched directory
+
+
+def watch_working_directory() -> None:
+    ctypes.CDLL(None).disk_start(os.getcwdb(), bytes(_CHANGES))
 
 
 class Disk:
+    """`directory` is the data directory, which the server creates."""
+
     def __init__(self, name: str) -> None:
         self._name = name
         self._seconds = 0.0
         self._only: str | None = None
-        self.fails = False
-        self.boots = 1
-        self.changes = Changes()
-        self._synced: dict[int, bytes] = {}  # by inode
+        self.fails = self._is_full = False
+        self._changes = Changes()
+        self._root = Path("disks", name)
+        self._root.mkdir(parents=True)
+        self.directory = self._root / "data"
+        self._forget_history()
+
+    # Faults.
 
     @property
     def delays_syncs(self) -> bool:
@@ -56,53 +73,95 @@ class Disk:
         """Let each sync fail with EIO."""
         self._set("fail", fails=True, only=only)
 
+    def fill(self) -> None:
+        """Report no free space until `repair`. Writes still succeed."""
+        world.log(f"the disk of {self._name} is full")
+        self._is_full = True
+
     def repair(self) -> None:
+        self._is_full = False
         self._set("work")
 
     def _set(self, text: str, *, seconds: float = 0, fails: bool = False, only: str | None = None) -> None:
         world.log(f"syncs of {self._name}{f' in {only}' if only else ''} {text}")
         self._seconds, self.fails, self._only = seconds, fails, only
-        self.changes.announce()
+        self._changes.announce()
+
+    # System calls of the server.
+
+    def usage(self) -> os.statvfs_result:
+        free = 0 if self._is_full else BLOCKS // 2
+        return os.statvfs_result((4096, 4096, BLOCKS, free, free, INODES, INODES // 2, INODES // 2, 0, 255))
 
     def sync(self, descriptor: int) -> None:
-        process, path = CURRENT.get(), Path(f"/proc/self/fd/{descriptor}")
-        if not process.alive:
-            return
-        content = path.read_bytes() if stat.S_ISREG(os.fstat(descriptor).st_mode) else None
-        if (self._seconds or self.fails) and self._affects(path):
+        position, error = _CHANGES.stat().st_size, 0
+        if (self._seconds or self.fails) and self._affects(descriptor):
             if self._seconds:
-                block_on(partial(self._wait, process, world.now()), "a sync")
-            if self.fails:
-                raise OSError(errno.EIO, os.strerror(errno.EIO))
-        if content is not None and process.alive:
-            self._note_synced(path, content)
+                block_on(partial(self._wait, world.now()), "a sync")
+            error = errno.EIO if self.fails else 0
+        self._syncs.append((position, Event(Kind.SYNC, os.fstat(descriptor).st_ino, 0, "", b"", error)))
+        if error:
+            raise OSError(error, os.strerror(error))
 
-    def _note_synced(self, path: Path, content: bytes) -> None:
-        inode = path.stat().st_ino
-        if inode not in self._synced:
-            os.open(path, os.O_PATH)  # stays open, so that no other file gets this inode
-        self._synced[inode] = content
+    def _affects(self, descriptor: int) -> bool:
+        path = Path(f"/proc/self/fd/{descriptor}").readlink()
+        return self._only is None or path.is_relative_to(self.directory.absolute() / self._only)
 
-    def copy(self, old: Path, new: Path, *, power_lost: bool) -> None:
-        """Copy a data directory as the next start of the server will find it."""
-
-        def copy_file(source: str, target: str) -> None:
-            synced = self._synced.get(os.stat(source).st_ino, b"")
-            shutil.copy2(source, target)
-            if power_lost:
-                Path(target).write_bytes(synced)
-            self._note_synced(Path(target), synced)
-
-        shutil.copytree(old, new, copy_function=copy_file)
-        self.boots += power_lost
-
-    def _affects(self, link: Path) -> bool:
-        if self._only is None:
-            return True
-        path = link.readlink().relative_to(Path.cwd())
-        return path.parts[1:2] == (self._only,)
-
-    async def _wait(self, process: Process, began: float) -> None:
-        while process.alive and world.now() < began + self._seconds:
+    async def _wait(self, began: float) -> None:
+        while world.now() < began + self._seconds:
             with trio.move_on_at(began + self._seconds):
-                await self.changes.wait()
+                await self._changes.wait()
+
+    # What survives.
+
+    def note_stop(self) -> None:
+        self._at_stop = self._files()
+
+    def note_start(self) -> None:
+        if self._files() != self._at_stop:
+            self._forget_history()
+
+    def lose_power(self, time_ns: int, *, torn: bool) -> None:
+        """Drop all that was not synced, or with `torn` a random part of it. The server must be down."""
+        self.note_start()
+        self._replay()
+        if torn:
+            tree = self._model.lose_power(world.choices.random(), world.choices.choice(list(powerloss.Order)))
+        else:
+            tree = self._model.synced()
+        shutil.rmtree(self._root)
+        powerloss.materialise(tree, self._root)
+        for path in tree:  # the server learns from these times when it last ran
+            os.utime(self._root / path, ns=(time_ns, time_ns))
+        self._forget_history()
+
+    def _files(self) -> tuple[powerloss.Tree, set[int]]:
+        inodes = {path.stat().st_ino for path in (self._root, *self._root.rglob("*"))}
+        return powerloss.tree_of(self._root), inodes
+
+    def _forget_history(self) -> None:
+        self.note_stop()
+        self._model = powerloss.Disk(self._root)
+        self._inodes = set(self._at_stop[1])
+        self._position = _CHANGES.stat().st_size
+        self._syncs: list[tuple[int, Event]] = []  # each with the end of the journal when it began
+
+    def _replay(self) -> None:
+        journal, position = _CHANGES.read_bytes(), self._position
+        for end, sync in [*sorted(self._syncs, key=lambda each: each[0]), (len(journal), None)]:
+            for event in powerloss.parse_journal(journal[position:end]):
+                self._apply(event)
+            if sync is not None:
+                self._apply(sync)
+            position = end
+
+    def _apply(self, event: Event) -> None:
+        """Pass an event to the model if it concerns this disk. All servers share the journal."""
+        prefix = f"{self._root}/"
+        if event.name.startswith(prefix):
+            self._inodes.add(event.inode)
+            self._model.apply(replace(event, name=event.name.replace(prefix, "")))
+        elif event.name:
+            self._inodes.discard(event.inode)
+        elif event.inode in self._inodes:
+            self._model.apply(event)

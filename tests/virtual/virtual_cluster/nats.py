@@ -1,4 +1,4 @@
-"""A model of one NATS server, and the handshake with it.
+"""A model of one NATS server.
 
 It has wildcards, queue groups, headers, `echo` and the status "no responders", but no clustering, logins or
 limits for slow consumers.
@@ -13,11 +13,10 @@ import math
 from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, ClassVar
-from urllib.parse import urlsplit
 
 import trio
 
-from virtual_cluster.network import HOST, PORTS
+from virtual_cluster.network import PORTS
 from virtual_cluster.world import CURRENT, Process, world
 
 
@@ -122,25 +121,3 @@ class Nats:
                 if subject_matches(pattern, reply[0].split(b".")):
                     sender.deliver(reply[0], sid, [], len(self.NO_RESPONDERS), self.NO_RESPONDERS)
                     break
-
-
-async def nats_handshake(server: Any, name: str, _: Any, timeout: float, echo: bool, read_cycle: Any) -> Any:
-    """Replace `transport._open_one`, which runs nats-py on asyncio."""
-    from liftbridge.net.nats.transport import EstablishedConnection, fail_after
-    from liftbridge.net.sockets import SocketConnection
-
-    options = json.dumps({"name": name, "echo": echo, "headers": True, "no_responders": True})
-    with fail_after(timeout):
-        stream = await SocketConnection.connect(HOST, urlsplit(server.url).port, read_cycle)
-        try:
-            stream.output.write(f"CONNECT {options}\r\nPING\r\n".encode())
-            received = b""
-            while b"PONG\r\n" not in received:
-                if not (data := await stream.receive()):
-                    raise ConnectionError("the server closed the connection during the handshake")
-                received += data
-        except BaseException:
-            stream.close()
-            raise
-    info, _, early = received.partition(b"PONG\r\n")
-    return EstablishedConnection(stream, server, early, json.loads(info[len("INFO") :]), wants_login=False)

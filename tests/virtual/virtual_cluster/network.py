@@ -1,7 +1,7 @@
 """The network between the processes of a run, and its faults.
 
-No port is opened. Each connection consists of two AF_UNIX socket pairs with a relay between them, which
-delays the data or holds it back.
+A connection has a socket pair at each end (`sockets.py`). The network copies the data between them, after a
+delay, and holds it back during a cut. It uses timers, which cost less than tasks.
 
 Invariants:
 - As with TCP, a connection delivers its bytes in order, and what a cut has held back arrives after `heal`.
@@ -11,75 +11,66 @@ Invariants:
 
 from __future__ import annotations
 
+import _socket
 import errno
 import itertools
-import math
-import os
+import select
 import socket
+from collections.abc import Callable
 from contextlib import suppress
-from types import SimpleNamespace
+from functools import partial
 
 import trio
 
-from virtual_cluster.world import CURRENT, Changes, Process, world
+from virtual_cluster.sockets import BUFFER_BYTES, HOST, VirtualSocket
+from virtual_cluster.world import world
 
-HOST = "127.0.0.1"  # only a name in the virtual network
 PORTS = {"nats-s": 4222, "nats-m": 4223}
 PORTS |= {f"s{number}": 9000 + number for number in range(1, 10)}
 PORTS |= {f"m{number}": 9100 + number for number in range(1, 10)}
-NETWORK_DELAY = (0.0001, 0.001)  # seconds, in one direction
+FULL_BUFFER_RETRY = 0.01  # seconds
+_READABLE_ONCE = select.EPOLLIN | select.EPOLLONESHOT
+
+Route = tuple[str, str]  # the names of the sender and the receiver
 
 
-class AddressedSocket(socket.socket):
-    """One end of a socket pair that reports the addresses of a TCP connection."""
-
-    family = socket.AF_INET
-    ports = (0, 0)
-
-    def getsockname(self) -> tuple[str, int]:
-        return HOST, self.ports[0]
-
-    def getpeername(self) -> tuple[str, int]:
-        return HOST, self.ports[1]
+def as_stream(sock: VirtualSocket) -> trio.SocketStream:
+    return trio.SocketStream(trio.socket.from_stdlib_socket(sock))
 
 
-def as_stream(sock: AddressedSocket) -> trio.SocketStream:
-    plain = socket.socket(fileno=sock.fileno())  # Trio accepts no subclass, so swap it in afterwards
-    wrapped = trio.socket.from_stdlib_socket(plain)
-    plain.detach()
-    wrapped._sock = sock
-    return trio.SocketStream(wrapped)
+def _shut_down(sock: _socket.socket, how: int = socket.SHUT_RDWR) -> None:
+    with suppress(OSError):
+        sock.shutdown(how)
 
 
-class Listener(trio.abc.Listener):
-    def __init__(self, owner: Process, port: int) -> None:
-        self.owner = owner
-        self.is_open = True
-        self.socket = SimpleNamespace(getsockname=lambda: (HOST, port))
-        self.backlog, self._accepted = trio.open_memory_channel(math.inf)
+class _Direction:
+    """One direction of a connection. `opener` tells whether its sender has opened the connection."""
 
-    async def accept(self) -> trio.SocketStream:
-        return as_stream(await self._accepted.receive())
+    reverse: _Direction
 
-    async def aclose(self) -> None:
-        self.is_open = False
-        with suppress(trio.WouldBlock):
-            while True:
-                self._accepted.receive_nowait().close()
+    def __init__(
+        self, route: Route, port: int, read: _socket.socket, write: _socket.socket, opener: bool
+    ) -> None:
+        self.route, self.read, self.write, self.opener = route, read, write, opener
+        self.label = f"{route[0]}>{route[1]} #{port}".encode()
+        self.unwritten = b""
+        self.ended = self.forgotten = False
 
 
 class Network:
     """Connects processes, which it knows by their names."""
 
-    def __init__(self, tasks: trio.Nursery) -> None:
-        self._tasks = tasks
-        self._listeners: dict[int, Listener] = {}
+    def __init__(self) -> None:
+        self.listeners: dict[int, VirtualSocket] = {}
         self._ports = itertools.count(30000)
-        self._cuts: set[tuple[str, str]] = set()
-        self._refused: set[tuple[str, str]] = set()
-        self._relays: dict[trio.CancelScope, tuple[str, str]] = {}
-        self._forgotten: set[trio.CancelScope] = set()
-        self._healed = Changes()
+        self._cuts: set[Route] = set()
+        self._refused: set[Route] = set()
+        self._latency = 0.0
+        self._held: list[tuple[Route, Callable[[], None]]] = []
+        self._directions: dict[int, _Direction] = {}  # by the descriptor that they read
+        self._senders = select.epoll()
+
+    # Faults.
 
     def cut(self, one: str, *others: str) -> None:
         """Let nothing pass between `one` and `others`, without telling either side."""
@@ -95,97 +86,136 @@ class Network:
         """Close the connections that `source` has opened to `target`, and refuse new ones."""
         world.log(f"refuse {source} at {target}")
         self._refused.add((source, target))
-        for scope, pair in self._relays.items():
-            if pair == (source, target):
-                scope.cancel()
+        for direction in self._opened(source, target):
+            self._close(direction)
 
     def forget(self, source: str, target: str) -> None:
         """Act like a NAT gateway that forgets the open connections of `source` to `target`. New ones work."""
         world.log(f"forget the connections of {source} to {target}")
-        self._forgotten.update(scope for scope, pair in self._relays.items() if pair == (source, target))
+        for direction in self._opened(source, target):
+            direction.forgotten = direction.reverse.forgotten = True
+
+    def slow_down(self, seconds: float) -> None:
+        """Delay all data by up to this long, until the next call."""
+        world.log(f"the network takes {seconds:g} s")
+        self._latency = seconds
 
     def heal(self, one: str | None = None, *others: str) -> None:
-        """End all faults, or those of `one`, or those between `one` and `others`."""
+        """End all cuts and refusals, or those of `one`, or those between `one` and `others`."""
         world.log(f"heal {one or 'the network'}{' and ' if others else ''}{', '.join(others)}")
 
-        def stays(pair: tuple[str, str]) -> bool:
+        def stays(pair: Route) -> bool:
             return one is not None and (one not in pair or (bool(others) and not set(pair) & set(others)))
 
         self._cuts = set(filter(stays, self._cuts))
         self._refused = set(filter(stays, self._refused))
-        self._healed.announce()
+        held, self._held = self._held, []
+        for route, arrive in held:
+            self._travel(route, arrive)
 
-    def listen(self, port: int) -> Listener:
-        self._listeners[port] = listener = Listener(CURRENT.get(), port)
-        return listener
+    def _opened(self, source: str, target: str) -> list[_Direction]:
+        return [each for each in self._directions.values() if each.opener and each.route == (source, target)]
 
-    async def connect(self, port: int) -> AddressedSocket:
-        source = CURRENT.get()
-        name = next((name for name, known in PORTS.items() if known == port), "")
-        await self._travel(source.name, name)
-        await self._travel(name, source.name)
-        listener = self._listeners.get(port)
-        listens = listener is not None and listener.is_open and listener.owner.alive
-        if not (listens and source.alive) or (source.name, name) in self._refused:
-            raise ConnectionRefusedError(errno.ECONNREFUSED, os.strerror(errno.ECONNREFUSED))
-        own_port = next(self._ports)
-        near, near_relay = self._pair(source, own_port, port)
-        far, far_relay = self._pair(listener.owner, port, own_port)
-        listener.backlog.send_nowait(far)
-        self._relays[scope := trio.CancelScope()] = source.name, name
-        self._tasks.start_soon(self._relay, scope, own_port, near_relay, far_relay)
-        return near
+    # For scenarios that use sockets themselves.
 
-    def _pair(self, owner: Process, *ports: int) -> tuple[AddressedSocket, socket.socket]:
-        plain, relay = socket.socketpair()
-        end = AddressedSocket(fileno=plain.detach())
-        end.ports = ports
-        end.setblocking(False)
-        relay.setblocking(False)
-        owner.sockets.append(end)
-        return end, relay
+    def listen(self, port: int) -> trio.SocketListener:
+        listener = VirtualSocket()
+        listener.bind((HOST, port))
+        listener.listen()
+        return trio.SocketListener(trio.socket.from_stdlib_socket(listener))
 
-    async def _travel(self, source: str, target: str) -> None:
-        await trio.sleep(world.delays.uniform(*NETWORK_DELAY))
-        while (source, target) in self._cuts:
-            await self._healed.wait()
-
-    async def _relay(
-        self, scope: trio.CancelScope, port: int, near: socket.socket, far: socket.socket
-    ) -> None:
-        CURRENT.set(None)
-        source, target = self._relays[scope]
+    async def connect(self, port: int) -> VirtualSocket:
+        sock = VirtualSocket()
         try:
-            with near, far, scope:
-                async with trio.open_nursery() as directions:
-                    directions.start_soon(self._pump, scope, near, far, source, target, port)
-                    directions.start_soon(self._pump, scope, far, near, target, source, port)
-        finally:
-            del self._relays[scope]
+            await trio.socket.from_stdlib_socket(sock).connect((HOST, port))
+        except OSError:
+            sock.close()
+            raise
+        return sock
 
-    async def _pump(
-        self,
-        relay: trio.CancelScope,
-        read: socket.socket,
-        write: socket.socket,
-        source: str,
-        target: str,
-        port: int,
-    ) -> None:
-        with suppress(OSError):
-            while True:
-                await trio.lowlevel.wait_readable(read)
-                await self._travel(source, target)
-                if relay in self._forgotten:
-                    await trio.sleep_forever()
-                if not (data := read.recv(65536)):
-                    break
-                world.note_traffic(f"{source}>{target} #{port}", data)
-                while data:
-                    try:
-                        data = data[write.send(data) :]
-                    except BlockingIOError:  # noqa: PERF203
-                        await trio.lowlevel.wait_writable(write)
-        for sock, how in ((write, socket.SHUT_WR), (read, socket.SHUT_RD)):
-            with suppress(OSError):
-                sock.shutdown(how)
+    # Opening and closing connections.
+
+    def unused_port(self) -> int:
+        return next(self._ports)
+
+    def listener_at(self, port: int) -> VirtualSocket | None:
+        listener = self.listeners.get(port)
+        return listener if listener and listener.fileno() >= 0 and listener.owner.alive else None
+
+    def begin_connection(self, sock: VirtualSocket) -> None:
+        source, port = sock.owner.name, sock.ports[1]
+        if port in self.listeners:
+            target = self.listeners[port].owner.name
+        else:
+            target = next((name for name, known in PORTS.items() if known == port), "")
+        establish = partial(self._establish, sock, (source, target))
+        self._travel((source, target), partial(self._travel, (target, source), establish))
+
+    def _establish(self, sock: VirtualSocket, route: Route) -> None:
+        own_port, port = sock.ports
+        if sock.fileno() < 0 or not sock.owner.alive:
+            return
+        if (listener := self.listener_at(port)) is None or route in self._refused:
+            sock.finish_connecting(errno.ECONNREFUSED)
+            return
+        sock.finish_connecting()
+        near, far = sock.relay, listener.add_connection(own_port)
+        forth = _Direction(route, own_port, near, far, opener=True)
+        back = _Direction(route[::-1], own_port, far, near, opener=False)
+        forth.reverse, back.reverse = back, forth
+        for direction, sender in ((forth, sock.owner), (back, listener.owner)):
+            direction.read.setblocking(False)
+            self._directions[direction.read.fileno()] = direction
+            self._senders.register(direction.read, _READABLE_ONCE)
+            sender.at_exit.append(partial(_shut_down, direction.read))
+
+    def _close(self, direction: _Direction) -> None:
+        for each in (direction, direction.reverse):
+            each.ended = True
+            del self._directions[each.read.fileno()]
+            each.read.close()
+
+    # Moving data.
+
+    def take_sent(self) -> None:
+        """Send on its way what the processes have written. Call this before time passes."""
+        for descriptor, _ in self._senders.poll(0):
+            direction = self._directions[descriptor]
+            self._travel(direction.route, partial(self._deliver, direction))
+
+    def _travel(self, route: Route, arrive: Callable[[], None], delay: float = 0) -> None:
+        def arrive_unless_cut() -> None:
+            if route in self._cuts:
+                self._held.append((route, arrive))
+            else:
+                arrive()
+
+        world.call_soon(arrive_unless_cut, delay + self._latency)
+
+    def _deliver(self, direction: _Direction) -> None:
+        if direction.ended or direction.forgotten:
+            return
+        try:
+            if not (data := direction.unwritten):
+                if not (data := direction.read.recv(BUFFER_BYTES)):
+                    self._end(direction)
+                    return
+                world.note_traffic(direction.label, data)
+            try:
+                direction.unwritten = data[direction.write.send(data) :]
+            except BlockingIOError:
+                direction.unwritten = data
+        except OSError:
+            self._end(direction)
+            return
+        if direction.unwritten:
+            self._travel(direction.route, partial(self._deliver, direction), FULL_BUFFER_RETRY)
+        else:
+            self._senders.modify(direction.read, _READABLE_ONCE)
+
+    def _end(self, direction: _Direction) -> None:
+        direction.ended = True
+        _shut_down(direction.write, socket.SHUT_WR)
+        _shut_down(direction.read, socket.SHUT_RD)
+        if direction.reverse.ended:
+            self._close(direction)

@@ -8,6 +8,7 @@ Invariants:
 
 from __future__ import annotations
 
+import ctypes
 import gc
 import importlib
 import json
@@ -18,28 +19,34 @@ import sys
 import tempfile
 import traceback
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
 from typing import Any, NoReturn
 
 import trio
 
-from virtual_cluster import patches
+from virtual_cluster import disk, event_loop, patches
 from virtual_cluster.network import Network
-from virtual_cluster.runs import Result, Run
+from virtual_cluster.runs import Result, Run, run_environment
 from virtual_cluster.world import CURRENT, Process, describe, world
 
 VIRTUAL_LIMIT = 900
 CPU_LIMIT = 100
+# Each run would otherwise import these again.
+IMPORTED_LATE = ("anyio._backends._trio", "trio_asyncio")
 
 
 def prepare_process() -> None:
     """Replace the outside world and import the product. The process may restart itself first."""
-    if os.environ.get("PYTHONHASHSEED") != "0":  # the order of sets of strings depends on it
-        os.execve(sys.executable, sys.orig_argv, os.environ | {"PYTHONHASHSEED": "0"})
+    if not hasattr(ctypes.CDLL(None), "set_wall_clock"):
+        os.execve(sys.executable, sys.orig_argv, run_environment())
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the current run and removes its files
     patches.install()
     importlib.import_module("virtual_cluster.steps")
+    for name in IMPORTED_LATE:
+        with suppress(ImportError):
+            importlib.import_module(name)
     gc.collect()
     gc.freeze()
 
@@ -51,7 +58,8 @@ def execute(run: Run) -> Result:
         reading, writing = os.pipe()
         if (child := os.fork()) == 0:
             os.close(reading)
-            os.chdir(directory)
+            os.mkdir(work := f"{directory}/work")
+            os.chdir(work)
             _run_and_exit(scenario, run.seed, writing)
         os.close(writing)
         try:
@@ -83,22 +91,27 @@ def _run_and_exit(scenario: Callable[..., Awaitable[None]], seed: int, output: i
     try:
         signal.signal(signal.SIGPROF, give_up)
         signal.setitimer(signal.ITIMER_PROF, CPU_LIMIT)
-        gc.set_threshold(20_000)
+        gc.freeze()  # collections must not depend on what the parent has allocated
+        gc.set_threshold(50_000, 10, 10**9)
+        os.umask(0o077)
+        disk.watch_working_directory()
         patches.seed(seed)
-        trio.run(_simulate, scenario, finish, clock=world.clock)
+        world.network = Network()
+        trio.run(_simulate, scenario, seed, finish, clock=world)
     except BaseException:
         finish(traceback.format_exc())
     finally:
         os._exit(1)
 
 
-async def _simulate(scenario: Callable[..., Awaitable[None]], finish: Callable[..., NoReturn]) -> None:
+async def _simulate(
+    scenario: Callable[..., Awaitable[None]], seed: int, finish: Callable[..., NoReturn]
+) -> None:
     """Run the scenario. The process exits from here, so the servers need not unwind."""
     from virtual_cluster.cluster import Cluster  # imports the product, so it must follow the patches
 
-    patches.enable_pauses()
+    event_loop.start(seed)
     async with trio.open_nursery() as background:
-        world.network = Network(background)
         CURRENT.set(Process("client"))
         try:
             with trio.fail_after(VIRTUAL_LIMIT):

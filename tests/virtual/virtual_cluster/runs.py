@@ -14,6 +14,17 @@ from pathlib import Path
 PROGRAM = Path(__file__).parents[1] / "run.py"
 
 
+def run_environment() -> dict[str, str]:
+    """Return the environment of a process that executes runs. The first call compiles two small libraries."""
+    from disk.machine import (
+        build,
+    )  # imports the product, which a process for runs does only after its patches
+
+    libraries = [os.environ.get("LD_PRELOAD"), build(), build(Path(__file__).with_name("wall_clock.c"))]
+    # The order of sets of strings depends on the hash seed.
+    return os.environ | {"PYTHONHASHSEED": "0", "LD_PRELOAD": ":".join(map(str, filter(None, libraries)))}
+
+
 @dataclass(frozen=True)
 class Run:
     module: str

@@ -20,7 +20,7 @@ from dataclasses import asdict
 
 import pytest
 
-from virtual_cluster.runs import PROGRAM, Result, Run
+from virtual_cluster.runs import PROGRAM, Result, Run, run_environment
 
 SEED = int(os.environ.get("LIFTBRIDGE_VIRTUAL_SEED", "1"))
 
@@ -38,7 +38,7 @@ class RunServer:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
-                env=os.environ | {"PYTHONHASHSEED": "0"},
+                env=run_environment(),
             )
         try:
             print(json.dumps(asdict(run)), file=self._process.stdin, flush=True)

@@ -2,7 +2,7 @@
 
 Work for a thread usually runs in one piece in the event loop, between two short delays. While the disk of its
 server is slow or hangs, the work has to stop in the middle of a function and keep its locks. It then gets a
-real thread, which takes turns with the event loop.
+real thread, which takes turns with the event loop. So does a thread that the product starts itself.
 
 Invariant: only one thread runs at any time, and the seed decides which.
 """
@@ -11,20 +11,21 @@ from __future__ import annotations
 
 import _thread
 import contextvars
+import inspect
+import math
 import threading
 import traceback
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any
 
 import outcome
 import trio
 
-from virtual_cluster.world import CURRENT, Changes, Process, world
-
-THREAD_DELAY = (0.00005, 0.001)  # seconds, both before and after the work
+from virtual_cluster.world import CURRENT, Changes, Process, describe, world
 
 _local = threading.local()
-_released: list[SteppedLock] = []  # contended locks that were released in this turn
+_after_turn: list[Callable[[], None]] = []  # what the running thread has left to the event loop
 _lock_released = Changes()
 
 
@@ -43,9 +44,8 @@ class _SteppedThread:
         _thread.start_new_thread(contextvars.copy_context().run, (self._main,))
         while True:
             self._loop_turn.acquire()
-            if _released:
-                _released.clear()
-                _lock_released.announce()
+            while _after_turn:
+                _after_turn.pop()()
             if self._result is not None:
                 return self._result
             await self._awaited()
@@ -74,6 +74,47 @@ def block_on(awaited: Callable[[], Awaitable[None]], what: str) -> None:
     thread.block_on(awaited)
 
 
+def run_in_event_loop(function: Callable[..., Awaitable[Any]], *args: Any) -> Any:
+    """Replace `trio.from_thread.run`, and `anyio.run` in a thread."""
+    results = []
+
+    async def run() -> None:
+        results.append(await outcome.acapture(function, *args))
+
+    block_on(run, "another event loop")
+    return results.pop().unwrap()
+
+
+def _call_in_event_loop(function: Callable[[], None]) -> None:
+    if hasattr(_local, "thread"):
+        _after_turn.append(function)
+    else:
+        function()
+
+
+class SteppedEvent:
+    """Replaces `threading.Event` in the product. Work that runs in one piece does not wait for it."""
+
+    def __init__(self) -> None:
+        self._is_set, self._changes = False, Changes()
+
+    def is_set(self) -> bool:
+        return self._is_set
+
+    def set(self) -> None:
+        self._is_set = True
+        _call_in_event_loop(self._changes.announce)
+
+    def wait(self, timeout: float | None = None) -> bool:
+        async def wait() -> None:
+            with trio.move_on_after(math.inf if timeout is None else timeout):
+                await self._changes.wait()
+
+        if not self._is_set and hasattr(_local, "thread"):
+            block_on(wait, "an event")
+        return self._is_set
+
+
 class SteppedLock:
     """Replaces `threading.Lock` in the product, so that a thread that waits for it gives up its turn."""
 
@@ -91,7 +132,7 @@ class SteppedLock:
 
     def release(self, *_: object) -> None:
         if self._contended:
-            _released.append(self)
+            _call_in_event_loop(_lock_released.announce)
         self._locked = self._contended = False
 
     def locked(self) -> bool:
@@ -100,17 +141,23 @@ class SteppedLock:
     __enter__, __exit__ = acquire, release
 
 
-async def _perform(work: Callable[[], Any]) -> outcome.Outcome:
+async def _switch_threads() -> None:
+    """Let a moment pass, which cannot be cancelled."""
+    world.call_soon(partial(trio.lowlevel.reschedule, trio.lowlevel.current_task()))
+    await trio.lowlevel.wait_task_rescheduled(lambda _: trio.lowlevel.Abort.FAILED)
+
+
+async def _perform(work: Callable[[], Any], *, may_block: bool = False) -> outcome.Outcome:
     process: Process = CURRENT.get()
-    with trio.CancelScope(shield=True):
-        await trio.sleep(world.delays.uniform(*THREAD_DELAY))
-        if process.unfinished_threads or (process.disk is not None and process.disk.delays_syncs):
-            process.unfinished_threads += 1
+    await _switch_threads()
+    if may_block or process.unfinished_threads or (process.machine and process.machine.disk.delays_syncs):
+        process.unfinished_threads += 1
+        with trio.CancelScope(shield=True):
             result = await _SteppedThread(work).run()
-            process.unfinished_threads -= 1
-        else:
-            result = outcome.capture(work)
-        await trio.sleep(world.delays.uniform(*THREAD_DELAY))
+        process.unfinished_threads -= 1
+    else:
+        result = outcome.capture(work)
+    await _switch_threads()
     return result
 
 
@@ -135,7 +182,10 @@ async def run_sync(
         start_thread_soon(lambda: function(*args), deliver)
         await finished.wait()
     else:
-        deliver(await _perform(lambda: function(*args)))
+        # Work that is given a coroutine function runs an event loop, which calls back into Trio.
+        deliver(
+            await _perform(lambda: function(*args), may_block=any(map(inspect.iscoroutinefunction, args)))
+        )
     return results.pop().unwrap()
 
 
@@ -148,3 +198,14 @@ def start_thread_soon(
         deliver(await _perform(function))
 
     trio.lowlevel.spawn_system_task(work)
+
+
+def start_thread(thread: threading.Thread) -> None:
+    """Replace `threading.Thread.start`."""
+
+    async def run() -> None:
+        result = await _SteppedThread(thread.run).run()
+        if isinstance(result, outcome.Error):
+            world.faults.append(f"the thread {thread.name!r} has crashed:\n{describe(result.error)}")
+
+    trio.lowlevel.spawn_system_task(run)

@@ -9,48 +9,88 @@ from __future__ import annotations
 
 import contextvars
 import hashlib
+import heapq
+import itertools
 import logging
 import random
-import socket
 import traceback
+from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import trio
-import trio.testing
 
 if TYPE_CHECKING:
     from virtual_cluster.disk import Disk
     from virtual_cluster.network import Network
 
 THREADS_PER_PROCESS = 40  # Trio's default limit
+EPOCH_NS = 1_800_000_000 * 10**9  # the wall clock at virtual time 0
+# The network and threads take 1 to 4 ticks. Events of one tick share an iteration of the event loop.
+TICK = 1 / 4096
+
+
+@dataclass(eq=False)
+class Machine:
+    """What outlasts the process of a server."""
+
+    name: str
+    disk: Disk
+    clock_error_ns: int = 0
+    boots: int = 1
+
+    def set_clock(self, seconds_ahead: float) -> None:
+        """Let the wall clock jump, so that it is this far ahead of the true time. Negative is behind."""
+        world.log(f"set the clock of {self.name} to {seconds_ahead:+g} s")
+        self.clock_error_ns = round(seconds_ahead * 1e9)
+
+    def time_ns(self) -> int:
+        return world.time_ns() + self.clock_error_ns
 
 
 @dataclass(eq=False)
 class Process:
-    """One life of a server, or the clients, or NATS. Each task finds its own in `CURRENT`."""
+    """One life of a server, or the clients, or NATS. Each task finds its own in `CURRENT`.
+
+    Attributes:
+        held: the tasks that woke while the process was paused or dead.
+        at_exit: what the operating system does when the process ends, such as closing its sockets.
+        run_variables: its values of `trio.lowlevel.RunVar`, since a real process has its own event loop.
+    """
 
     name: str
-    disk: Disk | None = None
+    machine: Machine | None = None
     alive: bool = True
     paused: bool = False
-    sockets: list[socket.socket] = field(default_factory=list)
-    held: list[trio.lowlevel.Task] = field(default_factory=list)  # tasks that woke during a pause
+    held: list[trio.lowlevel.Task] = field(default_factory=list)
+    at_exit: list[Callable[[], None]] = field(default_factory=list)
+    run_variables: dict[object, Any] = field(default_factory=dict)
     limiter: trio.CapacityLimiter = field(default_factory=lambda: trio.CapacityLimiter(THREADS_PER_PROCESS))
     unfinished_threads: int = 0
 
-    def release(self) -> None:
-        """End a pause."""
-        self.paused = False
-        world.run_queue.extend(self.held)
-        self.held.clear()
+    def pause(self) -> None:
+        self.paused = True
+        world.run_queue.hold_paused()
+
+    def resume(self) -> None:
+        if self.alive:
+            self.paused = False
+            world.run_queue.extend(self.held)
+            self.held.clear()
+
+    def end(self) -> None:
+        """Let no task of this process run again."""
+        self.alive = False
+        self.pause()
+        while self.at_exit:
+            self.at_exit.pop()()
 
 
 CURRENT: contextvars.ContextVar[Process | None] = contextvars.ContextVar("process", default=None)
 
 
-class World:
-    """The surroundings that all processes of a run share.
+class World(trio.abc.Clock):
+    """The surroundings that all processes of a run share, and the clock of their event loop.
 
     Attributes:
         delays: draws the latencies of the network and of threads.
@@ -60,15 +100,15 @@ class World:
     """
 
     network: Network
-    run_queue: list[trio.lowlevel.Task]
+    run_queue: Any
 
     def __init__(self) -> None:
-        self.clock = trio.testing.MockClock(autojump_threshold=0)  # jumps whenever all tasks wait
-        self.clock._real_clock = float  # always 0.0; the default is the replaced `time.perf_counter`
-        self.clock._real_base = 0.0
         self.lines: list[str] = []
         self.traffic = hashlib.sha256()
         self.faults: list[str] = []
+        self._now = 0.0
+        self._timers: list[tuple[float, int, Callable[[], None]]] = []
+        self._timer_numbers = itertools.count()
         self.seed(0)
 
     def seed(self, seed: int) -> None:
@@ -76,26 +116,53 @@ class World:
         self.entropy = random.Random(f"entropy {seed}")
         self.choices = random.Random(f"choices {seed}")
 
+    # Time.
+
     def now(self) -> float:
-        return self.clock._virtual_base
+        return self._now
+
+    current_time = now
+
+    def start_clock(self) -> None:
+        pass
+
+    def deadline_to_sleep_time(self, deadline: float) -> float:
+        return deadline - self._now
+
+    def time_ns(self) -> int:
+        """Return the true wall-clock time."""
+        return EPOCH_NS + round(self._now * 1e9)
+
+    def call_soon(self, function: Callable[[], None], extra_seconds: float = 0) -> None:
+        """Call a function after a short random delay, outside of any task, which is much cheaper."""
+        ticks = round((self._now + extra_seconds) / TICK) + 1 + self.delays.getrandbits(2)
+        heapq.heappush(self._timers, (ticks * TICK, next(self._timer_numbers), function))
+
+    def advance(self, deadline: float) -> None:
+        """Jump to the next calls of `call_soon` and make them, or to the deadline if that is earlier."""
+        timers = self._timers
+        self._now = max(self._now, min(deadline, timers[0][0]) if timers else deadline)
+        while timers and timers[0][0] <= self._now:
+            heapq.heappop(timers)[2]()
+
+    # Records.
 
     def log(self, text: str, who: str = "test") -> None:
-        self.lines.append(f"{self.now():11.6f} {who:6} {text}")
+        self.lines.append(f"{self._now:11.6f} {who:6} {text}")
 
-    def note_traffic(self, route: str, data: bytes) -> None:
-        self.traffic.update(f"{self.now():.6f} {route}".encode() + data)
+    def note_traffic(self, route: bytes, data: bytes) -> None:
+        self.traffic.update(b"%f %s %s" % (self._now, route, data))
 
 
 world = World()
 
 
 class WorldLogHandler(logging.Handler):
-    """Records each log line with its process. What a killed server logs while it unwinds is dropped."""
+    """Records each log line with its process."""
 
     def emit(self, record: logging.LogRecord) -> None:
         process = CURRENT.get()
-        if process is None or process.alive:
-            world.log(f"{record.levelname:7} {self.format(record)}", process.name if process else "?")
+        world.log(f"{record.levelname:7} {self.format(record)}", process.name if process else "?")
 
 
 def describe(error: BaseException) -> str:
