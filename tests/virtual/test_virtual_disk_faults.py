@@ -103,12 +103,14 @@ async def test_slow_disk_moves_no_leadership_during_snapshots_and_new_segments(c
     leader = await prepare(cluster, "other", segment_max_bytes=256)
     async with cluster.client(timeout=60) as client:
         controller, began = await controller_of(client), world.now()
-        cluster.disks[controller if whose == "controller" else leader].slow_down(3)
+        cluster.disks[slow := controller if whose == "controller" else leader].slow_down(3)
         for value in numbers(11, 14):
             await publish(client, [value], timeout=60)
             with suppress(LiftbridgeError):  # a change may time out behind a snapshot
                 await client.cluster.edit_stream(STREAM, retention_max_messages=10**6 + value)
         assert not leaderships(since=began), leaderships(since=began)
+    # The slow server applies metadata late, and names no controller until it has caught up.
+    async with cluster.client(*cluster.others(slow)) as client:
         assert await controller_of(client) == controller, f"{controller} is no longer the controller"
     assert await read_all(cluster) == numbers(1, 14)
 

@@ -14,7 +14,7 @@ def folders_with(pattern, top):
 
 def test_each_package_has_a_folder_of_tests():
     packages = folders_with("__init__.py", SOURCES) - {"proto"}  # which is generated
-    assert folders_with("**/test_*.py", TESTS) == packages | {"support", "system", "virtual"}
+    assert folders_with("**/test_*.py", TESTS) == packages | {"planted", "support", "system", "virtual"}
 
 
 def test_test_files_that_the_source_names_exist():
