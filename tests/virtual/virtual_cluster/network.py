@@ -58,10 +58,15 @@ class _Direction:
 
 
 class Network:
-    """Connects processes, which it knows by their names."""
+    """Connects processes, which it knows by their names.
+
+    Attributes:
+        rewrite: may change the data that the process with the given name receives.
+    """
 
     def __init__(self) -> None:
         self.listeners: dict[int, VirtualSocket] = {}
+        self.rewrite: Callable[[str, bytes], bytes] = lambda target, data: data
         self._ports = itertools.count(30000)
         self._cuts: set[Route] = set()
         self._refused: set[Route] = set()
@@ -200,6 +205,7 @@ class Network:
                 if not (data := direction.read.recv(BUFFER_BYTES)):
                     self._end(direction)
                     return
+                data = self.rewrite(direction.route[1], data)
                 world.note_traffic(direction.label, data)
             try:
                 direction.unwritten = data[direction.write.send(data) :]

@@ -14,7 +14,6 @@ import trio
 from liftbridge.proto import cluster_pb2
 from virtual_cluster.calls import TIMEOUT, broker_states, described, isr, poll, poll_for, rpc, status
 from virtual_cluster.cluster import Cluster
-from virtual_cluster.disk import Disk
 from virtual_cluster.steps import STREAM, wait_healthy, within
 from virtual_cluster.world import world
 
@@ -34,7 +33,7 @@ async def form_quiet(cluster: Cluster, settings: dict[str, object] | None = None
 def add(cluster: Cluster, name: str, copy_of: str | None = None) -> None:
     """Provide a machine for another server, whose data directory is empty or a copy."""
     cluster.names += (name,)
-    cluster.disks[name], cluster.directories[name] = Disk(name), Path(f"{name}-0")
+    cluster.machine(name)
     if copy_of is not None:
         shutil.copytree(cluster.directories[copy_of], cluster.directories[name])
 
