@@ -34,7 +34,7 @@ class Cleaned:
         self.log = log
         self.state = ReplicaState.OFFLINE if log is None else ReplicaState.LEADING
         self.leader_start = 0
-        self.leading = None
+        self.leader_role = None
         self.model = SimpleNamespace(purged=0)
         self.turns = 0
         self.failures = []

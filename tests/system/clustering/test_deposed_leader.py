@@ -84,7 +84,7 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
             acks = publisher.subscribe("acks")
             publisher.publish("orders", message(0), message(1))
             await until_async(lambda: old.counts.messages_received == 2)
-            before, leading = old.data.log.next_offset, old.leading
+            before, leading = old.data.log.next_offset, old.leader_role
             nursery, fenced = leading.nursery, []
 
             def check_fencing(*_):
@@ -127,7 +127,7 @@ async def test_leader_is_fenced_while_it_waits_for_the_messages_from_before_a_pa
             services[model.leader][MetadataService].controller,
             services[model.leader][PartitionService].streams,
         )
-        leading, received = streams.partition("orders", 0).leading, trio.Event()
+        leading, received = streams.partition("orders", 0).leader_role, trio.Event()
         monkeypatch.setattr(streams, "wait_received", received.wait)
         await controller.propose(PauseStreamOperation("orders", stream_id, (0,), False, 1))
         await controller.propose(ResumeStreamOperation("orders", stream_id, (0,), 2))

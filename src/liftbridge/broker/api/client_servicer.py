@@ -263,10 +263,10 @@ class ApiServicer(PublishServicer):
                 # checking the offset.
                 await self._streams.wait_received()
             await confirm_leader(partition, established=input_message.reverse)
-            if partition.state is ReplicaState.PAUSED and not (keeps_paused and partition.leads):
+            if partition.state is ReplicaState.PAUSED and not (keeps_paused and partition.serves_as_leader):
                 async for frames in refuse_paused(partition):
                     await request.send(frames)
-            if not (partition.readable if input_message.readISRReplica else partition.leads):
+            if not (partition.readable if input_message.readISRReplica else partition.serves_as_leader):
                 raise ended(partition)
             if consumer.groupId and partition.state is not ReplicaState.LEADING:
                 raise rpc_error(
@@ -294,7 +294,7 @@ class ApiServicer(PublishServicer):
                         async for frames in batches:
                             await request.send(frames)
                 finally:
-                    if not partition.leads:
+                    if not partition.serves_as_leader:
                         where = input_message.stream, input_message.partition
                         self.forwarder.redirects.note_interruption(request.context, where)
 

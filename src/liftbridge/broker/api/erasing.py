@@ -220,7 +220,7 @@ class EraseHandler:
         """Report the high watermark of a partition and which offsets are empty, if this server leads it."""
         await self._controller.consensus.wait_applied(question.applied)
         partition = self._replica(question)
-        if partition is None or partition.leading is None or not partition.established:
+        if partition is None or partition.leader_role is None or not partition.established:
             return internal_pb2.ErasurePlan()
         plan = internal_pb2.ErasurePlan(
             leads=True,

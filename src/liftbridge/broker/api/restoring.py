@@ -263,8 +263,8 @@ class RestoreHandler:
             _check_restore(partition.stream, request.restore_id, request.created)
         data = partition.data
         async with self._append_lock:
-            leading = partition.leading
-            if leading is None:
+            leader_role = partition.leader_role
+            if leader_role is None:
                 raise _not_leading(partition)
             if not partition.model.readonly:
                 text = f"{partition} accepts messages, so none can be restored; begin the restore again"
@@ -272,19 +272,19 @@ class RestoreHandler:
             first = messages[0].offset if messages else request.next_offset
             if data.log.next_offset == 0 and first > 0:
                 try:
-                    await leading.begin_at(first)
+                    await leader_role.begin_at(first)
                 except (OSError, LogError) as error:
                     raise _not_stored(partition, error) from error
                 # Wait until the followers have moved their log start too, before sending messages.
-                await leading.wait_committed()
-                if leading.ended:
+                await leader_role.wait_committed()
+                if leader_role.ended:
                     raise _not_leading(partition)
             try:
-                append_copies(leading, data.log, messages, request.next_offset)
+                append_copies(leader_role, data.log, messages, request.next_offset)
             except (OSError, LogError) as error:
                 raise _not_stored(partition, error) from error
-        await leading.wait_committed()
-        if leading.ended:
+        await leader_role.wait_committed()
+        if leader_role.ended:
             raise _not_leading(partition)
         return data.log.next_offset
 

@@ -151,7 +151,7 @@ class ClusterHealthCollector:
 
     async def _unconfirmed(self, names: Iterable[str]) -> set[PartitionReplica]:
         """Return the partitions of some streams that this server leads, but that may have a successor."""
-        led = [each for name in names for each in self._streams.of_stream(name) if each.leads]
+        led = [each for name in names for each in self._streams.of_stream(name) if each.serves_as_leader]
         confirmed = set(await self._confirmer.confirm([each.data for each in led if not each.cut_off]))
         return {each for each in led if each.data not in confirmed}
 

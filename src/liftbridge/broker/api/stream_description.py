@@ -38,7 +38,7 @@ async def add_partition(
     entry.newest_time.append(newest)
     entry.erasures.append(partition.model.erasures.count)
     if partition.stream.mirror is not None:
-        progress = None if partition.leading is None else partition.leading.mirror
+        progress = None if partition.leader_role is None else partition.leader_role.mirror
         lag = None if progress is None else progress.lag(data.high_watermark)
         entry.mirror_lag.append(UNKNOWN if lag is None else lag)
         entry.mirror_time.append(UNKNOWN if progress is None else progress.complete_ns)

@@ -202,7 +202,7 @@ class ActivityPublisher:
             await trio.sleep(delay)
 
     async def _publish_once(self, event: api_pb2.ActivityStreamEvent) -> None:
-        partition = await self._partitions.leading(ACTIVITY_STREAM, 0)
+        partition = await self._partitions.led_partition(ACTIVITY_STREAM, 0)
         value = event.SerializeToString()
         await self._publisher.publish(partition.stream, 0, value=value, policy=self._policy)
 
@@ -218,7 +218,7 @@ class ActivityPublisher:
         backoff = ExponentialBackoff(FIRST_BACKOFF, MAX_BACKOFF)
         while True:
             try:
-                partition = await self._partitions.leading(ACTIVITY_STREAM, 0)
+                partition = await self._partitions.led_partition(ACTIVITY_STREAM, 0)
                 newest = await trio.to_thread.run_sync(
                     _newest_event, partition, self._controller.state.applied_index
                 )

@@ -166,7 +166,7 @@ class InternalPartitionAccessor:
             text = f"partition {partition_id} of stream {CURSORS_STREAM} does not receive messages: {error}"
             raise rpc_error(Reason.UNAVAILABLE, text) from error
 
-    async def leading(self, name: str, partition_id: int) -> PartitionReplica:
+    async def led_partition(self, name: str, partition_id: int) -> PartitionReplica:
         """Wait until a locally led partition receives messages from NATS, resuming it if it is paused.
 
         Raises LookupError if the partition does not exist, and NotPartitionLeaderError if this server does

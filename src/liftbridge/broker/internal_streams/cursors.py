@@ -284,7 +284,7 @@ class CursorStore:
             if model.paused:
                 continue
             try:
-                await self._index(await self._partitions.leading(CURSORS_STREAM, model.id)).catch_up()
+                await self._index(await self._partitions.led_partition(CURSORS_STREAM, model.id)).catch_up()
             except (LookupError, NotPartitionLeaderError):
                 continue
             except (LogError, OSError) as error:
@@ -303,7 +303,7 @@ class CursorStore:
 
     async def _leading(self, number: int) -> PartitionReplica:
         try:
-            leader = await self._partitions.leading(CURSORS_STREAM, number)
+            leader = await self._partitions.led_partition(CURSORS_STREAM, number)
         except LookupError as error:
             raise rpc_error(Reason.INTERNAL, str(error)) from error
         except NotPartitionLeaderError as error:

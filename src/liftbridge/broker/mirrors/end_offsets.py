@@ -59,7 +59,7 @@ class MirrorEndOffsetFetcher:
             partition = self._streams.replica((stream_id, number))
             if partition is None or partition.state is not ReplicaState.LEADING or not partition.established:
                 continue
-            progress = None if partition.leading is None else partition.leading.mirror
+            progress = None if partition.leader_role is None else partition.leader_role.mirror
             if progress is not None and not (stopped and self._is_copied((stream_id, number))):
                 problem = partition.problem
                 answer.ends.add(

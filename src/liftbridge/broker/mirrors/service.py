@@ -160,9 +160,9 @@ class MirrorService(BaseServerService):
     def _leading(self, key: PartitionKey) -> PartitionReplica | None:
         """Return a partition if this server currently leads it as a mirror."""
         partition = self._streams.replica(key)
-        if partition is None or partition.state is not ReplicaState.LEADING or partition.leading is None:
+        if partition is None or partition.state is not ReplicaState.LEADING or partition.leader_role is None:
             return None
-        return None if partition.leading.mirror is None else partition
+        return None if partition.leader_role.mirror is None else partition
 
     async def _copy(self, key: PartitionKey, partition: PartitionReplica) -> None:
         target = MirrorWriter(partition, self._controller, self._note_missed)
@@ -209,7 +209,9 @@ class MirrorService(BaseServerService):
         all_known = True
         for key in self._tasks:
             partition = self._leading(key)
-            progress = None if partition is None or partition.leading is None else partition.leading.mirror
+            progress = (
+                None if partition is None or partition.leader_role is None else partition.leader_role.mirror
+            )
             if partition is None or progress is None:
                 continue
             lag = progress.lag(partition.data.high_watermark)

@@ -47,11 +47,11 @@ class MirrorWriter:
     def __init__(
         self, partition: PartitionReplica, controller: MetadataController, missed: Callable[[int], None]
     ) -> None:
-        leading = partition.leading
-        assert leading is not None, partition
-        assert leading.mirror is not None, partition
-        self.partition, self.number, self.progress = partition, partition.model.id, leading.mirror
-        self._data, self._leading = partition.data, leading
+        leader_role = partition.leader_role
+        assert leader_role is not None, partition
+        assert leader_role.mirror is not None, partition
+        self.partition, self.number, self.progress = partition, partition.model.id, leader_role.mirror
+        self._data, self._leading = partition.data, leader_role
         self._controller, self._missed = controller, missed
         self._uncommitted = 0  # bytes
         self.appended_at = trio.current_time()

@@ -27,7 +27,7 @@ MAX_OFFSET_GAP = 1 << 36
 
 
 def append_copies(
-    leading: LeaderRole, log: Log, messages: Iterable[api_pb2.Message], next_offset: int = 0
+    leader_role: LeaderRole, log: Log, messages: Iterable[api_pb2.Message], next_offset: int = 0
 ) -> None:
     """Append the messages that the log lacks, in batches of consecutive offsets.
 
@@ -46,7 +46,7 @@ def append_copies(
             log.known.learn_ids(builder, base)
         has_headers = False
         try:
-            leading.restore(builder, base)
+            leader_role.restore(builder, base)
         except (OSError, LogError):
             log.known.truncate(log.next_offset)
             raise
@@ -66,7 +66,7 @@ def append_copies(
             append()
         if next_offset > log.next_offset:
             _check_gap(log.next_offset, next_offset)
-            leading.restore(builder, next_offset)
+            leader_role.restore(builder, next_offset)
     except ValueError as error:
         raise invalid(f"a message cannot be stored: {error}") from error
 

@@ -299,8 +299,8 @@ class LogCleaner:
             if removed and trio.current_time() >= entry.quiet_until:
                 entry.quiet_until = trio.current_time() + min(_interval(partition), LOG_INTERVAL)
                 logger.info("%s: retention removed %d segments", partition, removed)
-            if partition.leading is not None and partition.leading.followers is not None:
-                partition.leading.followers.offer()  # send the new start offset even if the log is idle
+            if partition.leader_role is not None and partition.leader_role.followers is not None:
+                partition.leader_role.followers.offer()  # send the new start offset even if the log is idle
 
     # -- compaction --------------------------------------------------------------------------------------
 

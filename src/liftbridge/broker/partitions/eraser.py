@@ -215,7 +215,7 @@ class LogEraser:
                 partition.take_offline(
                     PartitionHealthProblem(PartitionProblemCause.LOG_DAMAGED, OLD_COPY, reads=False)
                 )
-            if partition.leading is None:
+            if partition.leader_role is None:
                 return OLD_COPY
             logger.error("%s: %s; no other replica is in sync, so erase them again", partition, OLD_COPY)
         progress.gone.intersection_update(erasures.offsets)

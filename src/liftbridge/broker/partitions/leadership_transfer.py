@@ -180,11 +180,11 @@ class LeadershipTransfer:
         async with self._clients_blocked(keys):
             with suppress(NatsUnavailableError):
                 await self._ingest.flush()
-            held = [leading for key in keys if (leading := self._hold(key)) is not None]
+            held = [leader_role for key in keys if (leader_role := self._hold(key)) is not None]
             try:
                 with trio.move_on_after(seconds) as waiting:
-                    for leading in held:
-                        await leading.wait_committed()
+                    for leader_role in held:
+                        await leader_role.wait_committed()
                 if waiting.cancelled_caught:
                     logger.info("some messages of partitions that get a new leader are not committed")
                 if force or not waiting.cancelled_caught:
@@ -194,15 +194,15 @@ class LeadershipTransfer:
             except MetadataError as error:
                 logger.info("leaderships were not moved: %s", error.text)
             finally:
-                for leading in held:
-                    leading.resume()
+                for leader_role in held:
+                    leader_role.resume()
 
     def _hold(self, key: PartitionKey) -> LeaderRole | None:
         """Start buffering a partition's new messages for the next leader. Return the partition's leader role,
         or None if buffering is not possible."""
         partition = self._streams.replica(key)
-        leading = None if partition is None else partition.leading
-        return leading if leading is not None and leading.hold() else None
+        leader_role = None if partition is None else partition.leader_role
+        return leader_role if leader_role is not None and leader_role.hold() else None
 
     # -- publishers on all servers
 

@@ -95,7 +95,7 @@ class ReplicaLifecycle:
                         await self._back_off(partition, partition.offline)
                         await self._retries.retry(partition, partial(self._reopen, partition))
                         continue
-                    if partition.elected:
+                    if partition.is_named_leader:
                         await self._held_messages.finish(key_of(partition))
                     if (role := partition.begin_role()) is not None:
                         async with trio.open_nursery() as role.nursery:
@@ -212,7 +212,7 @@ class ReplicaLifecycle:
                     partition.withdraw(lost=offline.is_lost)
                 # An offline leader subscribes in order to send negative acks, except in a load-balance group,
                 # where NATS should deliver the messages to another stream of the group.
-                must_refuse = partition.elected and partition.records and not partition.stream.group
+                must_refuse = partition.is_named_leader and partition.records and not partition.stream.group
                 if must_refuse and not offline.refuses:
                     with trio.CancelScope(shield=True):
                         await offline.refuse(partition.queue_group)
@@ -232,7 +232,7 @@ class ReplicaLifecycle:
             await self._read_keys()
         self._repairer.discard(partition)
         await data.discard_log(partial(self._wait_idle, partition))
-        if data.outdated and not partition.elected and not await self._delete_log(partition, offline):
+        if data.outdated and not partition.is_named_leader and not await self._delete_log(partition, offline):
             partition.withdraw(lost=True)
             return
         data.outdated = False
@@ -243,7 +243,7 @@ class ReplicaLifecycle:
         end, committed = data.log.next_offset, data.high_watermark
         if committed >= end:
             partition.withdraw(lost=True)
-            if partition.elected and partition.successors:
+            if partition.is_named_leader and partition.successors:
                 reason = (
                     f"its log ends at offset {end} after a disk failure, but messages up to "
                     f"offset {committed} were committed; another replica has to lead"
@@ -298,23 +298,23 @@ class ReplicaLifecycle:
         self._cleaner.discard(partition)
         self._repairer.discard(partition)
         self._retries.discard(partition)
-        if partition.leading is not None and partition.leads:
+        if partition.leader_role is not None and partition.serves_as_leader:
             with trio.move_on_after(DRAIN_TIMEOUT):
-                await partition.leading.finish()
-        if partition.leading is not None:
-            partition.leading.close()
+                await partition.leader_role.finish()
+        if partition.leader_role is not None:
+            partition.leader_role.close()
         else:
             partition.data.role.end()
         try:
             await partition.data.close_log()
         except Exception as error:
-            if partition.leading is not None:
+            if partition.leader_role is not None:
                 reason = f"the log could not be closed: {error}"
                 partition.take_offline(log_problem(reason, error, PartitionProblemCause.WRITE_FAILED))
             elif partition.offline is None:  # an offline replica has already logged its failure
                 logger.warning("%s: the log could not be closed: %s", partition, error)
-        if partition.leading is not None:
-            partition.leading.closed(paused=partition.state is ReplicaState.PAUSED)
+        if partition.leader_role is not None:
+            partition.leader_role.closed(paused=partition.state is ReplicaState.PAUSED)
         partition.transition(ReplicaEvent.CLOSED, ReplicaRole())
         if partition.state is ReplicaState.PAUSED:
             partition.data.release()

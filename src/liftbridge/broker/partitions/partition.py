@@ -74,7 +74,7 @@ class PartitionReplica:
     """This server's replica of one partition.
 
     Arguments:
-        elected: whether the metadata names this replica as the leader. The role changes slightly later.
+        is_named_leader: whether the metadata names this replica as the leader. The role changes later.
         replicates_only: whether the partition is paused, and its log is open only for replication.
         space: the disk space monitor. Messages are refused while space is low. None disables the check.
         changed: called when `problem` changes or `ready` is set.
@@ -103,7 +103,7 @@ class PartitionReplica:
         "closing",
         "cut_off",
         "data",
-        "elected",
+        "is_named_leader",
         "model",
         "predecessor",
         "prefix",
@@ -122,7 +122,7 @@ class PartitionReplica:
         settings: PartitionSettings,
         services: ReplicaDependencies,
         *,
-        elected: bool,
+        is_named_leader: bool,
         replicates_only: bool,
         space: DiskSpaceMonitor | None,
         changed: Callable[[PartitionReplica], None],
@@ -156,7 +156,7 @@ class PartitionReplica:
         self.closing = self.closed = self._state is ReplicaState.PAUSED
         self.checked = False
         self.cut_off = ""
-        self.elected = elected
+        self.is_named_leader = is_named_leader
         self.predecessor = ""
         self._sleeping: trio.lowlevel.Task | None = None
         self._changed = changed
@@ -188,7 +188,7 @@ class PartitionReplica:
         return self.data.counts
 
     @property
-    def leading(self) -> LeaderRole | None:
+    def leader_role(self) -> LeaderRole | None:
         """The current role if this replica is the leader, and otherwise None."""
         role = self.data.role
         return role if isinstance(role, LeaderRole) else None
@@ -258,7 +258,7 @@ class PartitionReplica:
         return self._fetcher is not None and self._fetcher.machine.readable
 
     @property
-    def leads(self) -> bool:
+    def serves_as_leader(self) -> bool:
         """Whether this replica leads with an open log. That includes a paused partition whose log is open."""
         return self._state is ReplicaState.LEADING
 
@@ -271,7 +271,7 @@ class PartitionReplica:
     def established(self) -> bool:
         """Whether the high watermark is at least as high as any that an earlier leader has exposed to
         clients. A new leader must first confirm this with its followers."""
-        followers = None if self.leading is None else self.leading.followers
+        followers = None if self.leader_role is None else self.leader_role.followers
         return followers is None or followers.machine.established
 
     @property
@@ -279,7 +279,9 @@ class PartitionReplica:
         """The most severe known problem that affects storing or reading messages, or None."""
         if self._state in ENDED:
             return None
-        return self._problems.worst(leads=self.elected) if self.offline is None else self.offline.problem
+        return (
+            self._problems.worst(leads=self.is_named_leader) if self.offline is None else self.offline.problem
+        )
 
     @property
     def broken(self) -> PartitionHealthProblem | None:
@@ -370,7 +372,7 @@ class PartitionReplica:
 
     def take_offline(self, problem: PartitionHealthProblem) -> None:
         """Mark the log as unusable: give up any leadership, and reject messages until the log is reopened."""
-        if self.closing and self._state in ENDED and self.leading is None:
+        if self.closing and self._state in ENDED and self.leader_role is None:
             return  # the replica is shutting down and no longer needs its log
         offline = self.offline
         if offline is None or offline.problem.reason != problem.reason:
@@ -378,8 +380,8 @@ class PartitionReplica:
         if offline is not None:
             offline.explain(problem)
         else:
-            if self.leading is not None:
-                self.leading.stop(str(problem), Reason.UNKNOWN)
+            if self.leader_role is not None:
+                self.leader_role.stop(str(problem), Reason.UNKNOWN)
             # In a load-balance group, unsubscribe instead of rejecting, so that NATS picks another stream.
             refusals = None if self.stream.group else self.data.role.take_refusals()
             offline = OfflineRole(self.data, problem, refusals)
@@ -423,7 +425,7 @@ class PartitionReplica:
         """Create the role that the metadata assigns. Returns None if the replica is closing or offline."""
         if self.closing or self.offline is not None:
             return None
-        if not self.elected:
+        if not self.is_named_leader:
             follower = FollowerRole(self.data)
             self.transition(ReplicaEvent.FOLLOWS, follower)
             return follower
@@ -484,13 +486,13 @@ class PartitionReplica:
 
     # -- changes of the metadata -------------------------------------------------------------------------
 
-    def apply_metadata(self, stream: StreamRecord, model: PartitionRecord, elected: bool) -> None:
-        """Apply a change of the metadata. `elected` says whether this replica is the leader.
+    def apply_metadata(self, stream: StreamRecord, model: PartitionRecord, is_named_leader: bool) -> None:
+        """Apply a change of the metadata. `is_named_leader` says whether it names this replica.
 
         If the partition was paused, the caller must call `stop` later. A change to read-only affects only
         messages that arrive afterwards.
         """
-        affected = model is not self.model or elected != self.elected
+        affected = model is not self.model or is_named_leader != self.is_named_leader
         if model.leader != self.model.leader:
             self.predecessor = self.model.leader if self._hands_over(self.model.leader, model) else ""
         self._set_metadata(stream, model)
@@ -499,13 +501,13 @@ class PartitionReplica:
             if model.paused and not self.replicates_only and self._state not in ENDED:
                 self.transition(ReplicaEvent.PAUSED)
                 self.ready.set()
-            if self.elected and not (elected and self._is_epoch_of(model)):
+            if self.is_named_leader and not (is_named_leader and self._is_epoch_of(model)):
                 self.step_down()
-            if elected and not self.elected:
+            if is_named_leader and not self.is_named_leader:
                 self._step_up()
-            elif self.leading is not None:
+            elif self.leader_role is not None:
                 try:
-                    self.leading.apply_metadata(model)
+                    self.leader_role.apply_metadata(model)
                 except (OSError, LogError, ValueError) as error:
                     self._fail_to_lead(error)
             self.waiters.wake()
@@ -525,8 +527,8 @@ class PartitionReplica:
         """Apply the stream's changed settings or subjects. Call this after `apply_metadata`."""
         self._problems.set(PartitionProblemCategory.METADATA, metadata_problem(self.stream, self.model))
         self.data.apply_settings(settings)
-        if self.leading is not None:
-            self.leading.apply_settings()
+        if self.leader_role is not None:
+            self.leader_role.apply_settings()
         if self.data.role.refusals is not None:
             self.data.adjust(self.data.role.refusals)
         self._wake_task()
@@ -535,8 +537,8 @@ class PartitionReplica:
     def mark_deleted(self) -> None:
         """Stop the replica, because its stream was deleted."""
         self.stop()
-        if self.leading is not None:
-            self.leading.stop("the stream was deleted", Reason.UNKNOWN)
+        if self.leader_role is not None:
+            self.leader_role.stop("the stream was deleted", Reason.UNKNOWN)
         self.transition(ReplicaEvent.DELETED, ReplicaRole(self.data.role.take_refusals()))
 
     def mark_moved(self, stream: StreamRecord, model: PartitionRecord) -> None:
@@ -544,9 +546,9 @@ class PartitionReplica:
         the next leader."""
         self.stop()
         self._set_metadata(stream, model)
-        self.elected = False
-        if self.leading is not None:
-            self._stop_leading(self.leading)
+        self.is_named_leader = False
+        if self.leader_role is not None:
+            self._stop_leading(self.leader_role)
         self.transition(ReplicaEvent.MOVED, ReplicaRole())
 
     def leads_alone(self, model: PartitionRecord) -> bool:
@@ -558,20 +560,24 @@ class PartitionReplica:
         """
         own = self._broker
         alone = model.replicas == (own,) and own in model.elr
-        return self.elected and alone and not model.leader and not model.paused
+        return self.is_named_leader and alone and not model.leader and not model.paused
 
     def _is_epoch_of(self, model: PartitionRecord) -> bool:
         """Return whether the current leader role is still valid under the metadata `model`. A new leader
         epoch invalidates it only if the partition has followers."""
-        if self.leading is not None and self.leading.mirror is not None and self.stream.mirror is None:
+        if (
+            self.leader_role is not None
+            and self.leader_role.mirror is not None
+            and self.stream.mirror is None
+        ):
             return False  # the mirror was promoted
-        followers = None if self.leading is None else self.leading.followers
+        followers = None if self.leader_role is None else self.leader_role.followers
         return followers is None or followers.machine.epoch == model.leader_epoch
 
     def _step_up(self) -> None:
         """Stop following after being elected, so that the old leader no longer counts this replica
         as a follower."""
-        self.elected = True
+        self.is_named_leader = True
         if self._state is ReplicaState.FOLLOWING or isinstance(self.data.role, FollowerRole):
             self.transition(ReplicaEvent.ELECTED, ReplicaRole())
         elif self.offline is not None and self.broken is not None:
@@ -581,26 +587,26 @@ class PartitionReplica:
 
     def step_down(self) -> None:
         """Stop leading. Messages that arrive from here on are neither stored nor acked here."""
-        self.elected = False
-        if self.leading is None:
+        self.is_named_leader = False
+        if self.leader_role is None:
             self.data.role.end()  # the role may have a subscription that rejects messages
             return
-        self._stop_leading(self.leading)
-        if self.leads:
+        self._stop_leading(self.leader_role)
+        if self.serves_as_leader:
             self._services.role_changes.info(
                 "%s stopped leading at offset %d", self, self.data.log.next_offset
             )
         self.transition(ReplicaEvent.DEPOSED, ReplicaRole())
 
-    def _stop_leading(self, leading: LeaderRole) -> None:
+    def _stop_leading(self, leader_role: LeaderRole) -> None:
         """Stop storing messages, and hold new ones for the successor if there is one."""
         own, model = self._broker, self.model
         has_successor = self._state is not ReplicaState.PAUSED and model.leader not in ("", own)
-        if leading.receives and has_successor and self._hands_over(own, model):
-            held = leading.hand_over(NOT_LEADER)
+        if leader_role.receives and has_successor and self._hands_over(own, model):
+            held = leader_role.hand_over(NOT_LEADER)
             self._services.held_messages.hold(key_of(self), str(self), *held)
         else:
-            leading.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
+            leader_role.stop(NOT_LEADER, Reason.PUBLISH_AGAIN)
 
     def _hands_over(self, broker: str, model: PartitionRecord) -> bool:
         """Return whether the previous leader `broker` is alive and can hand over the messages that it holds.

@@ -7,8 +7,8 @@
 | `OfflineRole` (`offline_role.py`) | the problem of the log, and the subscription that refuses messages |
 | `ReplicaRole` itself | at most a subscription that rejects messages, until the next role begins |
 
-A replica stores messages only while its role is `LeaderRole`, which `PartitionReplica.leading` returns. The
-leader of a paused partition with several replicas has no NATS subscription, and so receives no messages.
+A replica stores messages only while its role is `LeaderRole`, which `PartitionReplica.leader_role` returns.
+The leader of a paused partition with several replicas has no NATS subscription, and so receives no messages.
 
 Invariants:
 - A partition has one role at a time, and only `PartitionReplica.transition` replaces it. The previous role's

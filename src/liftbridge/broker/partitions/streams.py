@@ -306,8 +306,8 @@ class ReplicaManager:
         """Move all leaders to new NATS queue groups, so that they share no messages with a broken link."""
         self._ingest.abandoned_links += 1
         for partition in self:
-            if partition.leading is not None:
-                partition.leading.set_group(partition.queue_group)
+            if partition.leader_role is not None:
+                partition.leader_role.set_group(partition.queue_group)
 
     async def _limit_open_files(self) -> None:
         """Periodically sync logs while too many files are open. A log can close its file only after a sync,
@@ -520,7 +520,12 @@ class ReplicaManager:
                     pausing.append(partition)
                 self._adjust_paused(local, partition)
             running = local.running.get(model.id)
-            if running is not None and running.elected and not local.has(running) and not self._leads(model):
+            if (
+                running is not None
+                and running.is_named_leader
+                and not local.has(running)
+                and not self._leads(model)
+            ):
                 running.step_down()  # the replica object from before a pause is still draining messages
             self._mark_route(stream, model)
         if pausing:
@@ -550,7 +555,7 @@ class ReplicaManager:
             self._files.directory(stream.stream_id, model.id),
             settings,
             self._services,
-            elected=self._leads(model),
+            is_named_leader=self._leads(model),
             replicates_only=replicates_only,
             # Internal streams ignore the free space limit: they are small, and consumers depend on them.
             space=None if stream.name in RESERVED_NAMES else self._space,
@@ -656,7 +661,7 @@ class ReplicaManager:
                         self._adjust_paused(local, current)
                     if local.has(current):
                         break  # the server is stopping
-                elif current.is_opening or (current.leads and not current.established):
+                elif current.is_opening or (current.serves_as_leader and not current.established):
                     await current.waiters.wait()
                 else:
                     break

@@ -106,10 +106,14 @@ async def confirm_leader(partition: PartitionReplica, *, established: bool = Fal
     data = partition.data
     if partition.cut_off:
         raise ended(partition)
-    if partition.leads and not await data.services.confirmer.confirm([data]) and partition.leads:
+    if (
+        partition.serves_as_leader
+        and not await data.services.confirmer.confirm([data])
+        and partition.serves_as_leader
+    ):
         text = f"this server cannot confirm that it still leads {partition}; try again"
         raise rpc_error(Reason.UNAVAILABLE, text)
-    while established and partition.leads and not partition.established:
+    while established and partition.serves_as_leader and not partition.established:
         if partition.cut_off:
             raise ended(partition)
         if len(partition.model.isr) < partition.model.required_isr(partition.stream.guarantees):
@@ -528,7 +532,7 @@ def _check_running(partition: PartitionReplica, wanted: SubscriptionRange) -> No
 
 
 def _may_be_read(partition: PartitionReplica, *, replica: bool) -> bool:
-    return not partition.cut_off and (partition.readable if replica else partition.leads)
+    return not partition.cut_off and (partition.readable if replica else partition.serves_as_leader)
 
 
 def ended(partition: PartitionReplica) -> RpcFailedError:

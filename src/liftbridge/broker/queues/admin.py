@@ -128,7 +128,7 @@ class QueueAdmin:
             if queue is not None:
                 queue.tick()
                 return queue.partition, queue.core.state, queue
-            partition, _ = await self._leaders.leading(name.stream, name.partition)
+            partition, _ = await self._leaders.led_partition(name.stream, name.partition)
         asked = Request(kind=Request.READ, fence=fence_of(partition, name.group))
         parts = (await self._queues.store.ask(asked)).parts
         return partition, await trio.to_thread.run_sync(decode, parts, now()) if HEAD in parts else None, None

@@ -242,7 +242,7 @@ class DeadLetterStore:
         return await self._leaders.ask((stream.name, 0), LETTERS, request)
 
     async def _answer(self, request: pb.LettersRequest) -> pb.LettersAnswer:
-        partition, leading = await self._leaders.leading(request.stream, 0)
+        partition, leader_role = await self._leaders.led_partition(request.stream, 0)
         if partition.stream.stream_id.bytes != request.stream_id:
             raise rpc_error(Reason.ABORTED, f"stream {request.stream!r} was deleted and created again")
         if request.offsets:
@@ -252,16 +252,16 @@ class DeadLetterStore:
         lock = self._locks.setdefault(request.stream_id, trio.Lock())
         try:
             async with lock:
-                end = await committed(partition, leading)
+                end = await committed(partition, leader_role)
                 stored = {_origin(each) async for each in self._scan(partition, request, request.since, end)}
-                self._append_missing(partition, leading, request.letters, stored)
-                return pb.LettersAnswer(next=await committed(partition, leading))
+                self._append_missing(partition, leader_role, request.letters, stored)
+                return pb.LettersAnswer(next=await committed(partition, leader_role))
         finally:
             if not lock.locked():
                 self._locks.pop(request.stream_id, None)
 
     def _append_missing(
-        self, partition: PartitionReplica, leading: LeaderRole, letters: Sequence[bytes], stored: set[int]
+        self, partition: PartitionReplica, leader_role: LeaderRole, letters: Sequence[bytes], stored: set[int]
     ) -> None:
         builder, now = BatchBuilder(), time.time_ns()
         for letter in map(api_pb2.Message.FromString, letters):
@@ -277,7 +277,7 @@ class DeadLetterStore:
             text = f"stream {partition.stream.name!r} is readonly; SetStreamReadonly makes it writable"
             raise rpc_error(Reason.READONLY, text)
         if builder.count:
-            append(partition, leading, builder)
+            append(partition, leader_role, builder)
 
     def _scan(
         self, partition: PartitionReplica, request: pb.LettersRequest, first: int, limit: int

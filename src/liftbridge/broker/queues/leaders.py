@@ -113,7 +113,7 @@ class PartitionLeaderClient:
         text = f"no answer from the leader of partition {where[1]} of stream {where[0]!r} in {seconds:g} s"
         raise rpc_error(Reason.UNAVAILABLE, f"{text}: {problem}")
 
-    async def leading(self, name: str, number: int) -> tuple[PartitionReplica, LeaderRole]:
+    async def led_partition(self, name: str, number: int) -> tuple[PartitionReplica, LeaderRole]:
         """Return a partition that this server leads, and its leader role. A paused partition is resumed."""
         if name not in self.state.streams or number >= len(self.state.streams[name].partitions):
             await self.refresh()  # the partition may have just been created
@@ -136,9 +136,9 @@ class PartitionLeaderClient:
             ReplicaState.DELETED,
         ):
             raise ended(partition)
-        if partition.state is not ReplicaState.LEADING or partition.leading is None:
+        if partition.state is not ReplicaState.LEADING or partition.leader_role is None:
             raise rpc_error(Reason.UNAVAILABLE, ended(partition).status.status_message)
-        return partition, partition.leading
+        return partition, partition.leader_role
 
     async def refresh(self) -> None:
         """Apply all metadata operations that were committed before the call."""
@@ -153,21 +153,21 @@ def deposed(partition: PartitionReplica) -> RpcFailedError:
     return rpc_error(Reason.UNAVAILABLE, f"the leader of {partition} has changed; call again")
 
 
-def append(partition: PartitionReplica, leading: LeaderRole, builder: BatchBuilder) -> None:
+def append(partition: PartitionReplica, leader_role: LeaderRole, builder: BatchBuilder) -> None:
     """Append records that the server itself has produced. Raises RpcFailedError if that fails."""
     try:
-        if not leading.append_own(builder):
+        if not leader_role.append_own(builder):
             raise deposed(partition)
     except (OSError, LogError) as error:
         raise rpc_error(Reason.UNAVAILABLE, f"{partition} cannot store messages: {error}") from error
 
 
-async def committed(partition: PartitionReplica, leading: LeaderRole) -> int:
+async def committed(partition: PartitionReplica, leader_role: LeaderRole) -> int:
     """Wait until the current contents of the log are committed, and return the offset after them."""
-    end = 0 if leading.ended else partition.data.log.next_offset
-    while not leading.ended and partition.data.high_watermark + 1 < end:
+    end = 0 if leader_role.ended else partition.data.log.next_offset
+    while not leader_role.ended and partition.data.high_watermark + 1 < end:
         await partition.waiters.wait()
-    if leading.ended:
+    if leader_role.ended:
         raise deposed(partition)
     return end
 

@@ -111,7 +111,7 @@ class QueueManager:
             raise invalid(
                 f"the name of stream {shown(key[0])} is too long to add {DEAD_LETTER_SUFFIX} for dead letters"
             )
-        partition, leading = await self.leaders.leading(*key[:2])
+        partition, leader_role = await self.leaders.led_partition(*key[:2])
         if create:
             await self.leaders.controller.require_level(QUEUES_LEVEL, "work queues")
         fence = fence_of(partition, key[2])
@@ -121,10 +121,14 @@ class QueueManager:
         if answer.outcome == Answer.TOO_MANY:
             text = f"{partition} has {MAX_GROUPS} queues; delete those that are not needed"
             raise rpc_error(Reason.RESOURCE_EXHAUSTED, text)
-        if answer.outcome == Answer.FENCED or leading.ended or partition.state is not ReplicaState.LEADING:
+        if (
+            answer.outcome == Answer.FENCED
+            or leader_role.ended
+            or partition.state is not ReplicaState.LEADING
+        ):
             raise deposed(partition)
         if HEAD in answer.parts:
-            overlap = 0 if leading.followers is None else int(FailureDetectionTimeouts.lease * SECOND)
+            overlap = 0 if leader_role.followers is None else int(FailureDetectionTimeouts.lease * SECOND)
             state = await trio.to_thread.run_sync(decode, answer.parts, now(), overlap)
         elif create:
             state = await _new_state(partition, new_only=new_only and not answer.added)
@@ -133,7 +137,7 @@ class QueueManager:
             return
         if self._stopping:
             raise _stopping()
-        if leading.ended or partition.state is not ReplicaState.LEADING:
+        if leader_role.ended or partition.state is not ReplicaState.LEADING:
             raise deposed(partition)
         core, log = (
             QueueStateMachine(state, self.max_open, partition.data.high_watermark + 1, now()),
@@ -144,7 +148,7 @@ class QueueManager:
         elif core.check_log(log.epochs, log.next_offset):
             text = "%s has lost messages that queue %s had read; the queue continues at offset %d"
             logger.warning(text, partition, shown(key[2]), state.next)
-        queue = self._running[key] = RunningQueue(partition, leading, fence, core, self._services)
+        queue = self._running[key] = RunningQueue(partition, leader_role, fence, core, self._services)
         self._tasks.start_soon(self._run, key, queue)
         await queue.stored()
 

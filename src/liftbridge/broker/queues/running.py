@@ -108,7 +108,7 @@ class RunningQueue:
     def __init__(
         self,
         partition: PartitionReplica,
-        leading: LeaderRole,
+        leader_role: LeaderRole,
         fence: pb.Fence,
         core: QueueStateMachine,
         services: QueueDependencies,
@@ -118,7 +118,7 @@ class RunningQueue:
         self.core = core
         self.error: RpcFailedError | None = None
         self.limit = ""
-        self._leading = leading
+        self._leading = leader_role
         self._fence = fence
         self._services = services
         self.dead_jobs = DeadJobManager(self, services.dead_letters)

@@ -91,15 +91,15 @@ class QueueStateStore:
     async def erase_old_reasons(self, number: int) -> None:
         """Erase the failure reasons that version 0.3 stored for erased jobs, in a locally led partition."""
         try:
-            table = await self._table(*await self._leaders.leading(CURSORS_STREAM, number))
+            table = await self._table(*await self._leaders.led_partition(CURSORS_STREAM, number))
             if offsets := self._old_reasons[number].of_erased_jobs(self._leaders.state, table):
                 await self._erase(self.cursors(), number, offsets)
         except (RpcFailedError, MetadataError) as error:  # the next load or erasure tries again
             logger.info("%s/%d was not checked for reasons of erased jobs: %s", CURSORS_STREAM, number, error)
 
     async def _answer(self, request: Request) -> Answer:
-        partition, leading = await self._leaders.leading(CURSORS_STREAM, request.cursors_partition)
-        table = await self._table(partition, leading)
+        partition, leader_role = await self._leaders.led_partition(CURSORS_STREAM, request.cursors_partition)
+        table = await self._table(partition, leader_role)
         if request.kind == Request.LIST:
             answer, records = self._list(table, request.fence.name.stream)
         else:
@@ -108,10 +108,10 @@ class QueueStateStore:
             builder, now = BatchBuilder(), time.time_ns()
             for key, value in records:
                 builder.add_record(key=key, value=value or None, timestamp=now, subject=self._subject)
-            append(partition, leading, builder)
+            append(partition, leader_role, builder)
             table.apply(records)
         if request.kind not in (Request.LIST, Request.READ):
-            await committed(partition, leading)
+            await committed(partition, leader_role)
         return answer
 
     def _list(self, table: QueueStateTable, stream: str) -> tuple[Answer, list[Record]]:
@@ -126,24 +126,24 @@ class QueueStateStore:
                 records += table.removal(fence.name)
         return answer, records
 
-    async def _table(self, partition: PartitionReplica, leading: LeaderRole) -> QueueStateTable:
+    async def _table(self, partition: PartitionReplica, leader_role: LeaderRole) -> QueueStateTable:
         number = partition.model.id
-        while number not in self._tables or self._tables[number][0] is not leading:
-            await self._loads.run(number, partial(self._load, partition, leading))
+        while number not in self._tables or self._tables[number][0] is not leader_role:
+            await self._loads.run(number, partial(self._load, partition, leader_role))
         return self._tables[number][1]
 
-    async def _load(self, partition: PartitionReplica, leading: LeaderRole) -> None:
+    async def _load(self, partition: PartitionReplica, leader_role: LeaderRole) -> None:
         table, reasons, end = (
             QueueStateTable(),
             LegacyFailureReasonIndex(),
-            await committed(partition, leading),
+            await committed(partition, leader_role),
         )
         async for message in scan(partition, 0, end, RecordFilter(subjects=[self._subject])):
             table.apply([(message.key, message.value)])
             reasons.note(message)
         # This raises if leadership was lost during the scan, in which case the log may have changed.
-        await committed(partition, leading)
-        self._tables[partition.model.id] = leading, table
+        await committed(partition, leader_role)
+        self._tables[partition.model.id] = leader_role, table
         self._old_reasons[partition.model.id] = reasons
         if reasons.of_erased_jobs(self._leaders.state, table):
             self._tasks.start_soon(self.erase_old_reasons, partition.model.id)

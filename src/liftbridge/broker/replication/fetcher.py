@@ -18,7 +18,7 @@ import trio
 
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.peers import LinkToLeader
-from liftbridge.broker.replication.replica import ReplicaLog, isolated, key_of
+from liftbridge.broker.replication.replica import ReplicatedLog, isolated, key_of
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.replication.follower import (
     AppendBatchesAction,
@@ -69,7 +69,7 @@ class ReplicaFetcher:
     def __init__(
         self,
         server: FetcherOwnerInterface,
-        partition: ReplicaLog,
+        partition: ReplicatedLog,
         machine: FollowerStateMachine,
         leader: str,
         broker_epoch: int,

@@ -24,7 +24,7 @@ import trio
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.peers import LinkToFollower
 from liftbridge.broker.periodic import next_check
-from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
+from liftbridge.broker.replication.replica import ReplicatedLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
@@ -133,7 +133,7 @@ class LedPartitionRegistry:
         self._timer_due = math.inf
         self._committed_sent = -math.inf  # when a high watermark was last sent without delay
 
-    def begin(self, partition: ReplicaLog) -> PartitionFollowerTracker:
+    def begin(self, partition: ReplicatedLog) -> PartitionFollowerTracker:
         """Start leading a partition. The new leader epoch must already be recorded in its log."""
         machine = LeaderStateMachine(
             self._controller.broker,
@@ -298,7 +298,9 @@ class PartitionFollowerTracker:
 
     __slots__ = ("_led", "_repairing", "_sessions", "committed_at", "key", "machine", "partition")
 
-    def __init__(self, led: LedPartitionRegistry, partition: ReplicaLog, machine: LeaderStateMachine) -> None:
+    def __init__(
+        self, led: LedPartitionRegistry, partition: ReplicatedLog, machine: LeaderStateMachine
+    ) -> None:
         self._led = led
         self.partition = partition
         self.machine = machine

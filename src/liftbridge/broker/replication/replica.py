@@ -35,7 +35,7 @@ class ReplicaRoleCallbacks(Protocol):
         """Start a task that is cancelled with the role."""
 
 
-class ReplicaLog(Protocol):
+class ReplicatedLog(Protocol):
     """The log of a replica, as replication uses it (`broker/partitions/replica_log.py`)."""
 
     stream: StreamRecord
@@ -70,7 +70,7 @@ class RepairableReplica(Protocol):
     ready: trio.Event
 
     @property
-    def data(self) -> ReplicaLog: ...
+    def data(self) -> ReplicatedLog: ...
 
     @property
     def readable(self) -> bool:
@@ -84,7 +84,7 @@ class RepairableReplica(Protocol):
         """Set the description of the replica's known damage; empty if there is none."""
 
 
-def key_of(partition: ReplicaLog | RepairableReplica) -> PartitionKey:
+def key_of(partition: ReplicatedLog | RepairableReplica) -> PartitionKey:
     return partition.stream.stream_id, partition.model.id
 
 
@@ -102,7 +102,7 @@ class isolated:  # noqa: N801 (used like a function; a generator takes four time
 
     __slots__ = ("_partition",)
 
-    def __init__(self, partition: ReplicaLog) -> None:
+    def __init__(self, partition: ReplicatedLog) -> None:
         self._partition = partition
 
     def __enter__(self) -> None:
@@ -112,7 +112,7 @@ class isolated:  # noqa: N801 (used like a function; a generator takes four time
         return isinstance(error, Exception) and contain(self._partition, error)
 
 
-def contain(partition: ReplicaLog, error: Exception) -> bool:
+def contain(partition: ReplicatedLog, error: Exception) -> bool:
     """Take a partition offline after an unexpected error, and return True.
 
     A LinkError is not the partition's fault, so in that case do nothing and return False.

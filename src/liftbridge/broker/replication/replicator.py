@@ -37,7 +37,7 @@ from liftbridge.broker.replication.followers import (
     LedPartitionRegistry,
     PartitionFollowerTracker,
 )
-from liftbridge.broker.replication.replica import ReplicaLog, contain, isolated, key_of
+from liftbridge.broker.replication.replica import ReplicatedLog, contain, isolated, key_of
 from liftbridge.broker.time_slices import PARTITIONS_PER_SLICE, in_slices
 from liftbridge.core.metadata.broker_operations import BrokerOperation, WithdrawReplicasOperation
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
@@ -112,14 +112,14 @@ class PartitionReplicator:
 
     # -- leading and following
 
-    def lead(self, partition: ReplicaLog) -> PartitionFollowerTracker:
+    def lead(self, partition: ReplicatedLog) -> PartitionFollowerTracker:
         """Start leading a partition. The new leader epoch must already be recorded in its log."""
         followers = self._led.begin(partition)
         if any(followers.key in follower.early_fetches for follower in self._led.links.values()):
             self.spawn(partial(self._handle_early_fetches, followers.key))
         return followers
 
-    def follow(self, partition: ReplicaLog) -> ReplicaFetcher:
+    def follow(self, partition: ReplicatedLog) -> ReplicaFetcher:
         """Start to follow the current leader of a partition."""
         model = partition.model
         epoch = self.broker_epoch
@@ -362,12 +362,12 @@ class PartitionReplicator:
         others = model.leader not in ("", self.broker) and self.broker not in model.isr
         return others and held_elsewhere(model, self._controller.state.brokers, self.broker)
 
-    def withdraw(self, partition: ReplicaLog, *, lost: bool) -> None:
+    def withdraw(self, partition: ReplicatedLog, *, lost: bool) -> None:
         """Ask the controller to take this unusable replica out of service, so that another one leads."""
         if len(partition.model.replicas) > 1 and self.broker_epoch:
             self.spawn(partial(self._withdraw, partition, lost))
 
-    async def _withdraw(self, partition: ReplicaLog, lost: bool) -> None:
+    async def _withdraw(self, partition: ReplicatedLog, lost: bool) -> None:
         operation = WithdrawReplicasOperation(self.broker, self.broker_epoch, (key_of(partition),), lost)
         try:
             await self._controller.propose(operation)
