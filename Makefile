@@ -12,7 +12,7 @@ SOURCES := $(PYX) $(shell find src -name '*.pxd' -o -name '*.pxi' -o -name '*.h'
 # Tests start hundreds of servers, and a server without cached bytecode takes twice as long to start.
 export PYTHONDONTWRITEBYTECODE :=
 
-.PHONY: help run build dev screenshots test test-fast test-rest test-long mutants torture sim virtual-matrix chaos chaos-mirrors busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
+.PHONY: help run build dev screenshots test test-fast test-rest test-long mutants torture sim virtual-matrix virtual-random virtual-repeat planted-bugs chaos chaos-mirrors busy-machine model disk-faults sim-bugs fuzz compatibility check docs proto bench bench-check bench-baseline wheel deploy-tools test-deploy clean
 .DEFAULT_GOAL := help
 
 help:
@@ -26,6 +26,9 @@ help:
 	@echo "make torture test the log under kills, disk errors and power loss, for about an hour"
 	@echo "make sim     simulate SEEDS=10000 clusters under faults; KIND=consensus runs only Raft"
 	@echo "make virtual-matrix  run each fault against each role, then pairs, in virtual time for MINUTES=60"
+	@echo "make virtual-random  run random settings and faults at delicate moments, in virtual time for MINUTES=60"
+	@echo "make virtual-repeat  check that a hundred random runs give the same log twice"
+	@echo "make planted-bugs  plant bugs in the real code, and check that each is found; BUGS= selects some"
 	@echo "make chaos   run real servers under faults for MINUTES=5, and check the clients' history"
 	@echo "make busy-machine  check that no leader changes in MINUTES=20 of overloaded processors and disk"
 	@echo "make model   compare real servers with a model over MINUTES=60 of random steps"
@@ -126,10 +129,15 @@ chaos: $(VENV)/.test
 	  $(if $(TLS),--tls) $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only $(ONLY)) \
 	  $(if $(SERVER_SOURCE),--server-source $(SERVER_SOURCE))
 
-# SEED chooses the order of the pairs and the seed of each run. With MINUTES=0, all of them run.
-virtual-matrix: MINUTES = 60
-virtual-matrix: $(VENV)/.test
-	$(BIN)/python tests/virtual/matrix.py --minutes $(MINUTES) --seed $(or $(SEED),1)
+# MINUTES is the CPU time of all workers together, and 0 means no limit. A search continues where the last one stopped.
+virtual-matrix virtual-random virtual-repeat planted-bugs: MINUTES = 60
+virtual-matrix virtual-random virtual-repeat planted-bugs: WORKERS ?= $(CORES)
+virtual-matrix virtual-random virtual-repeat: $(VENV)/.test
+	$(BIN)/python tests/virtual/search.py $(@:virtual-%=%) --minutes $(MINUTES) --workers $(WORKERS) --lines \
+	  $(if $(SEED),--seed $(SEED)) $(if $(ONLY),--only '$(ONLY)')
+
+planted-bugs: $(VENV)/.test
+	$(BIN)/python tests/planted/hunt.py --minutes $(MINUTES) --workers $(WORKERS) $(BUGS)
 
 chaos-mirrors: $(VENV)/.test
 	$(BIN)/python tests/system/chaos/mirrors.py --minutes $(MINUTES)

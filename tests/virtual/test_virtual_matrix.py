@@ -4,79 +4,75 @@ A case is written FAULT@ROLE. The seed chooses how often snapshots are taken and
 """
 
 import itertools
-from contextlib import suppress
 
 import pytest
 import trio
-from virtual_cluster.faults import FAULTS
+from virtual_cluster import raw_rpc
+from virtual_cluster.faults import FAULTS, copy_disks, let_time_pass
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.steps import STREAM, controller_of, move, prepare, wait_healthy
-from virtual_cluster.workload import Workload
+from virtual_cluster.steps import STREAM, controller_of, leaderships
+from virtual_cluster.workload import GROUP, SERVER_SETTINGS, Workload
 from virtual_cluster.world import world
 
-from liftbridge.client import LiftbridgeError
-
-# The controller is also a follower. The forwarder is a fourth server, which has no replica.
-ROLES = ("controller", "leader", "follower", "leading-controller", "forwarder")
+# The controller and the coordinator of the group are also followers. The forwarder is a fourth server, which
+# has no replica.
+ROLES = ("controller", "leader", "follower", "leading-controller", "forwarder", "coordinator")
+SETTLING_SECONDS = 12  # some faults take effect late, and silent subscriptions must end
 # After one of two faults has ended, a server may have to start and catch up before the other is detected.
 RECOVERY_LIMIT = 20
 
 
 async def start(cluster, *cases):
     """Form a cluster under load. Return the workload, and the fault and the server of each case."""
-    roles = [case.split("@")[1] for case in cases]
-    threshold = world.choices.choice((5, 40, 8192))
-    await cluster.form(
-        {"clustering.raft.snapshot.threshold": threshold}, size=4 if "forwarder" in roles else 3
-    )
-    leader = await prepare(cluster, "controller" if "leading-controller" in roles else "other")
+    faults, roles = zip(*(case.split("@") for case in cases), strict=True)
+    snapshots = {"clustering.raft.snapshot.threshold": world.choices.choice((5, 20, 40, 8192))}
+    await cluster.form(SERVER_SETTINGS | snapshots, size=4 if "forwarder" in roles else 3)
+    workload = Workload(cluster)
+    leader = await workload.prepare("controller" if "leading-controller" in roles else "other")
     async with cluster.client() as client:
         controller = await controller_of(client)
         follower, *rest = cluster.others(controller, leader)
+        servers = {"controller": controller, "leader": leader, "leading-controller": leader}
+        servers["follower"] = servers["coordinator"] = follower
         if "forwarder" in roles:
-            await move(client, leader, *cluster.others(leader, rest[-1]))
-    servers = {"controller": controller, "leader": leader, "leading-controller": leader, "follower": follower}
-    if "forwarder" in roles:
-        servers["forwarder"] = rest[-1]
-    workload = Workload(cluster)
-    workload.start()
-    cluster.tasks.start_soon(keep_changing_metadata, cluster)
-    await trio.sleep(world.choices.uniform(3, 4))
-    return workload, [(FAULTS[case.split("@")[0]], servers[case.split("@")[1]]) for case in cases]
+            servers["forwarder"] = rest[-1]
+    if "coordinator" in roles:
+        await choose_next_coordinator(cluster, follower)
+    copy_disks(cluster)
+    await workload.start()
+    if "coordinator" in roles:
+        (group,) = (await raw_rpc.call(leader, "FetchMetadata", groups=[GROUP])).groupMetadata
+        assert group.coordinator == follower
+    await trio.sleep(world.choices.random())
+    return workload, [(FAULTS[fault], servers[role]) for fault, role in zip(faults, roles, strict=True)]
 
 
-async def keep_changing_metadata(cluster):
-    """Give the journals something to sync, and the servers a reason for snapshots."""
-    async with cluster.client() as client:
-        for limit in itertools.count(10**9):
-            await trio.sleep(2)
-            with suppress(LiftbridgeError):
-                await client.cluster.edit_stream(STREAM, retention_max_bytes=limit)
+async def choose_next_coordinator(cluster, name):
+    """A new group goes to the first server with the fewest groups, so give one to each earlier server."""
+    for earlier in cluster.names[: cluster.names.index(name)]:
+        await raw_rpc.call(name, "JoinConsumerGroup", groupId=earlier, consumerId="idle", streams=[STREAM])
 
 
-async def let_time_pass():
-    await trio.sleep(world.choices.choice((0.1, 2, 5, 12)) * world.choices.uniform(0.8, 1.2))
-
-
-async def finish(cluster, workload):
-    await wait_healthy(cluster)
-    await workload.expect_progress(since=world.now(), outage=5)
-    await workload.finish()
-
-
-@pytest.mark.parametrize("case", ["cut-outgoing@leader", "log-syncs-hang@leading-controller"])
+@pytest.mark.parametrize("case", ["cut-outgoing@leader", "old-copy@coordinator"])
 @scenario
 async def test_one_fault(cluster, case):
     workload, [(fault, server)] = await start(cluster, case)
+    began = world.now()
     fault.begin(cluster, server)
-    await workload.expect_progress(since=world.now(), outage=fault.outage)
-    await trio.sleep(12)  # some faults take effect late, and silent subscriptions must end
-    await workload.expect_progress(since=world.now(), outage=fault.outage)
+    await trio.sleep(SETTLING_SECONDS)
+    await workload.expect_progress(since=began, outage=fault.outage)
+    await workload.expect_ready_servers_to_ack()
+    assert not (fault.harmless and leaderships(since=began)), (
+        f"leadership has moved: {leaderships(since=began)}"
+    )
+    assert not (fault.unready and cluster.readiness(server).ready), f"{server} is still ready"
     fault.end(cluster, server)
-    await finish(cluster, workload)
+    await workload.finish()
 
 
-@pytest.mark.parametrize(("first", "second", "ends_first"), [("pause@leader", "kill@controller", "first")])
+@pytest.mark.parametrize(
+    ("first", "second", "ends_first"), [("pause@leader", "power-loss@controller", "first")]
+)
 @scenario
 async def test_two_faults(cluster, first, second, ends_first):
     workload, faults = await start(cluster, first, second)
@@ -85,13 +81,12 @@ async def test_two_faults(cluster, first, second, ends_first):
         await let_time_pass()
     (early, early_server), (late, late_server) = faults if ends_first == "first" else reversed(faults)
     early.end(cluster, early_server)
-    # A server with a new disk has no vote yet, so there is still no majority.
-    if early is FAULTS["lost-disk"]:
+    if early.loses_data:  # the server may have no vote or no usable log yet
         await let_time_pass()
     else:
-        await workload.expect_progress(since=world.now(), outage=RECOVERY_LIMIT + late.outage)
+        await workload.expect_acks(since=world.now(), outage=RECOVERY_LIMIT + late.outage)
     late.end(cluster, late_server)
-    await finish(cluster, workload)
+    await workload.finish()
 
 
 def single_cases():
@@ -99,12 +94,16 @@ def single_cases():
 
 
 def pair_cases():
-    """Return all pairs of faults on two servers, except the loss of two disks, which may lose messages."""
+    """Return all pairs of faults on two servers, except those that lose the data of both."""
+    same_server = [
+        {"leading-controller", "leader"},
+        {"leading-controller", "controller"},
+        {"coordinator", "follower"},
+    ]
     return [
         {"first": f"{one}@{role}", "second": f"{other}@{other_role}", "ends_first": order}
         for one, other in itertools.product(FAULTS, repeat=2)
         for role, other_role in itertools.permutations(ROLES, 2)
         for order in ("first", "second")
-        if (one, other) != ("lost-disk", "lost-disk")
-        and not ("leading-controller" in (role, other_role) and {role, other_role} & {"leader", "controller"})
+        if not (FAULTS[one].loses_data and FAULTS[other].loses_data) and {role, other_role} not in same_server
     ]

@@ -60,11 +60,12 @@ from chaos.clients import (
 from chaos.faults import CLOCK_ERRORS, PROFILES, Trouble
 from chaos.first_starts import start_seeds
 from chaos.history import Held
+from chaos.jobs import check_jobs
 from chaos.network import Network
 from chaos.plain import check, publishing
 from chaos.probes import LIMITS, probes
 from chaos.queue_worker import GROUP
-from chaos.queues import Workers, check_jobs, produce_jobs
+from chaos.queues import Workers, produce_jobs
 from chaos.timed_faults import NAMES, TimedFaults
 from chaos.timeline import Timeline
 from liftbridge.client import LiftbridgeError

@@ -19,6 +19,7 @@ from harness import Server
 from liftbridge.proto import api_pb2
 
 from .clients import AGAIN_SECONDS, ATTEMPT_SECONDS, Client, Scene, note_refusal
+from .jobs import check_jobs
 from .programs import PROGRAMS, Workload, run_programs
 from .progress import ACKS, CLIENT_SECONDS
 
@@ -46,6 +47,8 @@ def _run_programs(scene: Scene, who: str) -> None:
             tasks.start_soon(run_programs, scene.network.connect_async, work)
             await anyio.to_thread.run_sync(scene.over.wait, abandon_on_cancel=True)
             tasks.cancel_scope.cancel()
+        for finding in check_jobs((), work.job_events, ()):  # the queue is not drained, so jobs may be open
+            scene.history.fails(finding)
 
     anyio.run(run, backend="trio")
 

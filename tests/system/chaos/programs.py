@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import itertools
 import logging
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from dataclasses import dataclass, field
 
@@ -18,11 +18,14 @@ import anyio
 from liftbridge.client import AckPolicy, Client, JobLostError, LiftbridgeError
 
 from .history import History
+from .jobs import Event
 from .progress import SUBSCRIBER, Progress
+from .queue_worker import CONFIRMED, FINISHED, REJECTED, REQUESTED
 from .refusals import error_refuses
 
 PAUSE_SECONDS = 0.2
 BATCH = 2
+BAD_JOB_INTERVAL = 10  # one in so many messages is a job that the worker rejects
 
 logger = logging.getLogger("chaos.programs")
 
@@ -33,14 +36,18 @@ class Workload:
 
     Attributes:
         now: the clock of `progress`.
+        pause: the seconds between two calls of a program.
         next_offsets: for each reader, the first offset that it has not seen.
+        job_events: what the queue worker has done, for `check_jobs`.
     """
 
     stream: str
     history: History
     progress: Progress
     now: Callable[[], float]
+    pause: float = PAUSE_SECONDS
     next_offsets: dict[str, int] = field(default_factory=dict)
+    job_events: list[Event] = field(default_factory=list)
     _numbers: Iterator[int] = field(default_factory=itertools.count)
 
     def succeeds(self, who: str) -> None:
@@ -49,7 +56,10 @@ class Workload:
 
     def new_value(self, who: str) -> bytes:
         """Return a unique value, and record that it is about to be sent."""
-        value = f"{who.replace(' ', '_')}-{next(self._numbers)}".encode()
+        number = next(self._numbers)
+        value = f"{who.replace(' ', '_')}-{number}".encode() + (
+            b"" if number % BAD_JOB_INTERVAL else REJECTED
+        )
         self.history.sends(value)
         return value
 
@@ -62,6 +72,14 @@ class Workload:
             logger.warning("%s: %r: %r", who, value, error)
             if error_refuses(error):
                 self.history.refuses(value, repr(error))
+
+    def note_job(self, event: bytes, job: bytes) -> None:
+        """Record an event of the only worker, whose events therefore need no clock."""
+        self.job_events.append((event, len(self.job_events), job))
+
+    @property
+    def confirmed_jobs(self) -> int:
+        return len({job for event, _, job in self.job_events if event == CONFIRMED})
 
     def sees(self, who: str, offset: int) -> None:
         """Record a delivery, which is progress unless the reader has seen the offset before."""
@@ -90,7 +108,7 @@ async def _publish_pipelined(client: Client, work: Workload, who: str) -> None:
                     acks.append((value, (await future).offset))
                     work.succeeds(who)
             work.history.acks_in_order(acks)
-            await anyio.sleep(PAUSE_SECONDS)
+            await anyio.sleep(work.pause)
 
 
 async def _subscribe(client: Client, work: Workload, who: str, *, read_replica: bool = False) -> None:
@@ -117,8 +135,14 @@ async def _consume(client: Client, work: Workload, who: str) -> None:
 async def _work(client: Client, work: Workload, who: str) -> None:
     async with client.queue(work.stream, group="workers") as jobs:
         async for job in jobs:
+            work.note_job(REQUESTED, job.value)
             with suppress(JobLostError):
-                await job.done()
+                if job.value.endswith(REJECTED):
+                    await job.reject("bad job")
+                else:
+                    work.note_job(FINISHED, job.value)
+                    await job.done()
+                    work.note_job(CONFIRMED, job.value)
                 work.succeeds(who)
 
 
@@ -134,9 +158,9 @@ async def _ask_latest(client: Client, work: Workload, who: str) -> None:
     work.succeeds(who)
 
 
-PROGRAMS: dict[str, Callable[[Client, Workload, str], Awaitable[None]]] = {
-    "publisher": _publish,
-    "pipelined publisher": _publish_pipelined,
+Program = Callable[[Client, Workload, str], Awaitable[None]]
+PUBLISHERS: dict[str, Program] = {"publisher": _publish, "pipelined publisher": _publish_pipelined}
+READERS: dict[str, Program] = {
     SUBSCRIBER: _subscribe,
     "replica reader": _read_replica,
     "group member": _consume,
@@ -144,10 +168,15 @@ PROGRAMS: dict[str, Callable[[Client, Workload, str], Awaitable[None]]] = {
     "cursor caller": _use_cursor,
     "latest caller": _ask_latest,
 }
+PROGRAMS = PUBLISHERS | READERS
 
 
-async def run_programs(connect: Callable[[], AbstractAsyncContextManager[Client]], work: Workload) -> None:
-    """Run all programs, each with its own client, until the task is cancelled."""
+async def run_programs(
+    connect: Callable[[], AbstractAsyncContextManager[Client]],
+    work: Workload,
+    names: Iterable[str] = PROGRAMS,
+) -> None:
+    """Run programs, each with its own client, until the task is cancelled."""
 
     async def run(who: str) -> None:
         async with connect() as client:
@@ -156,8 +185,8 @@ async def run_programs(connect: Callable[[], AbstractAsyncContextManager[Client]
                     await PROGRAMS[who](client, work, who)
                 except LiftbridgeError as error:
                     logger.warning("%s: %r", who, error)
-                await anyio.sleep(PAUSE_SECONDS)
+                await anyio.sleep(work.pause)
 
     async with anyio.create_task_group() as tasks:
-        for who in PROGRAMS:
+        for who in names:
             tasks.start_soon(run, who)

@@ -1,47 +1,36 @@
-"""The work queue workload of `chaos.py`: jobs, worker processes that are killed and frozen, and the checks.
+"""The work queue workload of `chaos.py`: jobs, and worker processes that are killed and frozen.
 
-The checks are the guarantees of docs/reference/queue-protocol.md:
-* every acked good job is done, unless its workers died so often that it used up its deliveries;
-* no job is delivered after a worker has received its confirmation;
-* every acked bad job has a dead letter, and no job has two.
+`jobs.py` checks what they have done.
 """
 
 from __future__ import annotations
 
-import math
 import os
 import signal
 import subprocess
 import threading
 import time
 from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Any
 
 from harness import start_python
 from starter import Process
 
 from . import queue_worker
 from .clients import Scene, produce_numbered
+from .jobs import Event
 from .queue_worker import (
-    BAD,
-    CONFIRMED,
     CRASHES,
     FAILS,
-    FINISHED,
     LEASE_SECONDS,
-    MAX_DELIVER,
     REJECTED,
-    REQUESTED,
 )
 
 STYLES = ("loop", "loop", "work")  # one worker for each
 SIGNALS = (signal.SIGKILL, signal.SIGTERM, signal.SIGSTOP)
 POLL_INTERVAL = 0.1
-
-Event = tuple[bytes, int, bytes]  # name, time and job, as `queue_worker.py` logs them
 
 
 def produce_jobs(scene: Scene, who: str) -> None:
@@ -113,27 +102,3 @@ class Workers:
         words = [queue_worker.__file__, style, stream, str(file), network.ca_file, *network.addresses]
         with file.with_suffix(".log").open("wb") as log:
             return start_python(words, {}, (stdin, log.fileno(), log.fileno()))
-
-
-def check_jobs(acked: Iterable[bytes], events: Sequence[Event], letters: Sequence[Any]) -> list[str]:
-    """Compare the acked jobs with the workers' events and the dead letters, and return the violations."""
-    finished = {job for name, _, job in events if name == FINISHED}
-    confirmed: dict[bytes, float] = {}
-    for name, when, job in events:
-        if name == CONFIRMED:
-            confirmed[job] = min(when, confirmed.get(job, math.inf))
-    dead = Counter(letter.value for letter in letters)
-    found = [
-        f"job {job!r} was delivered after its confirmation"
-        for name, when, job in events
-        if name == REQUESTED and when > confirmed.get(job, math.inf)
-    ]
-    found += [f"job {job!r} has {count} dead letters" for job, count in dead.items() if count > 1]
-    for letter in letters:
-        deliveries = int(letter.headers["Liftbridge-Dead-Deliveries"])
-        if not letter.value.endswith(BAD) and deliveries < MAX_DELIVER:
-            found.append(f"good job {letter.value!r} is dead after {deliveries} deliveries")
-    for job in acked:
-        if job not in dead and job not in finished:
-            found.append(f"job {job!r} " + ("has no dead letter" if job.endswith(BAD) else "was not done"))
-    return found

@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from chaos.jobs import check_jobs
 from chaos.queue_worker import CONFIRMED, FINISHED, MAX_DELIVER, REQUESTED
-from chaos.queues import check_jobs
 
 GOOD, BAD = b"a", b"b-fails"
 DONE = [(REQUESTED, 1, GOOD), (FINISHED, 3, GOOD), (CONFIRMED, 4, GOOD)]

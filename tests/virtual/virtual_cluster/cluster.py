@@ -45,7 +45,7 @@ class _Life:
     server: LiftbridgeServer
     serving: trio.Event = field(default_factory=trio.Event)
     ended: trio.Event = field(default_factory=trio.Event)
-    must_fail: bool = False
+    may_fail: bool = False
     error: Exception | None = None
 
 
@@ -96,8 +96,10 @@ class Cluster:
 
     def client(self, *names: str, **options: float) -> AbstractAsyncContextManager[Client]:
         """Connect a client that starts from these servers, or from all."""
-        addresses = [f"{HOST}:{PORTS[name]}" for name in names or self.names]
-        return connect(*addresses, options=Options(**options))
+        return connect(*self.addresses(*names), options=Options(**options))
+
+    def addresses(self, *names: str) -> list[str]:
+        return [f"{HOST}:{PORTS[name]}" for name in names or self.names]
 
     # Processes.
 
@@ -125,7 +127,7 @@ class Cluster:
         except Exception as error:
             world.log(text := f"{process.name} has crashed:\n{describe(error)}")
             life.error = error
-            if not (process.machine.disk.fails or life.must_fail):
+            if not (process.machine.disk.fails or life.may_fail):
                 world.faults.append(text)
         world.log(f"{process.name} has exited")
         self._end(life)
@@ -134,18 +136,30 @@ class Cluster:
         for name in names:
             await self._lives[name].serving.wait()
 
+    async def wait_exit(self, name: str) -> Exception | None:
+        """Wait until a server has ended in any way. Return its error, which then does not fail the run."""
+        (life := self._lives[name]).may_fail = True
+        await life.ended.wait()
+        return life.error
+
     async def wait_failure(self, name: str) -> Exception:
         """Wait until a server exits with an error, such as a refused start, and return the error."""
-        (life := self._lives[name]).must_fail = True
-        await life.ended.wait()
-        assert life.error is not None, f"{name} has exited normally"
-        return life.error
+        error = await self.wait_exit(name)
+        assert error is not None, f"{name} has exited normally"
+        return error
 
     def is_alive(self, name: str) -> bool:
         return self._lives[name].process.alive
 
     def is_paused(self, name: str) -> bool:
         return self.is_alive(name) and self._lives[name].process.paused
+
+    def is_running(self, name: str) -> bool:
+        return self.is_alive(name) and not self.is_paused(name)
+
+    def is_serving(self, name: str) -> bool:
+        """Return whether a server is running and has finished its startup."""
+        return self.is_running(name) and self._lives[name].serving.is_set()
 
     def stop(self, name: str) -> None:
         """Begin a graceful shutdown, like SIGTERM."""

@@ -20,6 +20,7 @@ import errno
 import math
 import os
 import shutil
+from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -49,6 +50,7 @@ class Disk:
         self._seconds = 0.0
         self._only: str | None = None
         self.fails = self._is_full = False
+        self.before_truncation: Callable[[Path, int], None] | None = None
         self._changes = Changes()
         self._root = Path("disks", name)
         self._root.mkdir(parents=True)
@@ -102,6 +104,10 @@ class Disk:
         self._syncs.append((position, Event(Kind.SYNC, os.fstat(descriptor).st_ino, 0, "", b"", error)))
         if error:
             raise OSError(error, os.strerror(error))
+
+    def note_truncation(self, descriptor: int, length: int) -> None:
+        if self.before_truncation is not None:
+            self.before_truncation(Path(f"/proc/self/fd/{descriptor}").readlink(), length)
 
     def _affects(self, descriptor: int) -> bool:
         path = Path(f"/proc/self/fd/{descriptor}").readlink()

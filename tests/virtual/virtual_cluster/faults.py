@@ -1,4 +1,4 @@
-"""The faults of the matrix: how each begins and ends, and how long it may stop the cluster.
+"""The faults of the search: how each begins and ends, and how long it may stop the cluster.
 
 Invariant: `outage` is the limit for a cluster of at least three servers that has no other fault.
 """
@@ -8,40 +8,122 @@ from __future__ import annotations
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
+from pathlib import Path
+
+import trio
+from chaos.progress import DISK_SECONDS, NATS_SECONDS
 
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.disk import JOURNAL, LOGS
+from virtual_cluster.world import world
 
 Action = Callable[[Cluster, str], None]
+FAILOVER_SECONDS = 10.0
+LAG_SECONDS = 20.0  # a follower may lag for 15 s before it leaves the in-sync replicas
 
 
 @dataclass(frozen=True)
 class Fault:
+    """A fault of one server.
+
+    Attributes:
+        outage: the seconds until acks resume.
+        loses_data: whether the server loses what it has confirmed. Two such faults may lose messages.
+        harmless: whether leadership must stay where it is.
+        unready: whether the server must report that it is not ready.
+    """
+
     begin: Action
     end: Action
-    outage: float  # seconds until the other servers ack again
+    outage: float = FAILOVER_SECONDS
+    loses_data: bool = False
+    harmless: bool = False
+    unready: bool = False
 
 
-def _lose_disk(cluster: Cluster, name: str) -> None:
-    cluster.kill(name)
-    shutil.rmtree(cluster.directories[name])
-
-
-def _lose_power(cluster: Cluster, name: str) -> None:
-    """Nothing closes the connections of a machine without power."""
-    cluster.network.cut(name, *cluster.others(name), cluster.nats, "client")
-    cluster.kill(name, power_lost=True)
-
-
-def _restore_power(cluster: Cluster, name: str) -> None:
-    cluster.network.heal(name)
-    cluster.start(name)
+# Processes and machines.
 
 
 def _restart(cluster: Cluster, name: str) -> None:
     if cluster.is_alive(name):
         cluster.kill(name)
     cluster.start(name)
+
+
+def _lose_power(cluster: Cluster, name: str) -> None:
+    """Nothing closes the connections of a machine without power."""
+    cluster.network.cut(name, *cluster.others(name), cluster.nats, "client", "m1")
+    cluster.kill(name, power_lost=True, torn=world.choices.random() < 0.7)
+
+
+def _restore_power(cluster: Cluster, name: str) -> None:
+    cluster.network.heal(name)
+    _restart(cluster, name)
+
+
+def _set_wrong_clock(cluster: Cluster, name: str) -> None:
+    cluster.machines[name].set_clock(world.choices.choice((-1, 1)) * world.choices.choice((3, 60, 1800)))
+
+
+# Lost and damaged files.
+
+
+def _copy_of(name: str) -> Path:
+    return Path(f"copy-of-{name}")
+
+
+def copy_disks(cluster: Cluster) -> None:
+    """Take the copies for the fault "old-copy", as snapshots of running machines."""
+    for name in cluster.names:
+        shutil.copytree(cluster.directories[name], _copy_of(name))
+
+
+def _lose_disk(cluster: Cluster, name: str) -> None:
+    cluster.kill(name)
+    world.log(f"delete the data directory of {name}")
+    shutil.rmtree(cluster.directories[name])
+
+
+def _restore_old_copy(cluster: Cluster, name: str) -> None:
+    _lose_disk(cluster, name)
+    world.log(f"restore the old copy of {name}")
+    shutil.copytree(_copy_of(name), cluster.directories[name])
+
+
+def _damage(pattern: str) -> Action:
+    def flip_bit(cluster: Cluster, name: str) -> None:
+        cluster.kill(name)
+        contents = {path: path.read_bytes() for path in sorted(cluster.directories[name].glob(pattern))}
+        if used := {path: size for path, content in contents.items() if (size := len(content.rstrip(b"\0")))}:
+            (path,) = world.choices.choices(list(used), list(used.values()))
+            content, position = bytearray(contents[path]), world.choices.randrange(used[path])
+            world.log(f"flip a bit at byte {position} of {path}")
+            content[position] ^= 1
+            path.write_bytes(content)
+
+    return flip_bit
+
+
+def _restart_supervised(cluster: Cluster, name: str) -> None:
+    """A server that learns only later that its directory is outdated exits, and asks for a restart."""
+
+    async def restart_if_asked() -> None:
+        began = len(world.lines)
+        error = await cluster.wait_exit(name)
+        if any(f" {name} " in line and "Restart this server" in line for line in world.lines[began:]):
+            _restart_supervised(cluster, name)
+        elif error is not None and not cluster.disks[name].fails:
+            raise error
+
+    _restart(cluster, name)
+    cluster.tasks.start_soon(restart_if_asked)
+
+
+# Syncs.
+
+
+def _slow_down(cluster: Cluster, name: str) -> None:
+    cluster.disks[name].slow_down(world.choices.choice((0.2, 2.5)))
 
 
 def _repair_disk(cluster: Cluster, name: str) -> None:
@@ -52,6 +134,22 @@ def _repair_disk_and_restart(cluster: Cluster, name: str) -> None:
     """A failed sync of the metadata journal is final."""
     _repair_disk(cluster, name)
     _restart(cluster, name)
+
+
+def _hang(only: str | None = None) -> Fault:
+    return Fault(
+        lambda cluster, name: cluster.disks[name].hang(only=only),
+        _repair_disk,
+        DISK_SECONDS,
+        unready=not only,
+    )
+
+
+def _fail(end: Action, only: str | None = None) -> Fault:
+    return Fault(lambda cluster, name: cluster.disks[name].fail(only=only), end, DISK_SECONDS)
+
+
+# The network.
 
 
 def _cut_outgoing(cluster: Cluster, name: str) -> None:
@@ -65,39 +163,71 @@ def _cut_incoming(cluster: Cluster, name: str) -> None:
 
 
 def _cut_one_link(cluster: Cluster, name: str) -> None:
-    following = cluster.names[(cluster.names.index(name) + 1) % len(cluster.names)]
-    cluster.network.cut(name, following)
+    cluster.network.cut(name, world.choices.choice(cluster.others(name)))
+
+
+def _forget_servers(cluster: Cluster, name: str) -> None:
+    for other in cluster.others(name):
+        cluster.network.forget(name, other)
+        cluster.network.forget(other, name)
 
 
 def _heal(cluster: Cluster, name: str) -> None:
-    cluster.network.heal(name)
+    cluster.network.heal(name, *cluster.others(name), cluster.nats)
 
 
 def _heal_nats(cluster: Cluster, name: str) -> None:
     cluster.network.heal(name, cluster.nats)
 
 
-FAULTS = {
-    "kill": Fault(Cluster.kill, _restart, 10),
-    "stop": Fault(Cluster.stop, _restart, 10),
-    "pause": Fault(Cluster.pause, Cluster.resume, 10),
-    "power-loss": Fault(_lose_power, _restore_power, 10),
-    "lost-disk": Fault(_lose_disk, _restart, 10),
-    "cut-off": Fault(Cluster.cut_off, _heal, 10),
-    "cut-from-servers": Fault(lambda cluster, name: cluster.cut_off(name, keep_nats=True), _heal, 10),
-    "cut-outgoing": Fault(_cut_outgoing, _heal, 10),
-    "cut-incoming": Fault(_cut_incoming, _heal, 10),
-    "cut-one-link": Fault(_cut_one_link, _heal, 20),  # a follower may lag for 15 s
-    "nats-refused": Fault(Cluster.lose_nats, _heal_nats, 12),
-    "nats-silent": Fault(lambda cluster, name: cluster.lose_nats(name, "silent"), _heal_nats, 12),
-    "syncs-hang": Fault(lambda cluster, name: cluster.disks[name].hang(), _repair_disk, 20),
-    "log-syncs-hang": Fault(lambda cluster, name: cluster.disks[name].hang(only=LOGS), _repair_disk, 20),
-    "journal-syncs-hang": Fault(
-        lambda cluster, name: cluster.disks[name].hang(only=JOURNAL), _repair_disk, 20
+def _nothing(cluster: Cluster, name: str) -> None:
+    pass
+
+
+PROCESS_FAULTS = {
+    "kill": Fault(Cluster.kill, _restart),
+    "stop": Fault(Cluster.stop, _restart),
+    "pause": Fault(Cluster.pause, Cluster.resume),
+    "power-loss": Fault(_lose_power, _restore_power),
+}
+FILE_FAULTS = {
+    "lost-disk": Fault(_lose_disk, _restart_supervised, loses_data=True),
+    "old-copy": Fault(_restore_old_copy, _restart_supervised, loses_data=True),
+    "damaged-log": Fault(_damage("streams/*/*/*.log"), _restart, loses_data=True),
+}
+DISK_FAULTS = {
+    "slow-syncs": Fault(_slow_down, _repair_disk, DISK_SECONDS, harmless=True),
+    "syncs-hang": _hang(),
+    "log-syncs-hang": _hang(LOGS),
+    "journal-syncs-hang": _hang(JOURNAL),
+    "syncs-fail": _fail(_repair_disk_and_restart),
+    "log-syncs-fail": _fail(_repair_disk, LOGS),
+    "journal-syncs-fail": _fail(_repair_disk_and_restart, JOURNAL),
+    "full-disk": Fault(lambda cluster, name: cluster.disks[name].fill(), _repair_disk, DISK_SECONDS),
+}
+NETWORK_FAULTS = {
+    "cut-off": Fault(Cluster.cut_off, _heal, unready=True),
+    "cut-from-servers": Fault(
+        lambda cluster, name: cluster.cut_off(name, keep_nats=True), _heal, unready=True
     ),
-    "syncs-fail": Fault(lambda cluster, name: cluster.disks[name].fail(), _repair_disk_and_restart, 20),
-    "log-syncs-fail": Fault(lambda cluster, name: cluster.disks[name].fail(only=LOGS), _repair_disk, 20),
-    "journal-syncs-fail": Fault(
-        lambda cluster, name: cluster.disks[name].fail(only=JOURNAL), _repair_disk_and_restart, 20
+    "cut-outgoing": Fault(_cut_outgoing, _heal, unready=True),
+    "cut-incoming": Fault(_cut_incoming, _heal, unready=True),
+    "cut-one-link": Fault(_cut_one_link, _heal, LAG_SECONDS),
+    "links-forgotten": Fault(_forget_servers, _nothing),
+}
+OTHER_FAULTS = {
+    "nats-refused": Fault(Cluster.lose_nats, _heal_nats, NATS_SECONDS, unready=True),
+    "nats-silent": Fault(
+        lambda cluster, name: cluster.lose_nats(name, "silent"), _heal_nats, NATS_SECONDS, unready=True
+    ),
+    "nats-forgotten": Fault(lambda cluster, name: cluster.network.forget(name, cluster.nats), _nothing),
+    "clock-jump": Fault(
+        _set_wrong_clock, lambda cluster, name: cluster.machines[name].set_clock(0), harmless=True
     ),
 }
+FAULTS = PROCESS_FAULTS | FILE_FAULTS | DISK_FAULTS | NETWORK_FAULTS | OTHER_FAULTS
+
+
+async def let_time_pass() -> None:
+    """Wait for a time that is shorter or longer than each of the timeouts of a failover."""
+    await trio.sleep(world.choices.choice((0.01, 0.3, 2, 5, 9)) * world.choices.uniform(0.7, 1.3))

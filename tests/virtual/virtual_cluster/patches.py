@@ -107,11 +107,17 @@ def _replace_network() -> None:
 
 
 def _replace_disk() -> None:
-    real_flock, real_read_text, real_statvfs = fcntl.flock, Path.read_text, os.statvfs
+    real_flock, real_read_text = fcntl.flock, Path.read_text
+    real_ftruncate, real_statvfs = os.ftruncate, os.statvfs
 
     def sync(descriptor: int) -> None:
         if machine := _machine():
             machine.disk.sync(descriptor)
+
+    def ftruncate(descriptor: int, length: int) -> None:
+        if machine := _machine():
+            machine.disk.note_truncation(descriptor, length)
+        real_ftruncate(descriptor, length)
 
     def flock(descriptor: int, operation: int) -> None:
         def release() -> None:
@@ -135,4 +141,4 @@ def _replace_disk() -> None:
     os.fsync = os.fdatasync = sync
     os.statvfs = lambda path: machine.disk.usage() if (machine := _machine()) else real_statvfs(path)
     os.sendfile = os.copy_file_range = no_sendfile
-    fcntl.flock, Path.read_text = flock, read_text
+    fcntl.flock, os.ftruncate, Path.read_text = flock, ftruncate, read_text

@@ -22,11 +22,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import asdict
 from functools import partial
+from pathlib import Path
 from typing import Any, NoReturn
 
 import trio
 
-from virtual_cluster import disk, event_loop, patches
+from virtual_cluster import disk, event_loop, line_counts, patches
 from virtual_cluster.network import Network
 from virtual_cluster.runs import Result, Run, run_environment
 from virtual_cluster.world import CURRENT, Process, describe, world
@@ -42,6 +43,8 @@ def prepare_process() -> None:
     if not hasattr(ctypes.CDLL(None), "set_wall_clock"):
         os.execve(sys.executable, sys.orig_argv, run_environment())
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the current run and removes its files
+    if file := os.environ.get(line_counts.VARIABLE):
+        line_counts.record_in(Path(file))
     patches.install()
     importlib.import_module("virtual_cluster.steps")
     for name in IMPORTED_LATE:

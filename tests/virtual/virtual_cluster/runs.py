@@ -8,7 +8,8 @@ from __future__ import annotations
 import os
 import shlex
 import sys
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from itertools import zip_longest
 from pathlib import Path
 
 PROGRAM = Path(__file__).parents[1] / "run.py"
@@ -38,7 +39,11 @@ class Run:
 
     @property
     def command(self) -> str:
-        return f"{shlex.join(map(os.path.relpath, (sys.executable, PROGRAM)))} {self}"
+        return self.command_of(str(self))
+
+    @staticmethod
+    def command_of(run: str) -> str:
+        return f"{shlex.join(map(os.path.relpath, (sys.executable, PROGRAM)))} {run}"
 
 
 @dataclass(frozen=True)
@@ -52,9 +57,20 @@ class Result:
     def report(self, run: Run) -> str:
         return "\n".join([*self.log, "", self.failure, f"To repeat this run: {run.command}"])
 
+    def compared_with(self, again: Result) -> Result:
+        """Return the result of executing a run twice, which has failed if and only if the two differ."""
+        pairs = zip_longest([*self.log, self.traffic], [*again.log, again.traffic])
+        difference = next((f"{one}\n{other}\nthe runs differ" for one, other in pairs if one != other), "")
+        return replace(self, failure=difference, cpu_seconds=self.cpu_seconds + again.cpu_seconds)
+
+    @property
+    def verdict(self) -> str:
+        """The last line of the failure."""
+        return self.failure.strip().rpartition("\n")[2]
+
     @property
     def summary(self) -> str:
-        verdict = f"FAILED: {self.failure.strip().splitlines()[-1]}" if self.failure else "passed"
+        verdict = f"FAILED: {self.verdict}" if self.failure else "passed"
         return f"{verdict} ({self.virtual_seconds:.0f} virtual s, {self.cpu_seconds:.1f} CPU s)"
 
 

@@ -28,7 +28,8 @@ SEED = int(os.environ.get("LIFTBRIDGE_VIRTUAL_SEED", "1"))
 class RunServer:
     """The process that executes runs, which starts when it is first needed."""
 
-    def __init__(self) -> None:
+    def __init__(self, variables: dict[str, str] | None = None) -> None:
+        self._variables = variables or {}
         self._process: subprocess.Popen[str] | None = None
 
     def execute(self, run: Run) -> Result:
@@ -38,7 +39,7 @@ class RunServer:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 text=True,
-                env=run_environment(),
+                env=run_environment() | self._variables,
             )
         try:
             print(json.dumps(asdict(run)), file=self._process.stdin, flush=True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import inspect
 import itertools
+import math
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -48,6 +49,21 @@ async def until(condition: Callable[[], Any]) -> None:
             if await result if inspect.isawaitable(result) else result:
                 return
         await trio.sleep(POLL_INTERVAL)
+
+
+async def wait_line(*texts: str) -> None:
+    """Wait until any process logs a line that contains one of these texts."""
+
+    def listen(line: str) -> None:
+        if any(text in line for text in texts):
+            world.call_soon(logged.set)  # a worker thread may be logging
+
+    logged = trio.Event()
+    world.log_listeners.append(listen)
+    try:
+        await logged.wait()
+    finally:
+        world.log_listeners.remove(listen)
 
 
 async def wait_healthy(cluster: Cluster) -> None:
@@ -130,20 +146,24 @@ async def read_all(cluster: Cluster, *names: str) -> list[int]:
 
 
 async def read_replica(name: str) -> list[int]:
-    """Read the committed messages in the log of one server."""
+    return [int(message.value) for message in await replica_messages(name)]
+
+
+async def replica_messages(name: str, stream: str = STREAM, *, last: float = math.inf) -> list[Any]:
+    """Read the committed messages in the log of one server, up to the offset `last`."""
     found = []
     async with raw_rpc.open_call(
         name,
         "Subscribe",
         metadata=raw_rpc.NO_FORWARDING,
-        stream=STREAM,
+        stream=stream,
         readISRReplica=True,
         startPosition=api_pb2.EARLIEST,
     ) as call:
         await call.receive()  # the empty message that confirms the subscription
         with trio.move_on_after(0.5):
-            while True:
-                found.append(int((await call.receive()).value))
+            while not found or found[-1].offset < last:
+                found.append(await call.receive())
     return found
 
 

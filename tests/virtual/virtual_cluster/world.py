@@ -104,6 +104,7 @@ class World(trio.abc.Clock):
 
     def __init__(self) -> None:
         self.lines: list[str] = []
+        self.log_listeners: list[Callable[[str], None]] = []
         self.traffic = hashlib.sha256()
         self.faults: list[str] = []
         self._now = 0.0
@@ -149,6 +150,8 @@ class World(trio.abc.Clock):
 
     def log(self, text: str, who: str = "test") -> None:
         self.lines.append(f"{self._now:11.6f} {who:6} {text}")
+        for listener in self.log_listeners:
+            listener(text)
 
     def note_traffic(self, route: bytes, data: bytes) -> None:
         self.traffic.update(b"%f %s %s" % (self._now, route, data))

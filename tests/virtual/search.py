@@ -1,0 +1,193 @@
+"""Searches for bugs with many runs of test_virtual_matrix.py and test_virtual_random.py.
+
+    matrix   every single fault against every role, and then all pairs, in an order that the seed chooses
+    random   random runs, without end
+    all      single faults, pairs and random runs in turn
+    repeat   a hundred random runs, each in two processes, which must give the same log and traffic
+
+Results are kept in build/virtual for each version of the source, so a search continues where the last one has
+stopped. A failure is printed with the command that repeats it. The exit status is 1 if any run has failed.
+"""
+
+from __future__ import annotations
+
+import argparse
+import hashlib
+import itertools
+import json
+import os
+import random
+import re
+import sys
+import threading
+import traceback
+from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import ExitStack, closing
+from pathlib import Path
+
+from virtual_cluster import line_counts
+from virtual_cluster.runs import Result, Run
+from virtual_cluster.scenarios import RunServer
+
+TESTS = Path(__file__).parents[1]
+REPEATED_SEEDS = 100
+SOURCE_SUFFIXES = (".py", ".pyx", ".pxi", ".pxd", ".h", ".c")
+
+
+def matrix_runs(seed: int) -> tuple[list[Run], list[Run]]:
+    """Return the runs with single faults, and those with pairs."""
+    import test_virtual_matrix as matrix  # needs the folders that `virtual_cluster` adds to the path
+
+    choices = random.Random(seed)
+
+    def shuffled(name: str, cases: list[dict[str, str]]) -> list[Run]:
+        choices.shuffle(cases)
+        return [Run(matrix.__name__, name, case, choices.randrange(10**6)) for case in cases]
+
+    return shuffled("test_one_fault", matrix.single_cases()), shuffled("test_two_faults", matrix.pair_cases())
+
+
+def planned_runs(kind: str, seed: int) -> Iterator[Run]:
+    randoms = (
+        Run("test_virtual_random", "test_random_faults", {}, each) for each in itertools.count(seed * 10**6)
+    )
+    if kind == "random":
+        return randoms
+    if kind == "repeat":
+        return itertools.islice(randoms, REPEATED_SEEDS)
+    singles, pairs = matrix_runs(seed)
+    if kind == "matrix":
+        return itertools.chain(singles, pairs)
+    return filter(None, itertools.chain.from_iterable(itertools.zip_longest(singles, randoms, pairs)))
+
+
+def source_version() -> str:
+    """Return a digest of everything that decides the result of a run."""
+    digest = hashlib.sha256()
+    for folder in (
+        line_counts.source_directory(),
+        TESTS / "virtual",
+        TESTS / "system/chaos",
+        TESTS / "log/disk",
+    ):
+        for path in sorted(folder.rglob("*")):
+            # Cython generates the C files that are next to its own sources.
+            if path.suffix in SOURCE_SUFFIXES and not (
+                path.suffix == ".c" and path.with_suffix(".pyx").exists()
+            ):
+                digest.update(path.read_bytes())
+    return digest.hexdigest()[:12]
+
+
+class Search:
+    """Hands runs to workers, and records their results in `directory`."""
+
+    def __init__(self, options: argparse.Namespace, directory: Path) -> None:
+        self._options, self._directory = options, directory
+        self._file = directory / ("repeated.jsonl" if options.kind == "repeat" else "runs.jsonl")
+        self.lines_file = directory / "lines"
+        self._lock = threading.Lock()
+        self.stopped = False
+        lines = self._file.read_text().splitlines() if self._file.exists() else []
+        self._records = [json.loads(line) for line in lines]
+        self._earlier = len(self._records)
+        done = {record["run"] for record in self._records}
+        planned = planned_runs(options.kind, options.seed)
+        self._runs = (run for run in planned if str(run) not in done and re.search(options.only, str(run)))
+
+    @property
+    def failures(self) -> list[dict]:
+        return [record for record in self._records if record["failure"]]
+
+    def work(self) -> None:
+        variables = {line_counts.VARIABLE: str(self.lines_file)} if self._options.lines else {}
+        with ExitStack() as stack:
+            count = 2 if self._options.kind == "repeat" else 1
+            servers = [stack.enter_context(closing(RunServer(variables))) for _ in range(count)]
+            while run := self._next_run():
+                self._record(run, *(server.execute(run) for server in servers))
+
+    def _next_run(self) -> Run | None:
+        with self._lock:
+            minutes = sum(record["cpu"] for record in self._records[self._earlier :]) / 60
+            is_over = 0 < self._options.minutes <= minutes or len(self.failures) >= self._options.failures
+            return None if self.stopped or is_over else next(self._runs, None)
+
+    def _record(self, run: Run, result: Result, again: Result | None = None) -> None:
+        if again is not None:
+            result = result.compared_with(again)
+        record = {
+            "run": str(run),
+            "failure": result.verdict,
+            "cpu": result.cpu_seconds,
+            "virtual": result.virtual_seconds,
+        }
+        if result.failure:
+            record["log"] = str(self._directory / f"{'_'.join([*run.arguments.values(), str(run.seed)])}.log")
+            Path(record["log"]).write_text(result.report(run) + "\n")
+        with self._lock, self._file.open("a") as file:
+            self._records.append(record)
+            print(json.dumps(record), file=file)
+            if not self._options.quiet:
+                print(f"{' '.join([*run.arguments.values(), str(run.seed)])}: {result.summary}", flush=True)
+
+    def summary(self) -> str:
+        lines = []
+        for each in self.failures:
+            command, log = Run.command_of(each["run"]), os.path.relpath(each["log"])
+            lines += [each["failure"], f"    repeat: {command}", f"    log: {log}"]
+        cpu, virtual = (sum(record[key] for record in self._records) for key in ("cpu", "virtual"))
+        lines.append(
+            f"{len(self._records)} runs of this source ({self._earlier} of them earlier), "
+            f"{len(self.failures)} failed; {cpu / 60:.1f} CPU minutes, {virtual / 3600:.1f} virtual hours"
+        )
+        return "\n".join(lines)
+
+
+def _parse_arguments() -> argparse.Namespace:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("kind", choices=("matrix", "random", "all", "repeat"))
+    parser.add_argument("--seed", type=int, default=1)
+    parser.add_argument(
+        "--minutes", type=float, default=0, help="stop after this much CPU time; 0 for no limit"
+    )
+    parser.add_argument("--workers", type=int, default=1, help="how many runs execute at once")
+    parser.add_argument(
+        "--only", default="", help="a regular expression that the command of a run must match"
+    )
+    parser.add_argument("--failures", type=int, default=20, help="stop at this many failed runs")
+    parser.add_argument(
+        "--lines", action="store_true", help="report the share of the server's lines that ran"
+    )
+    parser.add_argument("--quiet", action="store_true", help="print only failures and the summary")
+    return parser.parse_args()
+
+
+def main() -> int:
+    options = _parse_arguments()
+    directory = TESTS.parent / "build/virtual" / source_version()
+    directory.mkdir(parents=True, exist_ok=True)
+    search = Search(options, directory)
+    line_counts.create(search.lines_file)
+    try:
+        with ThreadPoolExecutor(options.workers) as pool:
+            try:
+                for worker in [pool.submit(search.work) for _ in range(options.workers)]:
+                    worker.result()
+            finally:
+                search.stopped = True
+    finally:
+        print(search.summary())
+        if options.lines:
+            print(line_counts.report(search.lines_file, missed := directory / "missed-lines.txt"))
+            print(f"The lines that did not run are in {os.path.relpath(missed)}.")
+    return int(bool(search.failures))
+
+
+if __name__ == "__main__":
+    try:
+        sys.exit(main())
+    except Exception:
+        traceback.print_exc()
+        sys.exit(2)  # 1 would say that a run has failed

@@ -1,0 +1,116 @@
+"""Random settings, and overlapping faults at delicate moments. `make virtual-random` tries many seeds.
+
+A run has one or two episodes. In each, a first fault hits a healthy cluster during an operation. More faults
+follow while the cluster reacts, or just after it has recovered, and then all end in a random order.
+"""
+
+import pytest
+import trio
+from chaos.progress import CLIENT_SECONDS
+from virtual_cluster import faults, moments
+from virtual_cluster.faults import FAULTS, let_time_pass
+from virtual_cluster.moments import OTHER, Moments, sleep_briefly
+from virtual_cluster.scenarios import scenario
+from virtual_cluster.steps import STREAM, controller_of, leader_of, wait_line
+from virtual_cluster.workload import SERVER_SETTINGS, Workload
+from virtual_cluster.world import world
+
+SETTINGS = {
+    "clustering.raft.snapshot.threshold": (3, 10, 20, 30, 8192),
+    "clustering.raft.cache.size": (1, 20, 512),
+    "clustering.leader.rebalance.enabled": (True, False),
+    "streams.sync.policy": ("always", "always", "always", "interval", "never"),
+    "streams.segment.max.bytes": (600, 4000, 1 << 28),
+    "streams.compression": ("none", "lz4", "zstd"),
+    "streams.scrub.interval": ("5s", "24h"),
+    "cursors.stream.partitions": (1, 1, 2),
+    "activity.stream.enabled": (False, False, True),
+}
+# Most failures of a cluster involve a restart, so faults of processes are drawn more often.
+FAMILIES = (
+    (faults.PROCESS_FAULTS, 5),
+    (faults.NETWORK_FAULTS, 3),
+    (faults.DISK_FAULTS, 2),
+    (faults.FILE_FAULTS, 1),
+    (faults.OTHER_FAULTS, 1),
+)
+MOMENTS = ("calm", "election", "transfer", "drain", "reassignment", "snapshot", "administration")
+
+
+class Episode:
+    """The faults that are in effect together. `synced` is whether acks wait for the disk."""
+
+    def __init__(self, cluster, workload, *, synced):
+        self._cluster, self._workload, self._synced = cluster, workload, synced
+        self._faulty = {}  # the fault of each server
+        self._has_lost_data = False
+
+    def _loses_data(self, name):
+        return FAULTS[name].loses_data or (name == "power-loss" and not self._synced)
+
+    def strike(self, *servers):
+        """Cause the same fault on these servers. At most one server of an episode loses data."""
+        while True:
+            (family,) = world.choices.choices(*zip(*FAMILIES, strict=True))
+            name = world.choices.choice(list(family))
+            if not self._loses_data(name) or (len(servers) == 1 and not self._has_lost_data):
+                break
+        self._has_lost_data |= self._loses_data(name)
+        world.log(f"fault {name} of {', '.join(servers)}")
+        for server in servers:
+            self._faulty[server] = FAULTS[name]
+            FAULTS[name].begin(self._cluster, server)
+
+    async def run(self, first_victim):
+        self.strike(first_victim)
+        for _ in range(world.choices.choice((0, 1, 1, 2))):
+            await world.choices.choice((self._wait_for_new_roles, self._wait_for_recovery, let_time_pass))()
+            if healthy := self._cluster.others(*self._faulty):
+                self.strike(*world.choices.choice((healthy, [world.choices.choice(healthy)])))
+        await let_time_pass()
+        for server in world.choices.sample(list(self._faulty), len(self._faulty)):
+            self._faulty.pop(server).end(self._cluster, server)
+            if self._faulty:
+                await world.choices.choice((sleep_briefly, let_time_pass))()
+
+    async def _wait_for_new_roles(self):
+        with trio.move_on_after(8):
+            await wait_line(" leads at ", " follows ", " stopped leading ")
+            await sleep_briefly(0.01)
+
+    async def _wait_for_recovery(self):
+        """Let the others replace the faulty servers, and ack a few messages that those lack."""
+        with trio.move_on_after(CLIENT_SECONDS / 2):
+            await trio.sleep(0.1)
+            await self._workload.wait_for_ack()
+            await trio.sleep(world.choices.uniform(0.2, 2))
+
+
+@pytest.mark.parametrize("episodes", ["1"])
+@scenario
+async def test_random_faults(cluster, episodes="2"):
+    settings = {key: world.choices.choice(values) for key, values in SETTINGS.items()}
+    size, upgrading, mirror = (
+        world.choices.choice((3, 3, 3, 3, 4, 5)),
+        world.choices.random() < 0.2,
+        world.choices.random() < 0.2,
+    )
+    world.log(f"{size} servers with {settings}")
+    if upgrading:
+        moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
+    await cluster.form(SERVER_SETTINGS | settings, size=size)
+    workload = Workload(cluster)
+    async with cluster.client() as client:
+        await client.create_stream(OTHER, replication_factor=3, min_isr=2)
+        await workload.prepare(world.choices.choice(("controller", "other")))
+        faults.copy_disks(cluster)
+        await workload.start(mirror=mirror)
+        for number in range(int(episodes)):
+            if number:
+                await workload.expect_recovery()
+            roles = [await leader_of(client, STREAM)] * 2 + [await controller_of(client)]
+            victim = world.choices.choice([*roles, world.choices.choice(cluster.names)])
+            moment = "upgrade" if upgrading and not number else world.choices.choice(MOMENTS)
+            await getattr(Moments(cluster, client), moment)()
+            await Episode(cluster, workload, synced=settings["streams.sync.policy"] == "always").run(victim)
+        await workload.finish()
