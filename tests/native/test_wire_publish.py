@@ -457,7 +457,7 @@ def test_each_message_gets_one_answer_in_any_order_of_acks(owner):
     lost = unframe(call.take_answers(), api_pb2.PublishResponse)
     assert [answer.correlationId for answer in lost] == [message.correlationId for message in sent[2::3]]
     assert {answer.asyncError.message for answer in lost} == {
-        "no NATS; the message may have been stored or not"
+        "no NATS: the message may have been stored or not"
     }
     assert call.outstanding == 0
     for message in sent[2::3]:  # NATS has them after all

@@ -729,10 +729,12 @@ cdef class PartitionSink(SubscriptionSink):
         The ack of a message that was too large has no commit timestamp.
         """
         cdef size_t length
-        cdef int error = ACK_OK if refusal == NULL else refusal.error
-        cdef const uint8_t* text = NULL if refusal == NULL else <const uint8_t*> refusal.text
-        cdef size_t text_length = 0 if refusal == NULL else refusal.length
-        cdef size_t commit = 1 + TIMESTAMP_BYTES if error != ACK_TOO_LARGE else 0
+        cdef int error = ACK_OK
+        cdef const uint8_t* text = NULL
+        cdef size_t text_length = 0, commit
+        if refusal != NULL:
+            error, text, text_length = refusal.error, <const uint8_t*> refusal.text, refusal.length
+        commit = 1 + TIMESTAMP_BYTES if error != ACK_TOO_LARGE else 0
         if now < MIN_TIMESTAMP:
             now = MIN_TIMESTAMP
         if not is_publish_subject(envelope.inbox, envelope.inbox_length, MAX_INBOX):

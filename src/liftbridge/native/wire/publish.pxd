@@ -107,4 +107,4 @@ cdef class PublishCall(InlineRequestHandler):
     cdef int put_negative(
         self, const uint8_t* correlation, size_t length, uint64_t error, ProtoField* reason, ProtoField* text,
     ) except -1 nogil
-    cdef uint64_t fail_each(self, str reason, str cause, Destination* place, size_t least, uint64_t since) except? 0
+    cdef uint64_t fail_each(self, str reason, str text, Destination* place, size_t least, uint64_t since) except? 0

@@ -620,7 +620,7 @@ cdef class PublishCall(InlineRequestHandler):
         """Report an unknown outcome for every unacked message and notify the owner, because no acks will arrive."""
         if self.unacked.waiting:
             self.lost = True
-            self.fail_each("OUTCOME_UNKNOWN", cause, NULL, 0, 0)
+            self.fail_each("OUTCOME_UNKNOWN", f"{cause}: the message may have been stored or not", NULL, 0, 0)
             self.given_up = self.unacked.next_number()
             self.send_answers()
 
@@ -634,10 +634,10 @@ cdef class PublishCall(InlineRequestHandler):
         return count
 
     cdef int refuse_larger(self, size_t limit, str reason, str cause, str behind) except -1:
-        cdef uint64_t last = self.fail_each(reason, cause, NULL, limit + 1, 0)
+        cdef uint64_t last = self.fail_each(reason, with_advice(reason, cause), NULL, limit + 1, 0)
         if last:
             if behind is not None:
-                self.fail_each("PUBLISH_AGAIN", behind, NULL, 1, last)
+                self.fail_each("PUBLISH_AGAIN", with_advice("PUBLISH_AGAIN", behind), NULL, 1, last)
             self.send_answers()
         return 0
 
@@ -655,20 +655,20 @@ cdef class PublishCall(InlineRequestHandler):
                 concerned.add(route)
                 # With `nats-plain`, NATS may have refused only the plain copy, so the message may be stored.
                 reason = "OUTCOME_UNKNOWN" if route.acked or route.marks is not None else "INTERNAL"
-                if self.fail_each(reason, cause, &place, 1, 0):
+                if self.fail_each(reason, with_advice(reason, cause), &place, 1, 0):
                     failed = True
         if failed:
             self.send_answers()
         return 0
 
-    cdef uint64_t fail_each(self, str reason, str cause, Destination* place, size_t least, uint64_t since) except? 0:
+    cdef uint64_t fail_each(self, str reason, str text, Destination* place, size_t least, uint64_t since) except? 0:
         """Fail the unacked messages that have at least `least` bytes, starting at message number `since`.
 
         If `place` is not NULL, only messages to that partition fail. Returns the number of the last failed message plus
         one, or 0 if none failed.
         """
         cdef uint64_t number, last = 0
-        cdef bytes name = reason.encode(), text = with_advice(reason, cause).encode()
+        cdef bytes name = reason.encode(), encoded = text.encode()
         cdef SentMessage* message
         for number in range(max(since, self.unacked.first), self.unacked.next_number()):
             message = self.unacked.find(number)
@@ -676,7 +676,7 @@ cdef class PublishCall(InlineRequestHandler):
                 continue
             if place != NULL and (message.stream != place.stream or message.partition != place.partition):
                 continue
-            self.put_error(self.unacked.correlation(message), message.length, ERROR_INTERNAL, name, text)
+            self.put_error(self.unacked.correlation(message), message.length, ERROR_INTERNAL, name, encoded)
             self.unacked.take(number)
             last = number + 1
         self.given_up = max(self.given_up, last)
