@@ -657,6 +657,12 @@ def test_message_is_acked_only_by_its_own_stream(owner):
             "BAD_REQUEST",
             "the header Nats-TTL is not a duration",
         ),
+        ({"ackError": "UNKNOWN", "reason": "x", "reasonCode": "READONLY"}, "READONLY", "x"),
+        (
+            {"ackError": "UNKNOWN", "reason": "the header is lost", "reasonCode": "UNKNOWN"},
+            "UNKNOWN",
+            "the partition leader could not store the message: the header is lost",
+        ),
         ({"ackError": "INCORRECT_OFFSET"}, "INCORRECT_OFFSET", "incorrect expected offset"),
         ({"ackError": "ENCRYPTION"}, "ENCRYPTION_FAILED", "the value could not be encrypted"),
     ],

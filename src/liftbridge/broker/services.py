@@ -50,11 +50,13 @@ class ServerProblem:
         cause: a machine-readable name.
         reason: a human-readable description.
         advice: the remedy. Empty if the problem ends by itself.
+        peer: the server that cannot be reached, if that is the problem.
     """
 
     cause: str
     reason: str
     advice: str = ""
+    peer: str = ""
 
     def __str__(self) -> str:
         return f"{self.reason}; {self.advice}" if self.advice else self.reason

@@ -23,7 +23,7 @@ class StatusRequest(_message.Message):
     def __init__(self) -> None: ...
 
 class Problem(_message.Message):
-    __slots__ = ("cause", "reason", "advice", "stores", "reads", "since", "broker")
+    __slots__ = ("cause", "reason", "advice", "stores", "reads", "since", "broker", "peer")
     CAUSE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     ADVICE_FIELD_NUMBER: _ClassVar[int]
@@ -31,6 +31,7 @@ class Problem(_message.Message):
     READS_FIELD_NUMBER: _ClassVar[int]
     SINCE_FIELD_NUMBER: _ClassVar[int]
     BROKER_FIELD_NUMBER: _ClassVar[int]
+    PEER_FIELD_NUMBER: _ClassVar[int]
     cause: str
     reason: str
     advice: str
@@ -38,7 +39,8 @@ class Problem(_message.Message):
     reads: bool
     since: int
     broker: str
-    def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., advice: _Optional[str] = ..., stores: bool = ..., reads: bool = ..., since: _Optional[int] = ..., broker: _Optional[str] = ...) -> None: ...
+    peer: str
+    def __init__(self, cause: _Optional[str] = ..., reason: _Optional[str] = ..., advice: _Optional[str] = ..., stores: bool = ..., reads: bool = ..., since: _Optional[int] = ..., broker: _Optional[str] = ..., peer: _Optional[str] = ...) -> None: ...
 
 class BrokerStatus(_message.Message):
     __slots__ = ("id", "addresses", "rack", "state", "epoch", "replicas", "leaders", "votes", "controller", "feature_level", "hindrance", "problems", "stored_bytes", "checked_bytes", "version", "notices", "quotas")

@@ -6,7 +6,7 @@ import re
 
 from liftbridge.protocol.reasons import Reason, reason_in_text
 
-__all__ = ["damaged_offsets_in_text", "reason_in_ack", "reason_in_text", "with_advice"]
+__all__ = ["damaged_offsets_in_text", "peer_in_text", "reason_in_ack", "reason_in_text", "with_advice"]
 
 
 def damaged_offsets_in_text(text: str) -> tuple[int, int] | None:
@@ -31,3 +31,8 @@ def reason_in_ack(text: str) -> str:
     if text.startswith(("the message has ", "the header ", "the subject ")):
         return "BAD_REQUEST"
     return reason_in_text("UNKNOWN", text)
+
+
+def peer_in_text(text: str) -> str:
+    """Return the server that the text of a problem with the cause "unreachable" names."""
+    return text.partition(" cannot be reached: ")[0]

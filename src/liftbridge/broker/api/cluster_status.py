@@ -27,6 +27,7 @@ from liftbridge.core.metadata.partition_problems import PartitionProblem, with_p
 from liftbridge.core.metadata.removal import hindrance
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.error_texts import peer_in_text
 from liftbridge.protocol.metadata_errors import MetadataError
 
 # How long `Status` waits to catch up with the controller.
@@ -99,11 +100,10 @@ async def describe_cluster(
         if broker.id in health:
             # If a server does not respond to us either, it is probably down. Omit the "unreachable" reports
             # about it, which would suggest a misconfiguration.
-            down = tuple(f"{each} cannot be reached: " for each in silent)
             entry.problems.extend(
                 each
                 for each in health[broker.id].problems
-                if each.cause != "unreachable" or not each.reason.startswith(down)
+                if each.cause != "unreachable" or (each.peer or peer_in_text(each.reason)) not in silent
             )
             entry.stored_bytes = health[broker.id].stored_bytes
             entry.checked_bytes = health[broker.id].checked_bytes

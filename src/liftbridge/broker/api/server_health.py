@@ -14,6 +14,7 @@ Tests: tests/cli/clusters/test_cli_health.py.
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
+from dataclasses import asdict
 
 from liftbridge import __version__
 from liftbridge.broker.api.stream_description import add_partition
@@ -87,7 +88,7 @@ class ClusterHealthCollector:
         progress = self._scrubber.progress
         health.stored_bytes, health.checked_bytes = progress.stored, progress.checked
         for each in self._services.problems():
-            health.problems.add(cause=each.cause, reason=each.reason, advice=each.advice, broker=self._broker)
+            health.problems.add(**asdict(each), broker=self._broker)
         if slow := self._flusher.slow_sync():
             health.problems.add(
                 cause="disk_slow",

@@ -100,7 +100,7 @@ class MetadataService(BaseServerService):
                 f"set `host` and `port` of {broker} to an address that other servers can connect to; if only "
                 "clients can, also set `clustering.host`"
             )
-            yield ServerProblem("unreachable", text, advice)
+            yield ServerProblem("unreachable", text, advice, peer=broker)
 
     def add_metrics(self, found: MetricFamilies) -> None:
         if not self._is_open:
