@@ -67,7 +67,8 @@ def _build(commit: str, target: Path) -> None:
         # Python 3.12 warns without a filter, and earlier versions may have none.
         archive.extraction_filter = getattr(tarfile, "data_filter", None)
         archive.extractall(target)
-    for extension in ("_log", "_wire"):
+    wire = "native._wire" if (target / "src/liftbridge/native/_wire.pyx").exists() else "_wire"
+    for extension in ("_log", wire):
         subprocess.run(
             [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"],
             cwd=target,

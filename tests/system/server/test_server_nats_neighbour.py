@@ -2,6 +2,7 @@
 
 import json
 import logging
+import socket
 
 import grpc
 import pytest
@@ -17,7 +18,9 @@ MARK = "Liftbridge-Copy-Of"
 
 @pytest.fixture(scope="module")
 def servers(tmp_path_factory):
-    with Servers(tmp_path_factory.mktemp("neighbour"), 2, NO_FAILOVER) as running:
+    running = Servers(tmp_path_factory.mktemp("neighbour"), 2, NO_FAILOVER)
+    running.nats.config = 'mappings { mapped: "mapped-to" }'
+    with running:
         yield running
         assert not any("Traceback" in each.log for each in running.all)
 
@@ -100,7 +103,44 @@ def test_message_with_the_headers_of_a_plain_copy_is_stored(servers, client, nat
     [copy] = received(arrived, 1)
     nats.publish(f"{s}-paid", b"order", headers=copy.headers)
     nats.publish(s, b"changed", headers=copy.headers)
-    assert [each.value for each in stored(servers, nats, s)] == [b"order", b"order", b"changed"]
+    nats.publish(s, b"order", headers={**copy.headers, "Attempt": "2"})
+    nats.publish(s, b"order", headers=copy.headers)
+    assert [(each.value, each.headers.get("Attempt")) for each in stored(servers, nats, s)] == [
+        (b"order", None),
+        (b"order", None),
+        (b"changed", None),
+        (b"order", b"2"),
+        (b"order", None),
+    ]
+
+
+@pytest.mark.parametrize(("added", "count"), [(b"Attempt: 2", 2), (b"A:", 2), (b"Nats-Trace-Hop: 1", 1)])
+def test_header_appended_to_the_bytes_of_a_copy_makes_a_new_message(servers, client, nats, added, count):
+    s = fresh()
+    client.create_stream(s, nats_plain=True)
+    with (
+        socket.create_connection(("127.0.0.1", servers.nats.port), TIMEOUT) as raw,
+        raw.makefile("rb") as lines,
+    ):
+        raw.sendall(b'CONNECT {"verbose":false,"headers":true}\r\nSUB %s 1\r\nPING\r\n' % s.encode())
+        assert b"PONG\r\n" in lines
+        client.publish(s, b"")
+        size = next(int(line.split()[-1]) for line in lines if line.startswith(b"HMSG"))
+        block = lines.read(size)[:-2] + added + b"\r\n\r\n"
+        raw.sendall(b"HPUB %s %d %d\r\n%s\r\nPING\r\n" % (s.encode(), len(block), len(block), block))
+        assert b"PONG\r\n" in lines
+    assert len(stored(servers, nats, s)) == count
+
+
+def test_plain_copy_on_a_mapped_subject_is_not_stored(servers, client, nats):
+    client.create_stream("mapped", ["mapped", "mapped-to"], partitions=2, nats_plain=True)
+    arrived = nats.subscribe("mapped-to")
+    for server in servers.all:
+        for partition in 0, 1:
+            publish_many(server.api(), "mapped", [b"%d" % partition] * 2, partition=partition)
+    received(arrived, 8)
+    assert [each.value for each in stored(servers, nats, "mapped")] == [b"0"] * 4
+    assert [each.value for each in stored(servers, nats, "mapped", 1)] == [b"1"] * 4
 
 
 @pytest.mark.parametrize("inbox", ["", "_INBOX.unfit"])

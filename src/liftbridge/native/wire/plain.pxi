@@ -5,10 +5,14 @@
 # the original subject (broker/partitions/plain_subjects.py). Its value and headers go to the public subject, with one
 # more header:
 #
-#   Liftbridge-Copy-Of: <UUID of the stream>:<CRC-32C of the subject and the value>
+#   Liftbridge-Copy-Of: <UUID of the stream>:<CRC-32C of the subject and the value>:2<tab>
 #
-# The stream drops messages with this header, because it stores their envelopes instead. A subscriber may reuse the
-# headers of a received copy for a new message. The checksum then does not match, so the new message is stored.
+# The stream drops its copies, because it stores their envelopes instead. Content does not identify a copy: NATS may map
+# it to another subject, and a subscriber may publish an equal message. The tab does. NATS forwards header bytes
+# unchanged, whereas client libraries strip the whitespace around a value. This needs no state, so it also holds for a
+# new leader and for a resent copy.
+#
+# The checksum is for release 0.4.0, whose leaders recognize copies by it, and whose copies end after it.
 #
 # Uses: bytes, nats_headers
 
@@ -18,6 +22,7 @@ cdef extern from "string.h" nogil:
 cdef enum:
     PLAIN_MARK = 55  # the length of `\r\nLiftbridge-Copy-Of: <UUID>:`
     PLAIN_CHECKSUM = 8
+    PLAIN_SUFFIX = 3  # the length of `:2<tab>`
     PLAIN_BLOCK = 12  # the length of the fixed parts of a NATS header block: `NATS/1.0` and two line breaks
 
 INVALID_PLAIN_HEADER = (
@@ -73,7 +78,7 @@ cdef const uint8_t* next_plain_header(const PlainMessage* message, const uint8_t
 cdef Py_ssize_t plain_block_size(const PlainMessage* message, size_t marks_length) noexcept nogil:
     cdef NatsHeader header
     cdef size_t i
-    cdef size_t size = PLAIN_BLOCK + marks_length // PLAIN_MARK * (PLAIN_MARK + PLAIN_CHECKSUM)
+    cdef size_t size = PLAIN_BLOCK + marks_length // PLAIN_MARK * (PLAIN_MARK + PLAIN_CHECKSUM + PLAIN_SUFFIX)
     cdef const uint8_t* p = next_plain_header(message, message.fields, &header)
     while p != NULL:
         for i in range(header.name_length):
@@ -124,6 +129,7 @@ cdef int put_plain(ByteBuffer* b, bytes subject, bytes marks, const PlainMessage
     for i in range(<size_t> len(marks) // PLAIN_MARK):
         put(b, PyBytes_AS_STRING(marks) + i * PLAIN_MARK, PLAIN_MARK)
         put(b, checksum, PLAIN_CHECKSUM)
+        put(b, b":2\t", PLAIN_SUFFIX)
     put(b, b"\r\n\r\n", 4)
     put(b, message.value, message.value_length)
     put(b, b"\r\n", 2)
@@ -136,7 +142,23 @@ cdef bint is_plain_copy(
 ) noexcept nogil:
     cdef uint8_t checksum[PLAIN_CHECKSUM]
     cdef const uint8_t* found = <const uint8_t*> memmem(value - block_size, block_size, mark, PLAIN_MARK)
-    if found == NULL or value - found < PLAIN_MARK + PLAIN_CHECKSUM:
+    cdef const uint8_t* suffix
+    if found == NULL or value - found < PLAIN_MARK + PLAIN_CHECKSUM + PLAIN_SUFFIX:
         return False
+    suffix = found + PLAIN_MARK + PLAIN_CHECKSUM
+    if suffix[0] == c":":
+        return memcmp(suffix, b":2\t", PLAIN_SUFFIX) == 0 and not has_added_header(suffix, value)
     plain_checksum(checksum, subject, subject_length, value, value_length)
     return memcmp(found + PLAIN_MARK, checksum, PLAIN_CHECKSUM) == 0
+
+
+cdef bint has_added_header(const uint8_t* p, const uint8_t* end) noexcept nogil:
+    """Return whether a header after `p` is neither a mark nor one that NATS adds in transit. A program without a client
+    library has then appended it to the bytes of a copy."""
+    while True:
+        p = <const uint8_t*> memchr(p, 10, end - p)
+        if p == NULL or end - p <= 5:
+            return False
+        p += 1
+        if memcmp(p, b"Nats-", 5) != 0 and (end - p < 19 or memcmp(p, b"Liftbridge-Copy-Of:", 19) != 0):
+            return True
