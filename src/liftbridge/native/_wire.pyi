@@ -75,6 +75,9 @@ class MessageCollectingSink(SubscriptionSink):
     def __init__(self, owner: object) -> None: ...
     def take(self) -> list[tuple[bytes, bytes, bytes]]: ...
 
+class SubjectFilterSink(SubscriptionSink):
+    def __init__(self, target: SubscriptionSink, subjects: Sequence[str]) -> None: ...
+
 class ReceiveCounters:
     messages_received: int
     bytes_received: int

@@ -1,12 +1,13 @@
 """A stream records several subjects: in one order, and each message once."""
 
 import itertools
+import socket
 import threading
 from contextlib import contextmanager
 
 import pytest
 from calls import NatsClient, create, fresh, publish, publish_by_nats, read_all, until
-from harness import Nats, Server
+from harness import TIMEOUT, Nats, Server
 from nats_connections import reload
 from ports import free_port
 
@@ -142,6 +143,28 @@ def test_edits_under_load_lose_and_repeat_nothing(server, client, nats):
     assert [value for _, value in stored(server, s)] == sent
 
 
+def test_edits_beside_a_slow_subscriber_lose_nothing(tmp_path):
+    with (
+        Nats(tmp_path / "nats", 'max_pending: 8MB, write_deadline: "60s"') as nats,
+        Server(tmp_path / "server", {"nats.servers": [nats.url]}, embedded=False) as server,
+        sync.connect(server.address) as client,
+        NatsClient(nats.url) as publisher,
+        socket.create_connection(("127.0.0.1", nats.port), TIMEOUT) as slow,
+    ):
+        server.nats_url, patterns = nats.url, ["orders.>", "orders.*"]
+        client.create_stream("s", ["s", patterns[0]])
+        slow.sendall(b'CONNECT {"verbose":false}\r\nSUB ballast 1\r\nSUB orders.new 2\r\nPING\r\n')
+        with slow.makefile("rb") as lines:
+            assert b"PONG\r\n" in lines
+        with flood(publisher, "orders.new") as sent:
+            # The backlog passes the size at which NATS stalls publishers, whatever the sockets have buffered.
+            for turn in range(14):
+                publisher.publish("ballast", bytes(1_000_000))
+                old, new = patterns[turn % 2], patterns[(turn + 1) % 2]
+                client.cluster.edit_stream("s", add_subjects=new, remove_subjects=old)
+        assert [value for _, value in stored(server, "s")] == sent
+
+
 def test_edit_applies_when_it_returns_and_to_a_paused_stream(server, client, nats):
     s = fresh()
     client.create_stream(s, [s, f"{s}.a"])
@@ -155,6 +178,25 @@ def test_edit_applies_when_it_returns_and_to_a_paused_stream(server, client, nat
     send(nats, [f"{s}.c"])
     assert stored(server, s) == [(f"{s}.b", b"1"), (f"{s}.c", b"0")]
     assert client.stream(s).subjects == (s, f"{s}.b", f"{s}.c")
+
+
+def test_removed_subject_passes_on_only_what_still_matches(server, client, nats):
+    s = fresh()
+    client.create_stream(s, [s, f"{s}.>"])
+    client.cluster.edit_stream(s, add_subjects=f"{s}.*", remove_subjects=f"{s}.>")
+    send(nats, [f"{s}.a", f"{s}.a.b"] * 50)
+    client.cluster.edit_stream(s, add_subjects=f"{s}.a.*", remove_subjects=f"{s}.*")
+    send(nats, [f"{s}.a", f"{s}.a.b"] * 50)
+    assert [subject for subject, _ in stored(server, s)] == [f"{s}.a"] * 50 + [f"{s}.a.b"] * 50
+
+
+def test_removed_subject_takes_nothing_from_a_load_balance_group(server, client, nats):
+    s, other = fresh(), fresh()
+    client.create_stream(s, [s, f"{s}.a"], group=s)
+    client.create_stream(other, [other, f"{s}.a"], group=s)
+    client.cluster.edit_stream(s, remove_subjects=f"{s}.a")
+    send(nats, [f"{s}.a"] * 50)
+    assert stored(server, other) == numbered([f"{s}.a"] * 50)
 
 
 def test_added_wildcard_leaves_out_the_messages_of_servers(server, client, nats):

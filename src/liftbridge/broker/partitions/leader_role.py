@@ -23,7 +23,7 @@ import errno
 import logging
 import math
 import time
-from collections.abc import Callable, Mapping, Sequence, Set
+from collections.abc import Callable, Sequence, Set
 
 import trio
 
@@ -36,6 +36,7 @@ from liftbridge.broker.partition_health import (
 )
 from liftbridge.broker.partitions.mirror_progress import MirrorProgress
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
+from liftbridge.broker.partitions.plain_subjects import plain_route, private_subject
 from liftbridge.broker.partitions.replica_log import ReplicaLog
 from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.replication.followers import PartitionFollowerTracker
@@ -133,29 +134,33 @@ class LeaderRole(ReplicaRole):
         Incoming messages are held until `store_held`, because the previous leader's messages may have to be
         stored first. Check `ended` afterwards, since the role may have been replaced in the meantime.
         """
-        refusals = self.refusals
-        if refusals is not None and refusals.group != group:
-            await refusals.finish()  # unsubscribe first, or both queue groups would get every message
         if self.ended:
             return
-        self._subscriptions = self._replica.reception(self._sink, group)
-        await self._subscriptions.begin(self._on_subscription_changed)
-        if refusals is not None:
-            await refusals.finish()  # overlapping is safe: a queue group gets each message once
+        if self.refusals is not None and self.refusals.active:
+            self._subscriptions, self.refusals = self.refusals, None
+            self._subscriptions.set_sink(self._sink)
+            self._subscriptions.set_group(group)
+            self._replica.adjust(self._subscriptions)
+        else:
+            self._subscriptions = self._replica.reception(self._sink, group)
+        await self._subscriptions.begin(self._report_refused_subjects)
+        self._report_refused_subjects()
 
-    def _on_subscription_changed(self, refused: Mapping[str, str]) -> None:
-        """Update the partition's health problems. `refused` maps each subject that NATS refuses
-        to the reason.
+    def _report_refused_subjects(self) -> None:
+        """Update the partition's health problems from the subjects that NATS refuses.
 
-        The connection keeps retrying refused subscriptions. gRPC publishers depend only on the
-        partition's first subject.
+        The connection keeps retrying them. gRPC publishers depend on the partition's first subject and, with
+        `nats-plain`, on its private subject. Without that setting, the private subject is unused.
         """
-        if self.ended:
+        if self.ended or self._subscriptions is None:
             return
+        stream, refused = self._replica.stream, self._subscriptions.refused
         texts = {subject: f"NATS does not deliver {subject!r}: {why}" for subject, why in refused.items()}
-        for subject in self._replica.stream.zero_subjects:
+        for subject in stream.zero_subjects:
             texts.pop(subject, None)  # only a warning; see `ReplicaManager.zero_subject_warnings`
-        first = texts.pop(self._subject, "")
+        route = plain_route(self._replica.settings.namespace, stream) if texts else None
+        private = texts.pop(private_subject(route, self._replica.model.id), "") if route else ""
+        first = private if stream.settings.nats_plain and private else texts.pop(self._subject, "")
         other = next(iter(texts.values()), "") + (f"; {len(texts) - 1} more" if len(texts) > 1 else "")
         problems = self._replica.problems
         problems.set(
@@ -205,6 +210,7 @@ class LeaderRole(ReplicaRole):
         self._sink.json_name = self._replica.json_name
         if self._subscriptions is not None:
             self._replica.adjust(self._subscriptions)
+            self._report_refused_subjects()
         if self.followers is not None:
             self.followers.machine.guarantee(self._replica.stream.guarantees)
         # The new settings may require fewer syncs or replicas, so pending acks may be ready to send.

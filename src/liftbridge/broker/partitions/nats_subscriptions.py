@@ -5,28 +5,33 @@ message that matches two subjects arrives once, and this server need not check s
 All subscriptions use one connection and one sink, so the messages of a publisher keep their order
 over all subjects.
 
-When one set of subscriptions replaces another in the same queue group, no message reaches both. NATS drops a
-message that it is routing to a subscription when that ends, so the sets have to overlap in time.
+The subscription to a removed subject stays for `OVERLAP`, because NATS may still be routing a message to it
+that an added subject matches too (`NatsConnection.finish`). Meanwhile it also gets a share of the new
+messages that match both. A filter passes these on, and drops the ones that match no current subject.
+
+A change of role on this server replaces no subscription: the new role attaches its own sink (`set_sink`).
 
 Invariants:
-- A change of subjects subscribes `PROPAGATION_DELAY` before it unsubscribes, so a message that matches both
-  the old and the new subjects arrives exactly once, unless NATS stalls for longer while routing it.
-- Messages in flight for a removed subject still reach the sink.
+- A message that matches both the old and the new subjects arrives exactly once.
+- Messages in flight for a removed subject still reach the sink. Those published after `wait_changed` do not.
 
 Tests: tests/system/server/test_server_subjects.py, tests/system/clustering/test_several_subjects.py.
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 
 import trio
 
-from liftbridge.native._wire import PartitionSink
+from liftbridge.native._wire import PartitionSink, SubjectFilterSink
 from liftbridge.net.nats.connection import PROPAGATION_DELAY, NatsConnection
 
-OnChange = Callable[[Mapping[str, str]], None]
+# How long the subscription to a removed subject stays, in seconds.
+OVERLAP = 30.0
+# The same if the subscription is in the way. Nothing is filtered during this time, and the edit waits for it.
+SHORT_OVERLAP = 2.0
 
 
 class NatsSubscriptions:
@@ -37,6 +42,8 @@ class NatsSubscriptions:
 
     Attributes:
         active: whether the subscriptions have started and not yet ended.
+        refused: the subjects that NATS refuses, with its reasons.
+        is_balanced: whether other streams are in the queue group.
     """
 
     __slots__ = (
@@ -45,12 +52,13 @@ class NatsSubscriptions:
         "_ended",
         "_leaving",
         "_on_change",
-        "_refused",
         "_sids",
         "_spawn",
         "_subjects",
         "active",
         "group",
+        "is_balanced",
+        "refused",
         "sink",
     )
 
@@ -60,18 +68,22 @@ class NatsSubscriptions:
         spawn: Callable[[Callable[[], Awaitable[None]]], None],
         group: str,
         sink: PartitionSink,
+        *,
+        is_balanced: bool,
     ) -> None:
         self._connection = connection
         self._spawn = spawn
         self._subjects: Sequence[str] = ()
         self._sids: dict[str, int] = {}
-        self._leaving: tuple[int, ...] = ()  # ids of removed subscriptions that are still draining
-        self._refused: dict[str, str] = {}
-        self._on_change: OnChange | None = None  # None until `begin`
+        # The subscriptions to removed subjects, by id. The subject is "" once its messages are dropped.
+        self._leaving: dict[int, str] = {}
+        self.refused: dict[str, str] = {}
+        self._on_change: Callable[[], None] | None = None  # None until `begin`
         self._changed: trio.Event | None = None  # set when NATS has processed the last change
         self._ended = False
         self.active = False
         self.group = group
+        self.is_balanced = is_balanced
         self.sink = sink
 
     def set_subjects(self, subjects: Sequence[str]) -> None:
@@ -80,20 +92,33 @@ class NatsSubscriptions:
         if self._on_change is None or self._ended or subjects == before:
             return
         self._request()
-        removed = self._sids.keys() - set(subjects)
-        sids = tuple(self._sids.pop(subject) for subject in removed)
-        self._leaving += sids
-        self._changed = trio.Event()
-        self._spawn(partial(self._complete_change, sids, self._changed))
-        for subject in removed:
+        removed = {self._sids.pop(subject): subject for subject in before if subject not in subjects}
+        self._leaving |= removed
+        self._update_filter()
+        for subject in removed.values():
             self._note_answer(subject, "")
+        self._changed = trio.Event()
+        self._spawn(partial(self._complete_change, list(removed), self._changed))
 
     def set_group(self, group: str) -> None:
         """Move the subscriptions to another queue group."""
         if group != self.group:
             self.group = group
-            for sid in self._sids.values():
+            for sid in (*self._leaving, *self._sids.values()):
                 self._connection.change_queue(sid, group)
+
+    def set_sink(self, sink: PartitionSink) -> None:
+        """Deliver all further messages to another sink."""
+        self.sink = sink
+        for sid in self._sids.values():
+            self._connection.change_sink(sid, sink)
+        self._update_filter()
+
+    def _update_filter(self) -> None:
+        if self._leaving:
+            recorded = SubjectFilterSink(self.sink, [*self._subjects, *filter(None, self._leaving.values())])
+            for sid in self._leaving:
+                self._connection.change_sink(sid, recorded)
 
     def _request(self) -> None:
         for subject in self._subjects:
@@ -102,32 +127,37 @@ class NatsSubscriptions:
                 self._sids[subject] = self._connection.request(subject, self.sink, self.group, answered)
 
     async def _complete_change(self, removed: Sequence[int], changed: trio.Event) -> None:
-        if removed:
-            # NATS drops a message that it has matched to a subscription that ends before the delivery. It
-            # therefore needs time to finish the messages that it matched before the new subscriptions began.
-            await self._connection.wait_answers()
-            await trio.sleep(PROPAGATION_DELAY)
-        await self._connection.finish(removed)
-        self._leaving = tuple(set(self._leaving).difference(removed))
         await self._connection.wait_answers()
+        # In a load-balance group, the filter would drop messages that another stream has to store. And if
+        # NATS refuses a subject, the old subscriptions may be what exceeds its `max_subscriptions`.
+        is_in_the_way = self.is_balanced or bool(self.refused)
+        if removed and not is_in_the_way:
+            await trio.sleep(PROPAGATION_DELAY)
+            await self._connection.drain()
+            self._leaving |= {sid: "" for sid in removed if sid in self._leaving}
+            self._update_filter()
+            changed.set()
+        await self._connection.finish(removed, SHORT_OVERLAP if is_in_the_way else OVERLAP)
+        self._leaving = {sid: subject for sid, subject in self._leaving.items() if sid not in removed}
+        self._update_filter()
         changed.set()
 
     def _note_answer(self, subject: str, refusal: str) -> None:
         assert self._on_change is not None, "subscriptions are requested after `begin`"
         if refusal and subject in self._sids:
-            self._refused[subject] = refusal
-        elif self._refused.pop(subject, None) is None:
+            self.refused[subject] = refusal
+        elif self.refused.pop(subject, None) is None:
             return
-        self._on_change(self._refused)
+        self._on_change()
 
-    async def begin(self, on_change: OnChange) -> None:
+    async def begin(self, on_change: Callable[[], None]) -> None:
         """Subscribe, and wait for NATS to respond.
 
-        `on_change` is called with the refused subjects and their reasons whenever that set changes.
+        `on_change` is called whenever `refused` changes. A new role calls this again, with its own callback.
         """
         if self._ended:
             return
-        self._on_change = on_change
+        self._on_change, self.active = on_change, False
         self._request()
         try:
             await self._connection.wait_answers()
@@ -144,7 +174,7 @@ class NatsSubscriptions:
     def detach(self) -> Sequence[int]:
         """Give up ownership of the subscriptions without ending them, and return their ids."""
         sids = [*self._sids.values(), *self._leaving]
-        self._sids, self._leaving = {}, ()
+        self._sids, self._leaving = {}, {}
         self._ended, self.active = True, False
         return sids
 

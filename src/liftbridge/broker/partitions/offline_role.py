@@ -56,7 +56,7 @@ class OfflineRole(ReplicaRole):
         """Subscribe in a NATS queue group in order to reject incoming messages."""
         self.refusals = self._replica.reception(self._sink, group)
         # Ignore it if NATS refuses the subscription, because the unusable log is the more severe problem.
-        await self.refusals.begin(lambda _: None)
+        await self.refusals.begin(lambda: None)
 
     def on_messages(self) -> None:
         """Send the negative acks for messages that have arrived."""

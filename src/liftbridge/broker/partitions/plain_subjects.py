@@ -31,3 +31,8 @@ def plain_route(namespace: str, stream: StreamRecord) -> PlainNatsRoute | None:
 def private_prefix(route: PlainNatsRoute, partition_id: int) -> bytes:
     """Return the prefix of the private subjects of a partition."""
     return b"%s%d." % (route.prefix, partition_id)
+
+
+def private_subject(route: PlainNatsRoute, partition_id: int) -> str:
+    """Return the pattern that matches the private subjects of a partition."""
+    return f"{private_prefix(route, partition_id).decode()}>"

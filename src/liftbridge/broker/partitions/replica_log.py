@@ -32,7 +32,7 @@ from liftbridge.broker.partitions.direct_paths import DirectPublishRegistry
 from liftbridge.broker.partitions.ingest import IngestConnection
 from liftbridge.broker.partitions.nats_ack_streams import NatsAckSubjectLookup
 from liftbridge.broker.partitions.nats_subscriptions import NatsSubscriptions
-from liftbridge.broker.partitions.plain_subjects import plain_route, private_prefix
+from liftbridge.broker.partitions.plain_subjects import plain_route, private_prefix, private_subject
 from liftbridge.broker.partitions.problems import PartitionProblems
 from liftbridge.broker.partitions.role import ReplicaRole
 from liftbridge.broker.partitions.writable_subjects import WritableSubjects
@@ -391,7 +391,8 @@ class ReplicaLog(ReplicaProgress):
 
     def reception(self, sink: PartitionSink, group: str) -> NatsSubscriptions:
         """Create the NATS subscriptions for the partition's subjects, without starting them."""
-        reception = NatsSubscriptions(self.services.ingest.connection, self.services.spawn, group, sink)
+        connection, spawn = self.services.ingest.connection, self.services.spawn
+        reception = NatsSubscriptions(connection, spawn, group, sink, is_balanced=bool(self.stream.group))
         self.adjust(reception)
         return reception
 
@@ -402,9 +403,8 @@ class ReplicaLog(ReplicaProgress):
         if sink.json_name:
             sink.is_answered_by = partial(self.services.answering.is_answered_by, self.stream.group)
         if (route := plain_route(self.settings.namespace, self.stream)) is not None:
-            prefix = private_prefix(route, self.model.id)
-            sink.receive_privately(prefix, route.mark)
-            subjects += (f"{prefix.decode()}>",)
+            sink.receive_privately(private_prefix(route, self.model.id), route.mark)
+            subjects += (private_subject(route, self.model.id),)
         # The sink's exclusion is never removed, because messages for an old subject may still be in flight.
         if self.settings.excluded_subjects:
             sink.skip_subjects(self.settings.excluded_subjects.encode())

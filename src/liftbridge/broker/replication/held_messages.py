@@ -8,8 +8,8 @@ each message to only one member. The transfer has these steps:
 1. The old leader stops storing messages. It stays subscribed and holds new ones (`PartitionSink.holding`).
 2. The new leader requests the queue group (`join`) and subscribes in it. Each message now reaches one of the
    two. The new leader holds its messages too.
-3. The new leader requests the held messages (`take`). The old leader unsubscribes, waits for messages in
-   flight, and sends everything. The new leader stores these messages first and then its own.
+3. The new leader requests the held messages (`take`). The old leader unsubscribes after `OVERLAP`, waits
+   for messages in flight, and sends everything. The new leader stores these messages first and then its own.
 
 A leader that was declared dead holds nothing, and its successor uses a new queue group. Otherwise NATS would
 still give messages to a broker that does not respond.
@@ -44,6 +44,9 @@ JOIN = PeerRequest("succession.join", internal_pb2.PartitionsMoving, internal_pb
 TAKE = PeerRequest("succession.take", internal_pb2.PartitionsMoving, internal_pb2.PartitionsLeft)
 # The maximum size of the held messages in one response. A partition with more gets a response of its own.
 MAX_RESPONSE_BYTES = 16 << 20
+# How long the old leader stays subscribed beside the new one. It outlasts the 10 ms for which NATS holds a
+# message because of slow subscribers, but is no longer, since the messages of the two leaders have no order.
+OVERLAP = 0.02
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -187,7 +190,7 @@ class LeaderHandoverBuffer:
                 len(messages),
             )
 
-    async def _finish(self, partitions: Iterable[_HeldPartitionMessages]) -> None:
+    async def _finish(self, partitions: Iterable[_HeldPartitionMessages], overlap: float = 0) -> None:
         """Unsubscribe, and collect the messages that were still in flight."""
         with trio.CancelScope(shield=True):
             async with self._finishing:
@@ -195,7 +198,7 @@ class LeaderHandoverBuffer:
                 sids = [sid for held in open_ones for sid in held.sids]
                 for held in open_ones:
                     held.sids = ()
-                await self._ingest.finish(sids)
+                await self._ingest.finish(sids, overlap)
                 for held in open_ones:
                     held.messages += held.sink.take_held()
                     if refusals := held.sink.refusals():  # for the messages that did not fit in the buffer
@@ -242,7 +245,7 @@ class LeaderHandoverBuffer:
         """Return the held messages to the new leader, which has already subscribed."""
         keys = await self._asked(question)
         answer = internal_pb2.PartitionsLeft()
-        await self._finish([self._held[key] for key in keys if key in self._held])
+        await self._finish([self._held[key] for key in keys if key in self._held], OVERLAP)
         size = 0
         for key in keys:
             held = self._held.get(key)

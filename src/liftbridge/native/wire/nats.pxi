@@ -2,6 +2,11 @@
 #
 # Uses: bytes, ttl, envelope, direct
 
+include "../shared/filter_rules.pxi"
+
+cdef extern from "native/shared/filter_rules.h" nogil:
+    bint subject_passes(const filter_rules* rules, const uint8_t* subject, size_t length)
+
 cdef enum:
     PARSE_MORE = 0
     PARSE_CONTROL = 1
@@ -118,6 +123,18 @@ cdef class MessageCollectingSink(SubscriptionSink):
         taken = self.messages
         self.messages = []
         return taken
+
+
+@cython.final
+cdef class SubjectFilterSink(SubscriptionSink):
+    """A sink whose messages go to `target` if they match one of `subjects`, and are dropped otherwise."""
+
+    cdef SubscriptionSink target
+    cdef FilterRules accepted
+
+    def __cinit__(self, SubscriptionSink target not None, subjects):
+        self.target, self.filters = target, True
+        self.accepted = FilterRules([subject.encode() for subject in subjects])
 
 
 cdef class NatsParser:
@@ -344,6 +361,10 @@ cdef class NatsParser:
         if sink == NULL:
             self.unknown_subscription += 1
             return 0
+        if (<SubscriptionSink> sink).filters:
+            if not subject_passes(&(<SubjectFilterSink> sink).accepted.rules, line.subject, line.subject_length):
+                return 0
+            sink = <PyObject*> (<SubjectFilterSink> sink).target
         if (<SubscriptionSink> sink).mark != NULL and line.size - line.header_size >= ENVELOPE_HEADER + MARK_BYTES \
                 and memcmp(data + line.header_size, (<SubscriptionSink> sink).mark, MARKED_START) == 0:
             (<SubscriptionSink> sink).drop_copy(data + line.header_size, now)

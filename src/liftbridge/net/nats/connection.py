@@ -13,8 +13,8 @@ that time, the connection migrates to another server:
 1. The new link requests all subscriptions. The old link then publishes a probe message, whose arrival on the
    new link proves that the old server knows the new subscriptions.
 2. The send buffer switches to the new link once everything sent so far has reached the new server.
-3. The old link unsubscribes and reads the remaining messages. The old server forwards later messages from
-   other NATS servers to the new one.
+3. After `PROPAGATION_DELAY`, the old link unsubscribes and reads the remaining messages (`_retire`). The old
+   server forwards later messages from other NATS servers to the new one.
 
 The connection also migrates when its server stops responding and another one is reachable. If the old server
 was only suspended, the old link later delivers the messages that were buffered there.
@@ -50,7 +50,7 @@ import trio
 
 from liftbridge.native._wire import MessageCollectingSink, NatsParser, SubscriptionSink
 from liftbridge.net.nats.gaps import DeliveryGap
-from liftbridge.net.nats.link import FLUSH_TIMEOUT, NatsLink
+from liftbridge.net.nats.link import FLUSH_TIMEOUT, MIN_VERSION, NatsLink
 from liftbridge.net.nats.outage import OutageLogger
 from liftbridge.net.nats.probes import anybody_may_publish, read_max_payload
 from liftbridge.net.nats.subscriptions import SubscriptionTable
@@ -89,11 +89,16 @@ RESUBSCRIBE_BATCH_SIZE = 256
 # During a migration: the timeout for a message from the old NATS server to reach the new one.
 ROUTING_TIMEOUT = 2.0
 PROBE_INTERVAL = 0.05
-# The time for all NATS servers to begin using new subscriptions, before the ones that they replace end.
+# The time for all NATS servers to begin using new subscriptions. A migration keeps the old ones no longer
+# than this, because the messages of two links have no order.
 PROPAGATION_DELAY = 0.1
 
 _NO_PUBLISH = re.compile(r"permissions violation for publish(?: to (?P<subject>\".*\"))?", re.IGNORECASE)
 _SILENT = f"NATS has been silent for {FLUSH_TIMEOUT:.0f} s"
+_OUTDATED = (
+    "the NATS server at %s has version %s, which can drop messages when a subscription moves while some "
+    "subscriber is slow; upgrade it to %d.%d.%d or later"
+)
 _TOO_LARGE = "maximum payload violation"
 _RECONNECTING = "NATS has closed the connection because of another message; publish again"
 
@@ -168,6 +173,7 @@ class NatsConnection:
         self._limit_asked = -math.inf
         self._limit_wanted = trio.Event()
         self._limit_known = trio.Event()
+        self._outdated_version = ""  # the last one that was logged
         self._unlogged_refusals = 0
         self._refusal_logged_at = -REFUSAL_LOG_INTERVAL
         self.outage = OutageLogger()
@@ -315,36 +321,59 @@ class NatsConnection:
             link.unsubscribe([sid])
         self._detach(sid)
 
-    def _detach(self, sid: int) -> None:
+    def _detach(self, sid: int) -> list[NatsParser]:
+        """Remove the sink of a subscription, and return the parsers that had it."""
+        found = []
         for parser in {self._parser, *(link.parser for link in self._links)}:
             with suppress(KeyError):  # only one of two links may have it
                 parser.detach(sid)
+                found.append(parser)
+        return found
+
+    def change_sink(self, sid: int, sink: SubscriptionSink) -> None:
+        """Deliver the messages of a subscription to another sink, including those in flight."""
+        if (subscription := self._subscriptions.get(sid)) is not None:
+            subscription.sink = sink
+        for parser in self._detach(sid):
+            parser.attach(sid, sink)
 
     def change_queue(self, sid: int, queue: str) -> None:
-        """Move a subscription to another queue group. It misses messages that NATS routes at that moment."""
-        subscription = self._subscriptions.get(sid)
-        subscription.queue = queue
+        """Move a subscription to another queue group, or cut its overlap short if `finish` was called.
+
+        It misses messages that NATS routes at that moment. Two groups cannot overlap, because both would get
+        every message.
+        """
+        if (subscription := self._subscriptions.get(sid)) is not None:
+            subscription.queue = queue
         for link in self._links:
             if sid in link.requested:
                 link.unsubscribe([sid])
-                if not link.retired:
+                if subscription is not None and not link.retired:
                     link.ping(subscription)
 
-    async def finish(self, sids: Collection[int]) -> None:
-        """Unsubscribe, and wait until the messages in flight have arrived or NATS has timed out."""
+    async def finish(self, sids: Collection[int], overlap: float = 0) -> None:
+        """End subscriptions after `overlap` seconds, and wait until the messages in flight have arrived or
+        NATS has timed out. They are not restored on a new link meanwhile."""
         for sid in sids:
             self._subscriptions.remove(sid)
         try:
             if sids:
-                await self._finish([each for each in self._links if not (each.retired and each.silent)], sids)
+                await self._retire(self._links, sids, overlap)
         finally:
             for sid in sids:
                 self._detach(sid)
 
-    async def _finish(self, links: Collection[NatsLink], sids: Collection[int]) -> None:
-        """Unsubscribe on the given links, and wait for the messages in flight."""
+    async def _retire(self, links: Collection[NatsLink], sids: Collection[int], overlap: float) -> None:
+        """Unsubscribe on the given links after `overlap` seconds, and wait for the messages in flight.
+
+        NATS first matches a message to subscriptions and then delivers it, and drops it if the subscription
+        has ended in between. So a replaced subscription has to outlast the messages that were matched before
+        its replacement began.
+        """
+        if overlap:
+            await trio.sleep(overlap)
         pings = []
-        for link in links:
+        for link in [each for each in links if not (each.retired and each.silent)]:
             link.unsubscribe(sids)
             pings.append((link, link.ping()))
         for link, ping in pings:
@@ -477,6 +506,9 @@ class NatsConnection:
         """Make `link` the current link."""
         self._link, self._parser = link, link.parser
         self.on_info(link)
+        if link.is_outdated and self.on_gap is not None and link.info["version"] != self._outdated_version:
+            self._outdated_version = link.info["version"]
+            self._log.warning(_OUTDATED, link.opened.address, self._outdated_version, *MIN_VERSION)
         self._note_lost()
         self.last_error = ""
         self._up.set()
@@ -642,7 +674,7 @@ class NatsConnection:
             if self.on_lost is not None:
                 self.on_lost()
         elif old.is_open:
-            await self._finish([old], [each.sid for each in self._subscriptions.wanted])
+            await self._retire([old], set(old.requested), PROPAGATION_DELAY)
             old.close()
         return new
 
@@ -664,12 +696,11 @@ class NatsConnection:
             return
         # The NATS server has recovered, and is receiving the backlog from the other NATS servers. It cannot
         # signal when that is done, so wait for a fixed time.
-        await trio.sleep(ROUTING_TIMEOUT)
-        await self._finish([silent], [each.sid for each in self._subscriptions.wanted])
+        await self._retire([silent], set(silent.requested), ROUTING_TIMEOUT)
         silent.close()
 
     async def _hand_over(self, old: NatsLink, new: NatsLink) -> None:
-        """Subscribe on the new link, and switch the send buffer once the subscriptions have propagated."""
+        """Subscribe on the new link, and switch the send buffer once the old server knows of that."""
         arrival = _RoutingProbeReceiver()
         subject = f"{self.inboxes}.{secrets.token_hex(11)}"
         passage = self._subscriptions.add(subject, "", arrival.sink, lambda _: None)
@@ -689,8 +720,7 @@ class NatsConnection:
 
         try:
             await self._request_all(new)
-            if routed := await probe_arrives():
-                await trio.sleep(PROPAGATION_DELAY)
+            routed = await probe_arrives()
             self._moving = trio.Event()
             await self._move_writer(old, new, probe_arrives if routed else None)
         finally:

@@ -18,6 +18,7 @@ import contextlib
 import json
 import logging
 import math
+import re
 import time
 from collections import deque
 from collections.abc import Awaitable, Callable, Collection
@@ -35,6 +36,8 @@ FLUSH_TIMEOUT = 10.0  # seconds without any data from the NATS server
 SILENT_PINGS = 2
 LOST_PINGS = 30
 READ_BYTES = 512 * 1024
+# From this version on, slow subscribers delay the routing of a message by at most 10 ms, not by seconds.
+MIN_VERSION = (2, 10, 26)
 
 
 class NatsLinkCallbacks(Protocol):
@@ -105,6 +108,12 @@ class NatsLink:
     def stops(self) -> bool:
         """Whether the NATS server is in lame duck mode, and so about to stop."""
         return bool(self.info.get("ldm"))
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether the NATS server is older than `MIN_VERSION`."""
+        version = re.match(r"(\d{1,9})\.(\d{1,9})\.(\d{1,9})", str(self.info.get("version")))
+        return version is not None and tuple(map(int, version.groups())) < MIN_VERSION
 
     @property
     def silent(self) -> bool:

@@ -106,8 +106,8 @@ class SubscriptionTable:
         """All subscriptions that have not ended."""
         return list(self._wanted.values())
 
-    def get(self, sid: int) -> NatsSubscription:
-        return self._wanted[sid]
+    def get(self, sid: int) -> NatsSubscription | None:
+        return self._wanted.get(sid)
 
     @property
     def missing(self) -> dict[str, str]:
