@@ -18,6 +18,7 @@ MESSAGE_PROBLEMS = {
     "log_damaged": "damaged messages",
     "replicas_differ": "replicas that differ",
     "ids_forgotten": "forgotten message ids",
+    "nats_refused": "subjects that NATS refuses",
 }
 
 # `--wait` ignores these problems, because waiting does not resolve them. They report past events, or are
@@ -84,8 +85,8 @@ def _is_mirror_problem(problem: lc.Problem) -> bool:
 
 
 def has_message_problem(partition: PartitionStatus, cause: str) -> bool:
-    """Return whether a readable replica of the partition reports a problem with this cause."""
-    return any(problem.cause == cause and problem.reads for problem in partition.problems)
+    """Return whether a working replica of the partition reports a problem with this cause."""
+    return any(each.cause == cause and each.reads and each.stores for each in partition.problems)
 
 
 def reasons(partition: PartitionStatus) -> Iterator[str]:

@@ -293,8 +293,8 @@ class ClusterAdmin:
                 # Some partitions changed concurrently, so recompute their moves.
         return begun
 
-    async def add_partitions(self, name: str, partitions: int) -> None:
-        """Grow a stream to `partitions` partitions, and wait until the new ones accept messages."""
+    async def add_partitions(self, name: str, partitions: int) -> list[str]:
+        """Grow a stream to `partitions` partitions, wait until they accept messages, and return warnings."""
 
         def operation(state: ClusterState) -> AddPartitionsOperation | None:
             stream = state.stream(name)
@@ -318,7 +318,8 @@ class ClusterAdmin:
         if stream is not None:
             assert isinstance(stream, StreamRecord), stream
             with trio.move_on_after(LEADER_CHANGE_TIMEOUT):
-                await self._readiness.wait(stream)
+                return await self._readiness.wait(stream)
+        return []
 
     async def remove(self, broker: str, *, end: bool, accept_loss: bool = False) -> Sequence[ElectedLeader]:
         """Start removing a broker permanently or, with `end`, cancel its removal.

@@ -135,8 +135,10 @@ class ClusterServicer(cluster_grpc.ClusterServicer):
     async def AddPartitions(
         self, input_message: cluster_pb2.AddPartitionsRequest, request: RpcRequest
     ) -> cluster_pb2.AddPartitionsResponse:
-        await self._admin.add_partitions(input_message.stream, input_message.partitions)
-        return cluster_pb2.AddPartitionsResponse(warnings=self._overlap_warnings(input_message.stream))
+        refused = await self._admin.add_partitions(input_message.stream, input_message.partitions)
+        return cluster_pb2.AddPartitionsResponse(
+            warnings=refused + self._overlap_warnings(input_message.stream)
+        )
 
     async def DescribeGroups(
         self, input_message: cluster_pb2.DescribeGroupsRequest, request: RpcRequest

@@ -92,7 +92,7 @@ class StreamAdmin:
     async def edit(self, request: cluster_pb2.EditStreamRequest) -> cluster_pb2.EditStreamResponse:
         """Change the settings and subjects of a stream, and return those now in effect on this server.
 
-        Waits for the leaders to subscribe to any new subjects, and warns about those that do not.
+        Waits for the leaders to subscribe to any new subjects, and warns if they do not or NATS refuses.
         """
         added, removed = tuple(request.add_subjects), tuple(request.remove_subjects)
         settings, reset = requested_settings(request.settings), requested_resets(request.reset)
@@ -116,9 +116,11 @@ class StreamAdmin:
         assert isinstance(stream, StreamRecord), stream
         if any(name.startswith("retention_") for name in (*settings.given(), *reset)):
             await extend_retention(self._config, self._controller, stream.name, edited=True)
-        warnings = []
-        changes_subscriptions = added or removed or settings.nats_zero_suffix is not None
-        if changes_subscriptions and (leaders := await self._unconfirmed_leaders(stream)):
+        changes_subscriptions = (
+            added or removed or settings.nats_zero_suffix is not None or settings.nats_plain
+        )
+        leaders, warnings = await self._confirm_subscriptions(stream) if changes_subscriptions else ([], [])
+        if leaders:
             warnings.append(
                 f"stream {stream.name!r} was changed, but {', '.join(leaders)} did not confirm the new NATS "
                 f"subscriptions within {LEADER_TIMEOUT:g} seconds and may not store messages on the added "
@@ -153,7 +155,8 @@ class StreamAdmin:
             await self._controller.propose(
                 EditStreamOperation(stream.name, stream.stream_id, off, (), stream.guarantees)
             )
-        if leaders := await self._unconfirmed_leaders(stream):
+        leaders, _ = await self._confirm_subscriptions(stream)
+        if leaders:
             raise MetadataError(
                 Reason.FAILED_PRECONDITION,
                 f"stream {stream.name!r} was not changed: nats-plain needs NATS subscriptions on all its "
@@ -162,8 +165,9 @@ class StreamAdmin:
                 "reach NATS, then repeat the edit",
             )
 
-    async def _unconfirmed_leaders(self, stream: StreamRecord) -> list[str]:
-        """Wait until the leaders of a stream confirm their NATS subscriptions, and return those that do not.
+    async def _confirm_subscriptions(self, stream: StreamRecord) -> tuple[list[str], list[str]]:
+        """Wait until the leaders of a stream confirm their NATS subscriptions. Return those that do not, and
+        the warnings of the others.
 
         `LeaderReadinessWaiter.wait` is not enough, because it skips unreachable leaders. Paused and
         leaderless partitions need no confirmation: their next leader starts with the current metadata.
@@ -173,7 +177,8 @@ class StreamAdmin:
         active = [model.id for model in stream.partitions if not model.paused]
         question = partial(about_partitions, state, stream)
         found = await self._requests.ask_leaders(stream.name, active, READY, question, LEADER_TIMEOUT)
-        return sorted({state.partition(stream.name, number).leader for number in found.pending} - {""})
+        silent = {state.partition(stream.name, number).leader for number in found.pending} - {""}
+        return sorted(silent), [line for answer in found.answers for line in answer.splitlines()]
 
     async def _wait_applied(self, stream: StreamRecord) -> None:
         with trio.move_on_after(APPLY_TIMEOUT):

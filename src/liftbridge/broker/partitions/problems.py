@@ -60,6 +60,12 @@ class PartitionProblems:
         self.changed()
 
     @property
+    def nats_refusal(self) -> str:
+        """Which subjects NATS refuses to deliver to this leader, and why. Empty if there are none."""
+        sources = PartitionProblemCategory.SUBSCRIPTION, PartitionProblemCategory.MORE_SUBJECTS
+        return "; ".join(self._found[each].reason for each in sources if each in self._found)
+
+    @property
     def _flaw(self) -> PartitionHealthProblem | None:
         """The most severe of the problems that affect only some messages."""
         found = self._found

@@ -11,7 +11,7 @@ Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_
 from __future__ import annotations
 
 import logging
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 
 import trio
 
@@ -72,7 +72,7 @@ class LeaderReadinessWaiter:
         """Wait until the given partitions (by default, all) are ready to receive messages or have failed.
 
         This also waits briefly until the other servers know the stream, so that the client can use any of
-        them. Returns the leaders' warnings for the user; see `ReplicaManager.zero_subject_warnings`.
+        them. Returns the leaders' warnings about subjects that NATS refuses.
         """
         ids = range(len(stream.partitions)) if partition_ids is None else partition_ids
         state, requests = self._controller.state, self._requests
@@ -101,7 +101,7 @@ class LeaderReadinessWaiter:
                 nursery.start_soon(ask_leader, broker, theirs)
             for partition_id in ids:
                 await self._streams.wait_replica_ready(stream.stream_id, partition_id)
-        return [*warnings, *self._streams.zero_subject_warnings([stream])]
+        return [*warnings, *self._warnings(stream)]
 
     async def _answer(self, message: internal_pb2.AwaitPartitions) -> str:
         await self._controller.consensus.wait_applied(message.applied)
@@ -109,4 +109,15 @@ class LeaderReadinessWaiter:
         for partition_id in message.partitions:
             await self._streams.wait_replica_ready(stream_id, partition_id)
         stream = self._controller.state.stream_by_id(stream_id)
-        return "\n".join(self._streams.zero_subject_warnings([stream] if stream else []))
+        return "" if stream is None else "\n".join(self._warnings(stream))
+
+    def _warnings(self, stream: StreamRecord) -> Iterator[str]:
+        """Yield warnings about the subjects of a stream that NATS refuses to the leaders on this server."""
+        refused = [each for each in self._streams.of_stream(stream.name) if each.data.problems.nats_refusal]
+        if refused:
+            more = f" and {len(refused) - 1} more" if len(refused) > 1 else ""
+            yield (
+                f"stream {stream.name!r} misses messages in partition {refused[0].model.id}{more}, because "
+                f"{refused[0].data.problems.nats_refusal}"
+            )
+        yield from self._streams.zero_subject_warnings([stream])
