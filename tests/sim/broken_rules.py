@@ -38,17 +38,6 @@ from liftbridge.core.replication.follower import FollowerStateMachine, sessions_
 from liftbridge.core.replication.isr import IsrTracker, LeaderLogState
 from liftbridge.core.replication.leader import LeaderStateMachine
 from liftbridge.core.replication.progress import FollowerProgress
-from liftbridge.sim.cluster import replica as cluster_replica
-from liftbridge.sim.cluster.known_messages import (
-    GAP,
-    NEXT,
-    MessageIdTable,
-    ProducerSequenceTable,
-    SequencePosition,
-)
-from liftbridge.sim.cluster.messages import OUT_OF_ORDER, PublishAck
-from liftbridge.sim.cluster.publishers import SimulatedSequencedProducer
-from liftbridge.sim.cluster.replica import SimulatedReplica
 
 
 @dataclass(frozen=True)
@@ -441,86 +430,6 @@ def sessions_numbered_anew():
 
 
 # -- Messages that are sent again. These rules are broken in the simulated brokers and publishers. -----------
-
-
-@cluster
-def new_leader_forgets_ids():
-    """A new leader does not know the ids of the messages in its log."""
-
-    @around(LeaderStateMachine, "__init__")
-    def begin(original, self, *arguments, **options):
-        original(self, *arguments, **options)
-        self._log.ids = MessageIdTable()
-
-
-@cluster
-def new_leader_forgets_lanes():
-    """A new leader does not know the numbers of the messages in its log."""
-
-    @around(LeaderStateMachine, "__init__")
-    def begin(original, self, *arguments, **options):
-        original(self, *arguments, **options)
-        self._log.producers = ProducerSequenceTable()
-
-
-@cluster
-def copy_stored_by_the_next_leader():
-    """A returning copy is stored again after a change of leaders."""
-
-    @around(SimulatedReplica, "_is_own")
-    def is_own(original, self, copy):
-        return original(self, copy) and copy.epoch == self.epoch
-
-
-@cluster
-def ids_stay_after_a_truncation():
-    """A replica knows the ids of messages that were truncated."""
-    override(MessageIdTable, MessageIdTable.truncate, lambda self, offset: None)
-
-
-@cluster
-def lanes_stay_after_a_truncation():
-    """A replica knows the numbers of messages that were truncated."""
-    override(ProducerSequenceTable, ProducerSequenceTable.truncate, lambda self, offset: None)
-
-
-@cluster
-def copies_acked_early():
-    """The copy of a message is acked before the message is committed."""
-
-    @around(SimulatedReplica, "_ack_duplicate")
-    def recognised(original, self, client, publish, first):
-        if publish.policy != "none":
-            self._ack(cluster_replica._PendingAck(first, publish, client, first, copy=True))
-
-
-@cluster
-def gap_accepted():
-    """A message is stored although an earlier one of its lane is missing."""
-
-    @around(ProducerSequenceTable, "find")
-    def find(original, self, *place):
-        found = original(self, *place)
-        return NEXT if found == GAP else found
-
-
-@cluster
-def lane_replaced_after_a_gap():
-    """A publisher numbers a message anew when a leader lacks earlier ones that were acked."""
-
-    @around(ProducerSequenceTable, "find")
-    def find(original, self, producer, number, unacked, now):
-        return original(self, producer, number, 1, now)
-
-    @around(SimulatedSequencedProducer, "receive")
-    def receive(original, self, source, message):
-        refused = isinstance(message, PublishAck) and message.refused == OUT_OF_ORDER
-        sent = self._sent.get(message.number) if refused else None
-        original(self, source, message)
-        if sent is not None and not sent[0].place.unacked:
-            self._lane, self._number = self._lane + 1, len(self._sent)
-            for at, (number, (publish, *others)) in enumerate(self._sent.items()):
-                self._sent[number] = (publish._replace(place=SequencePosition(self._lane, at, at)), *others)
 
 
 # -- Metadata and controller -------------------------------------------------------------------------------

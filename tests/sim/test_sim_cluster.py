@@ -45,8 +45,6 @@ def test_simulated_clusters_keep_the_invariants(profile, part):
         total.add(result)
     assert total.acked > 5 * seeds  # a few seeds have most of them
     assert total.counts["reads"] > 20 * seeds
-    assert total.counts["copies recognised"] > seeds
-    assert total.counts["stored directly"] > seeds
     assert total.counts["jobs confirmed"] > 5 * seeds
     assert total.counts["dead letters"] > seeds
     assert total.counts["leaders"] > LEADERS.get(profile, 1.5) * seeds

@@ -45,17 +45,14 @@ from liftbridge.sim.cluster.messages import (
     CommitIndexRequest,
     CommitIndexResponse,
     CursorRequest,
-    DirectPublishRequest,
     FollowerMessage,
     HeartbeatResponse,
     LeaderMessage,
     LogEndRequest,
     LogEndResponse,
-    NatsMessageCopy,
     ProposalRequest,
     ProposalResponse,
     PublishRequest,
-    PublishRequestBatch,
     ReadRequest,
 )
 from liftbridge.sim.cluster.replica import SimulatedReplica
@@ -643,9 +640,6 @@ _FOR_REPLICAS: dict[type, Callable[[SimulatedReplica, int, Any], None]] = {
     FollowerMessage: SimulatedReplica.stated,
     LeaderMessage: SimulatedReplica.received,
     PublishRequest: SimulatedReplica.publish,
-    PublishRequestBatch: SimulatedReplica.publish_all,
-    DirectPublishRequest: lambda replica, _, request: request.take(replica, request.publish),
-    NatsMessageCopy: SimulatedReplica.copied,
     ReadRequest: SimulatedReplica.fetch,
     CursorRequest: SimulatedReplica.cursor,
 }

@@ -14,7 +14,6 @@ receive it.
 | J-04, J-05, J-15, J-17 | `read`, the consumers | readers get committed records, without gaps |
 | J-06, J-10 | `appended` | logs with the same epoch at an offset are equal up to that offset |
 | J-08, J-09 | `kept`, the producers | acked messages are stored, in the order of publication |
-| | `copies.py` | a retried message is stored once, and numbered messages stay in order |
 | J-11 | `_members` | in-sync and eligible replicas have every committed record |
 | J-13 | `answered` | an outdated fetch is fenced, and a fenced fetch changes nothing |
 | J-14 | `cuts` | exposed records are never truncated |
@@ -56,7 +55,6 @@ from liftbridge.core.replication.messages import (
     FetchResponse,
 )
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.sim.cluster.copies import MessageUniquenessChecker
 from liftbridge.sim.cluster.machine import SimulatedMetadataStore
 from liftbridge.sim.cluster.replica_log import ReplicaLog, SimulatedBatch
 from liftbridge.sim.disk import DAMAGED
@@ -103,7 +101,6 @@ class PartitionHistory:
     Attributes:
         copies: the smallest number of replicas with which any message was committed.
         exposed: the leader epoch and record at each committed offset.
-        once: the committed messages that must not be stored again.
         acked: the records that were acked as committed, by offset.
         by_leader: the records that were acked by the leader alone, by offset and epoch.
         appenders: the leader of each epoch.
@@ -128,7 +125,6 @@ class PartitionHistory:
         self.guarantees = guarantees
         self.copies = guarantees.min_isr
         self.exposed: list[tuple[int, int]] = []
-        self.once = MessageUniquenessChecker()
         self.acked: dict[int, int] = {}
         self.by_leader: dict[tuple[int, int], int] = {}
         self.appenders: dict[int, str] = {}
@@ -169,8 +165,6 @@ class ClusterInvariantChecker:
         unclean: number of unclean elections.
         lost: number of lost messages that only a leader had acked.
         reads: number of records read.
-        copies: number of acked messages that were not stored again.
-        direct: number of messages that leaders have taken directly.
     """
 
     def __init__(self, world: SimulatedWorld, lease: int) -> None:
@@ -179,8 +173,6 @@ class ClusterInvariantChecker:
         self.unclean = 0
         self.lost = 0
         self.reads = 0
-        self.copies = 0
-        self.direct = 0
         self._world = world
         self._lease = lease
         self._brokers: Mapping[str, CheckableBrokerProtocol] = {}
@@ -401,7 +393,6 @@ class ClusterInvariantChecker:
             while keep > log.start_offset and log.record(keep - 1) != exposed[keep - 1]:
                 keep -= 1
             del exposed[keep:]
-            history.once.truncate(keep)
             history.acked = {offset: record for offset, record in history.acked.items() if offset < keep}
         last = len(exposed) - 1
         # False if a leader of a later epoch has already started.
@@ -514,7 +505,6 @@ class ClusterInvariantChecker:
         history.copies = min(history.copies, required)
         if len(leader.isr.committed) < required:
             self.fail(f"J-12: {mark} is committed although the ISR is only {leader.isr.committed}")
-        history.once.add(replica.log.between(len(history.exposed), mark + 1))
         history.exposed += replica.log.records(len(history.exposed), mark + 1)
         partition = self.partitions[replica.where]
         self._members(replica.where, history, partition)

@@ -15,7 +15,6 @@ from liftbridge.sim.cluster.messages import (
     CursorResponse,
     PublishAck,
     PublishRequest,
-    PublishRequestBatch,
     ReadRequest,
     ReadResponse,
 )
@@ -127,21 +126,14 @@ class SimulatedProducer(SimulatedClient):
         self._send(publish, 0, self._acked_to, unclean)
 
     def _send(self, publish: PublishRequest, tries: int, after: int, unclean: int) -> None:
-        self.deliver(self.attempt(publish, tries, after, unclean))
-
-    def attempt(self, publish: PublishRequest, tries: int, after: int, unclean: int) -> PublishRequest:
-        """Return a copy of a message with a new attempt number, and start waiting for its ack."""
+        """Send an attempt to all brokers that believe they are the leader, as NATS does."""
         number = self.request()
         publish = publish._replace(number=number)
         if publish.policy != "none":
             self._sent[number] = (publish, tries, after, unclean)
             self.cluster.world.scheduler.after(_TIMEOUT, self._give_up, number)
-        return publish
-
-    def deliver(self, message: PublishRequest | PublishRequestBatch) -> None:
-        """Send a message to all brokers that believe they are the leader, as NATS does."""
         for broker in self.cluster.leaders(self.where):
-            self.cluster.world.network.send(self.number, broker.host.number, message)
+            self.cluster.world.network.send(self.number, broker.host.number, publish)
 
     def _give_up(self, number: int) -> None:
         sent = self._sent.pop(number, None)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import uuid
 from collections.abc import Callable
-from random import Random
 
 from liftbridge.core.metadata.broker_operations import (
     RegisterBrokerOperation,
@@ -72,7 +71,6 @@ class SimulatedCluster:
     Attributes:
         brokers, by_number: the brokers by name, and by host number.
         first_incarnations: the incarnation of each broker in the initial metadata.
-        rng: a separate random generator for the producers that send duplicates.
         publishing: whether producers start new messages.
         unlinked: the (source, target) host pairs between which replication messages are dropped.
         operations: the number of published messages, cursor requests and operator requests.
@@ -89,7 +87,6 @@ class SimulatedCluster:
         self.hooks: RaftHostCallbacks = _BrokerHooks(self, power=power)
         self.decoded = DecodedOperationCache()
         self.first_incarnations: dict[str, uuid.UUID] = {}
-        self.rng = Random(f"publishers {world.seed}")
         self.publishing = True
         self.unlinked: set[tuple[int, int]] = set()
         self.operations = 0

@@ -6,8 +6,8 @@ chooses the link's id, and each direction has its own sequence numbers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
-from typing import Any, Final, NamedTuple
+from collections.abc import Mapping, Sequence
+from typing import NamedTuple
 
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import HeartbeatResult
@@ -15,11 +15,7 @@ from liftbridge.core.metadata.model import PartitionKey
 from liftbridge.core.metadata.state import Outcome
 from liftbridge.core.replication.messages import FetchPosition, ToFollower
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.sim.cluster.known_messages import SequencePosition
 from liftbridge.sim.cluster.replica_log import SimulatedBatch
-
-OUT_OF_ORDER: Final = "an earlier message of the lane is missing"
-"""The refusal that makes a producer resend all its unacked messages in order."""
 
 
 class BrokerHeartbeat(NamedTuple):
@@ -106,8 +102,6 @@ class PublishRequest(NamedTuple):
         records: the records to append, each with a unique number.
         policy: "leader", "all" or "none".
         expected: the required offset; -1 for any.
-        message_id: the id by which duplicates are recognized; 0 for none.
-        place: the sequence number by which duplicates are recognized, if any.
     """
 
     where: PartitionKey
@@ -115,31 +109,6 @@ class PublishRequest(NamedTuple):
     records: tuple[int, ...]
     policy: str
     expected: int
-    message_id: int = 0
-    place: SequencePosition | None = None
-
-
-class PublishRequestBatch(NamedTuple):
-    """Several publish requests that one connection delivers in order."""
-
-    where: PartitionKey
-    messages: Sequence[PublishRequest]
-
-
-class DirectPublishRequest(NamedTuple):
-    """A publish request sent to one broker, as over gRPC. `take(replica, publish)` handles it there."""
-
-    where: PartitionKey
-    publish: PublishRequest
-    take: Callable[[Any, PublishRequest], None]
-
-
-class NatsMessageCopy(NamedTuple):
-    """A message that the leader of `epoch` stored and then forwarded to NATS, on its way to `where`."""
-
-    where: PartitionKey
-    epoch: int
-    publish: PublishRequest
 
 
 class PublishAck(NamedTuple):

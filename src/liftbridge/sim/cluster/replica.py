@@ -40,17 +40,13 @@ from liftbridge.core.replication.messages import (
 )
 from liftbridge.sim.cluster.checks import follower_state
 from liftbridge.sim.cluster.context import BrokerContext
-from liftbridge.sim.cluster.known_messages import NEXT
 from liftbridge.sim.cluster.messages import (
-    OUT_OF_ORDER,
     CursorRequest,
     CursorResponse,
     FollowerMessage,
     LeaderMessage,
-    NatsMessageCopy,
     PublishAck,
     PublishRequest,
-    PublishRequestBatch,
     ReadRequest,
     ReadResponse,
 )
@@ -68,14 +64,13 @@ _MAX_STASHED = 500  # maximum number of out-of-order messages buffered per link
 class _PendingAck(NamedTuple):
     """An ack that waits until `offset` is committed (policy "all") or stored (policy "leader").
 
-    `first` is the offset of the message. `copy` is true for a duplicate, which was not stored again.
+    `first` is the offset of the message.
     """
 
     offset: int
     publish: PublishRequest
     client: int
     first: int
-    copy: bool = False
 
 
 class _ReplicationLink:
@@ -298,7 +293,6 @@ class SimulatedReplica:
         """Apply retention up to an offset."""
         if not self._busy and not self.broker.disk_of(self.where).full:
             self.log.retain(offset)
-            self.history.once.removed = max(self.history.once.removed, self.log.start_offset)
 
     # -- leader
 
@@ -401,12 +395,10 @@ class SimulatedReplica:
 
     def _ack(self, waiting: _PendingAck) -> None:
         publish, first = waiting.publish, waiting.first
-        policy = "all" if waiting.copy else publish.policy
         for offset, record in enumerate(publish.records, first):
             expected = publish.expected if offset == first else -1
-            self.broker.checks.acks(self, offset, record, policy, expected)
-        self.broker.checks.copies += waiting.copy
-        self.broker.note("ack", "copy" if waiting.copy else policy, first, publish.records)
+            self.broker.checks.acks(self, offset, record, publish.policy, expected)
+        self.broker.note("ack", publish.policy, first, publish.records)
         self.broker.report("ack", self.where)
         self.broker.send(waiting.client, PublishAck(publish.number, first, ""))
 
@@ -426,25 +418,16 @@ class SimulatedReplica:
         if len(self._by_all) + len(self._by_leader) >= _MAX_PENDING_ACKS:
             self._refuse(client, publish, "too many messages wait")
             return
-        if (publish.message_id or publish.place) and (found := self._find(publish)) != NEXT:
-            if found >= 0:
-                self._ack_duplicate(client, publish, found)
-            else:
-                self.broker.note("gap", leader.epoch, publish.place, publish.records)
-                self._refuse(client, publish, OUT_OF_ORDER)
-            return
         if publish.expected not in (-1, log.next_offset):
             self._refuse(client, publish, "incorrect expected offset")
             return
-        batch = SimulatedBatch(
-            log.next_offset, leader.epoch, publish.records, publish.message_id, publish.place
-        )
+        batch = SimulatedBatch(log.next_offset, leader.epoch, publish.records)
         try:
             log.append(batch)
         except DiskFullError:
             self._refuse(client, publish, "the disk is full")
             return
-        self.broker.note("append", leader.epoch, batch.first, publish.records, publish.place or "")
+        self.broker.note("append", leader.epoch, batch.first, publish.records)
         self.broker.checks.appended(self, batch, led=True)
         if publish.policy != "none":
             waiting = self._by_all if publish.policy == "all" else self._by_leader
@@ -455,35 +438,6 @@ class SimulatedReplica:
         self._commit()
         if self.guarantees.synced:
             self.flush()
-
-    def publish_all(self, client: int, messages: PublishRequestBatch) -> None:
-        """Handle several publish requests of one connection in order."""
-        for publish in messages.messages:
-            self.publish(client, publish)
-
-    def copied(self, client: int, copy: NatsMessageCopy) -> None:
-        """Handle a message that a leader stored and then forwarded to NATS.
-
-        Store it, unless this is the partition that stored the original.
-        """
-        if not self._is_own(copy):
-            publish = copy.publish._replace(where=self.where, policy="none", expected=-1)
-            self.publish(client, publish._replace(message_id=publish.records[0]))
-
-    def _is_own(self, copy: NatsMessageCopy) -> bool:
-        return copy.publish.where == self.where
-
-    def _find(self, publish: PublishRequest) -> int:
-        """Return the offset of a stored message, NEXT for a new one, or GAP if it is out of order."""
-        if publish.place is None:
-            return self.log.ids.find(publish.message_id, self.broker.now)
-        return self.log.producers.find(*publish.place, self.broker.now)
-
-    def _ack_duplicate(self, client: int, publish: PublishRequest, first: int) -> None:
-        """Ack a duplicate of the message at offset `first`, once the current end of the log is committed."""
-        if publish.policy != "none":
-            self._by_all.append(_PendingAck(self.log.next_offset - 1, publish, client, first, copy=True))
-            self._commit()
 
     # -- ISR
 

@@ -18,7 +18,6 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from liftbridge.core.replication.messages import BatchInfo
-from liftbridge.sim.cluster.known_messages import MessageIdTable, ProducerSequenceTable, SequencePosition
 from liftbridge.sim.disk import DAMAGED, SimulatedDisk
 
 LOG = "log"
@@ -34,8 +33,6 @@ class SimulatedBatch(NamedTuple):
     first: int
     epoch: int
     records: tuple[int, ...] = ()
-    message_id: int = 0
-    place: SequencePosition | None = None
 
     @property
     def next_offset(self) -> int:
@@ -55,7 +52,6 @@ class ReplicaLog:
         start_offset, next_offset, synced_offset: as in `LogView`.
         lost: whether synced records have been lost; stays set until `clear_loss`.
         batches: all batches, including those that retention has removed.
-        ids, producers: the deduplication tables.
     """
 
     def __init__(self, disk: SimulatedDisk) -> None:
@@ -63,8 +59,6 @@ class ReplicaLog:
         self.lost = bool(disk.read(LOST))
         self._tail = -1  # the length to which `mend` must truncate the file; -1 if it is intact
         self.batches: list[SimulatedBatch] = []
-        self.ids = MessageIdTable()
-        self.producers = ProducerSequenceTable()
         self._base = 0  # offset of the first of `_records`
         self._records: list[tuple[int, int]] = []  # epoch and record, by offset
         self._starts: list[tuple[int, int]] = []  # (epoch, first offset), oldest first
@@ -167,12 +161,6 @@ class ReplicaLog:
             at += 1
         return batches[at : at + limit]
 
-    def between(self, start: int, end: int) -> Sequence[SimulatedBatch]:
-        """Return the batches that begin from `start` to just before `end`."""
-        return self.batches[
-            bisect_left(self.batches, start, key=_FIRST) : bisect_left(self.batches, end, key=_FIRST)
-        ]
-
     # -- changes; all raise DiskFullError and InjectedCrashError
 
     def append(self, batch: SimulatedBatch) -> None:
@@ -188,10 +176,6 @@ class ReplicaLog:
         self.batches.append(batch)
         self._records.extend((batch.epoch, record) for record in batch.records)
         self.next_offset = batch.next_offset
-        if batch.message_id:
-            self.ids.add(batch.message_id, batch.first, 0)
-        elif batch.place is not None:
-            self.producers.add(*batch.place, batch.first, 0)
 
     def sync(self, done: Callable[[], None]) -> None:
         """Sync the log, advance `synced_offset`, and call `done`."""
@@ -217,8 +201,6 @@ class ReplicaLog:
         del self.batches[at:]
         self.next_offset = self.batches[-1].next_offset if self.batches else self._base
         del self._records[self.next_offset - self._base :]
-        self.ids.truncate(self.next_offset)
-        self.producers.truncate(self.next_offset)
         last = self.last_epoch
         while self._starts and self._starts[-1][0] > last:
             self._starts.pop()
@@ -233,7 +215,6 @@ class ReplicaLog:
         self._disk.replace(START, [offset])
         self._base = self.next_offset = self.start_offset = self.synced_offset = offset
         self.batches, self._records, self._starts, self._epochs = [], [], [], None
-        self.ids, self.producers = MessageIdTable(), ProducerSequenceTable()
         self._synced = 0
         self._cuts += 1
 

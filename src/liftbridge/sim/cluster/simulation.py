@@ -5,6 +5,8 @@ limit, each partition must have a leader, all replicas in sync, and everything c
 `checks.py` checks J-01 to J-20 at every step. The profile `failover` has a single fault, the death of one of
 three brokers, and limits the time without acks (J-22).
 
+Deduplication and the direct path are no part of the cores, so the tests of the real server cover them.
+
 Most timeouts are a fifth of the server's defaults, so a simulated second covers as much as five real ones.
 """
 
@@ -19,9 +21,7 @@ from liftbridge.sim.cluster.checks import UndetectableLossError
 from liftbridge.sim.cluster.clients import SimulatedConsumer, SimulatedProducer
 from liftbridge.sim.cluster.cluster import SimulatedCluster
 from liftbridge.sim.cluster.context import BrokerSettings
-from liftbridge.sim.cluster.direct import DirectPublishProducer
 from liftbridge.sim.cluster.faults import PROFILES, ROTATION, ClusterFaultInjector
-from liftbridge.sim.cluster.publishers import SimulatedProducerWithIds, SimulatedSequencedProducer
 from liftbridge.sim.cluster.queue import SimulatedQueue
 from liftbridge.sim.harness import RunStatistics, SimulationBase
 from liftbridge.sim.scheduler import MILLISECOND, SECOND
@@ -90,10 +90,7 @@ class ClusterSimulation(SimulationBase):
             for number in range(random.choice((1, 2))):
                 name += 1
                 sequential = quiet or (plays and not number) or random.random() < 0.6
-                kind = self.cluster.rng.choice(
-                    (SimulatedProducer, SimulatedProducerWithIds, SimulatedSequencedProducer)
-                )
-                producer = kind(
+                producer = SimulatedProducer(
                     self.cluster,
                     name,
                     where,
@@ -109,7 +106,7 @@ class ClusterSimulation(SimulationBase):
                 SimulatedConsumer(self.cluster, name, where, pause=pause)
         policies = ("all", "all", "leader", "none")
         self.producers.append(
-            DirectPublishProducer(
+            SimulatedProducer(
                 self.cluster, name + 1, (stream_id, 0), depth=2, pause=100 * MILLISECOND, policies=policies
             )
         )
@@ -128,8 +125,9 @@ class ClusterSimulation(SimulationBase):
         terms = max((core.term for core in cores if core is not None), default=0)
         counts = (
             ("reads", cluster.checks.reads),
-            ("copies recognised", cluster.checks.copies),
-            ("stored directly", cluster.checks.direct),
+            # Neither is simulated, but programs may read these counts in the output of `liftbridge sim`.
+            ("copies recognised", 0),
+            ("stored directly", 0),
             ("leaders", sum(len(history.leader_starts) for history in cluster.checks.histories.values())),
             ("unclean elections", cluster.checks.unclean),
             ("acked by a leader alone and lost", cluster.checks.lost),
