@@ -56,7 +56,7 @@ from liftbridge.sim.cluster.messages import (
     ReadRequest,
 )
 from liftbridge.sim.cluster.replica import SimulatedReplica
-from liftbridge.sim.cluster.replica_log import LOG, ReplicaLog
+from liftbridge.sim.cluster.replica_log import LOG, SimulatedLog
 from liftbridge.sim.disk import (
     DAMAGED,
     DiskFullError,
@@ -112,7 +112,7 @@ class SimulatedBroker:
         self.incarnation = uuid.UUID(int=0)
         self.epoch = 0
         self.leaving = False
-        self.logs: dict[PartitionKey, ReplicaLog] = {}
+        self.logs: dict[PartitionKey, SimulatedLog] = {}
         self.replicas: dict[PartitionKey, SimulatedReplica] = {}
         self.lease = PartitionLeaderLease(self.settings.lease)
         self.sessions: Iterator[int] = iter(())
@@ -262,7 +262,7 @@ class SimulatedBroker:
         self._ended = self._how_it_ended()
         self._home.delete(_CLEAN)
         for where, disk in self._data.items():
-            self.logs[where] = ReplicaLog(disk)
+            self.logs[where] = SimulatedLog(disk)
             if self.logs[where].lost:
                 self._withdrawing[where] = True
         waiting = 1 + len(self._data)
@@ -534,7 +534,7 @@ class SimulatedBroker:
         if replica is None:
             disk = self.disk_of(where)
             if where not in self.logs:
-                self.logs[where] = ReplicaLog(disk)
+                self.logs[where] = SimulatedLog(disk)
             mark = disk.read("mark")
             known = mark[0] if mark and mark[0] is not DAMAGED else -1
             replica = self.replicas[where] = SimulatedReplica(self, where, self.logs[where], known)

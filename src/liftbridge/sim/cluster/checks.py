@@ -56,7 +56,7 @@ from liftbridge.core.replication.messages import (
 )
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.sim.cluster.machine import SimulatedMetadataStore
-from liftbridge.sim.cluster.replica_log import ReplicaLog, SimulatedBatch
+from liftbridge.sim.cluster.replica_log import SimulatedBatch, SimulatedLog
 from liftbridge.sim.disk import DAMAGED
 from liftbridge.sim.raft.host import RaftHost
 from liftbridge.sim.world import InvariantViolation, SimulatedWorld
@@ -71,7 +71,7 @@ class CheckableBrokerProtocol(Protocol):
     leaving: bool
     lease: PartitionLeaderLease
     host: RaftHost
-    logs: dict[PartitionKey, ReplicaLog]
+    logs: dict[PartitionKey, SimulatedLog]
 
     @property
     def now(self) -> int: ...
@@ -84,7 +84,7 @@ class CheckableReplicaProtocol(Protocol):
     """The state of a simulated replica that the checks use."""
 
     where: PartitionKey
-    log: ReplicaLog
+    log: SimulatedLog
     history: PartitionHistory
     role: LeaderStateMachine | FollowerStateMachine | None
     epoch: int

@@ -50,7 +50,7 @@ from liftbridge.sim.cluster.messages import (
     ReadRequest,
     ReadResponse,
 )
-from liftbridge.sim.cluster.replica_log import ReplicaLog, SimulatedBatch
+from liftbridge.sim.cluster.replica_log import SimulatedBatch, SimulatedLog
 from liftbridge.sim.disk import DiskFullError
 from liftbridge.sim.scheduler import MILLISECOND
 
@@ -102,7 +102,7 @@ class SimulatedReplica:
     """
 
     def __init__(
-        self, broker: BrokerContext, where: PartitionKey, log: ReplicaLog, high_watermark: int
+        self, broker: BrokerContext, where: PartitionKey, log: SimulatedLog, high_watermark: int
     ) -> None:
         self.broker = broker
         self.where = where

@@ -45,7 +45,7 @@ class SimulatedBatch(NamedTuple):
         return BatchInfo(self.first, self.first + count, self.epoch, _BATCH_BYTES + _RECORD_BYTES * count)
 
 
-class ReplicaLog:
+class SimulatedLog:
     """A simulated partition log, which implements `LogView`. The constructor recovers it from the disk.
 
     Attributes:
