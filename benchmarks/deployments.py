@@ -20,7 +20,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from liftbridge.nats.embedded import MAX_PENDING_BYTES, find_nats_server
+from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, find_nats_server
 
 START_TIMEOUT = 60.0
 POLL_INTERVAL = 0.05

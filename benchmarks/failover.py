@@ -35,7 +35,7 @@ import trio
 from liftbridge.bench.cpu import CpuMeter
 from liftbridge.bench.server import RunningServerProcess, run
 from liftbridge.client import AckPolicy, Client, LiftbridgeError, Options, connect
-from liftbridge.nats.embedded import EmbeddedNats
+from liftbridge.net.nats.embedded import EmbeddedNats
 
 SERVERS = 3
 STREAM = "failover"

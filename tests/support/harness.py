@@ -28,7 +28,7 @@ from ports import free_port
 from starter import AVAILABLE, Process, Starter
 from waiting import TIMEOUT, until
 
-from liftbridge.nats.embedded import find_nats_server
+from liftbridge.net.nats.embedded import find_nats_server
 from liftbridge.proto import api_pb2
 from liftbridge.util.processes import OWN_GROUP
 

@@ -35,7 +35,7 @@ from liftbridge.bench.target import (
     PublishWorkload,
     nats_publisher,
 )
-from liftbridge.nats.embedded import EmbeddedNats, EmbeddedNatsError
+from liftbridge.net.nats.embedded import EmbeddedNats, EmbeddedNatsError
 
 SYNC_INTERVALS = {"never": "24h", "interval": "50ms", "always": "always"}
 MAX_RESPONSE_BYTES = 1 << 20

@@ -9,7 +9,7 @@ import subprocess
 from pathlib import Path
 
 import liftbridge
-from liftbridge.nats.embedded import EmbeddedNatsError, find_nats_server
+from liftbridge.net.nats.embedded import EmbeddedNatsError, find_nats_server
 
 _PACKAGE = Path(liftbridge.__file__).resolve().parent
 

@@ -22,7 +22,7 @@ from urllib.parse import urlsplit
 import trio
 
 from liftbridge.bench.errors import BenchError
-from liftbridge.nats.embedded import MAX_PENDING_BYTES, WRITE_DEADLINE_SECONDS
+from liftbridge.net.nats.embedded import MAX_PENDING_BYTES, WRITE_DEADLINE_SECONDS
 from liftbridge.util.launcher import COMMAND, ServerReadinessListener
 from liftbridge.util.processes import OWN_GROUP
 

@@ -15,7 +15,7 @@ import pytest
 from harness import run_python, start_python
 from waiting import until
 
-from liftbridge.nats.embedded import find_nats_server
+from liftbridge.net.nats.embedded import find_nats_server
 
 PREFIX = "10.213.77"
 SECONDS = 60

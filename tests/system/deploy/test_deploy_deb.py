@@ -9,7 +9,7 @@ from deploy_tools import DEPLOY, run
 from rounds import soak
 
 from liftbridge.broker.config import load
-from liftbridge.nats.embedded import find_nats_server
+from liftbridge.net.nats.embedded import find_nats_server
 
 FILES = DEPLOY / "deb" / "files"
 UNIT = DEPLOY / "deb" / "debian" / "liftbridge.service"

@@ -18,7 +18,7 @@ from liftbridge import __version__
 from liftbridge.broker.api.metadata_responses import ExternalAddressTable
 from liftbridge.broker.config import load
 from liftbridge.broker.config.values import server_addresses
-from liftbridge.nats.embedded import find_nats_server
+from liftbridge.net.nats.embedded import find_nats_server
 
 CHART = DEPLOY / "helm" / "liftbridge"
 KUBERNETES = ("1.25", "1.34")  # the oldest that the chart takes, and a new one

@@ -28,7 +28,7 @@ from liftbridge.admin.errors import ExitStatus
 from liftbridge.broker.config import SECRET_VARIABLES, load
 from liftbridge.broker.obs import logs
 from liftbridge.broker.services import ServerStartError, background
-from liftbridge.nats.embedded import EmbeddedNats
+from liftbridge.net.nats.embedded import EmbeddedNats
 from liftbridge.util.durable_files import make_directory
 from liftbridge.util.launcher import COMMAND, ServerReadinessListener
 from liftbridge.util.processes import OWN_GROUP

@@ -24,8 +24,8 @@ from liftbridge.broker.config.tls import nats_ssl_context
 from liftbridge.broker.connections.own_addresses import AdvertisedAddresses, find_own_addresses
 from liftbridge.broker.connections.port import limits_of, listen
 from liftbridge.broker.services import BaseServerService, ServerProblem, ServiceRegistry
-from liftbridge.nats.embedded import EmbeddedNats
 from liftbridge.net.nats.connection import NatsConnection
+from liftbridge.net.nats.embedded import EmbeddedNats
 from liftbridge.net.nats.gaps import DeliveryGapTracker
 from liftbridge.net.nats.transport import NatsCredentials, without_secrets
 from liftbridge.net.poller import allow_spinning

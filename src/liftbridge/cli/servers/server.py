@@ -31,7 +31,7 @@ from liftbridge.broker.metadata.initial_journal import BootstrapError
 from liftbridge.broker.obs import logs, notify
 from liftbridge.broker.obs.endpoint import MonitoringEndpoint
 from liftbridge.broker.services import ServerStartError, ServiceRegistry, background
-from liftbridge.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
+from liftbridge.net.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
 from liftbridge.util.launcher import ServerReadyNotification
 from liftbridge.util.printable import hide_users, printable
 

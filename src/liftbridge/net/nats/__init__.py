@@ -1,4 +1,4 @@
-"""Connections to NATS servers.
+"""Connections to NATS servers, and the embedded one (`embedded.py`).
 
 `transport.py` performs the handshake, `link.py` reads and writes one TCP connection, and `connection.py`
 replaces links that fail. The parser is `native/wire/nats.pxi`.

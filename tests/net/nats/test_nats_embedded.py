@@ -21,8 +21,8 @@ from nats_connections import check_works, connected, running
 from ports import free_port
 from waiting import until_async
 
-from liftbridge.nats import embedded
-from liftbridge.nats.embedded import EmbeddedNats, EmbeddedNatsError, find_nats_server
+from liftbridge.net.nats import embedded
+from liftbridge.net.nats.embedded import EmbeddedNats, EmbeddedNatsError, find_nats_server
 from liftbridge.net.nats.transport import NatsCredentials
 
 LOG = logging.getLogger("test.nats.server")
@@ -181,7 +181,7 @@ async def test_dead_embedded_server_is_restarted_on_the_same_port(
 OWNER = """
 import logging, sys, trio
 from pathlib import Path
-from liftbridge.nats.embedded import EmbeddedNats
+from liftbridge.net.nats.embedded import EmbeddedNats
 
 async def main():
     nats = EmbeddedNats(

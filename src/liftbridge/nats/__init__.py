@@ -1,1 +1,0 @@
-"""The NATS server that is installed with liftbridge. Connections to NATS are in `liftbridge.net.nats`."""
