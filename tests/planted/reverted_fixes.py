@@ -1,13 +1,125 @@
 """Bugs that bring back how servers once failed when they were stale, cut off or stuck.
 
-No scenario is named for them, because they measure the search: the matrix or a random run must find each.
+No test is named for them, because they measure the search: the matrix or a random run must find each. Where a
+fix has added several guards against one fault, the bug removes them all.
 """
 
 from planted_bug import Bug, Edit
 
+_CLEANER = "broker/partitions/cleaner.py"
+_FITNESS = "broker/cluster/fitness.py"
+
 REVERTED_FIXES = (
+    # Stale metadata destroys nothing.
     Bug(
-        "stuck-disk-keeps-serving",
-        [Edit("broker/cluster/fitness.py", "seconds >= self._cluster.timeouts.stuck_disk", "False")],
+        "truncation-for-deposed-leader",
+        [
+            Edit(
+                "broker/partitions/follower_role.py",
+                "not replicator.broker_epoch:\n            return\n        if (newest := ",
+                "not replicator.broker_epoch:\n            return\n        if False and (newest := ",
+            ),
+            Edit("core/replication/follower.py", "if self._log.last_epoch > self.epoch:", "if False:"),
+            Edit("core/replication/leader.py", " or fetch.last_epoch > self.epoch:", ":"),
+            # The epoch of the previous run lets a replica follow, but not lead.
+            Edit(
+                "broker/replication/replicator.py",
+                "return self._broker_epoch()",
+                "return getattr(self._controller.state.brokers.get(self.broker), 'epoch', 0)",
+            ),
+            Edit(
+                "broker/partitions/streams.py",
+                "replicator.broker_epoch != 0",
+                "replicator._broker_epoch() != 0",
+            ),
+        ],
+    ),
+    Bug(
+        "retention-with-stale-setting",
+        [
+            Edit(
+                _CLEANER,
+                "is not None:\n                await self._wait_current()",
+                "is not None:\n                pass",
+            )
+        ],
+    ),
+    Bug(
+        "compaction-with-stale-setting",
+        [Edit(_CLEANER, "try:\n                await self._wait_current()", "try:")],
+    ),
+    # A server that is not fit stops serving.
+    Bug(
+        "stuck-disk-keeps-serving", [Edit(_FITNESS, "seconds >= self._cluster.timeouts.stuck_disk", "False")]
+    ),
+    Bug("slow-disk-counts-as-stuck", [Edit("util/sync_progress.py", "progress.note()", "pass")]),
+    Bug(
+        "leader-without-nats-keeps-leading",
+        [
+            Edit(
+                "broker/cluster/failover.py",
+                "iter(self._fitness.cannot_store)",
+                "(each for each in self._fitness.cannot_store if each.cause != 'nats_down')",
+            )
+        ],
+    ),
+    Bug(
+        "cut-off-server-keeps-subscriptions",
+        [Edit("broker/partitions/service.py", "if problem is None and before is None:", "if True:")],
+    ),
+    Bug(
+        "health-disagrees-with-readiness",
+        [Edit("broker/connections/service.py", "lambda: not services.unready()", "lambda: services.serving")],
+    ),
+    Bug(
+        "broken-connection-stays-in-queue-group",
+        [
+            Edit(
+                "broker/partitions/streams.py",
+                "on_abandoned = self._leave_queue_groups",
+                "on_abandoned = None",
+            )
+        ],
+    ),
+    Bug(
+        "publishes-wait-for-silent-nats",
+        [Edit("broker/cluster/failover.py", ".publishes.close_if_silent()", ".publishes")],
+    ),
+    # Definite answers are true.
+    Bug(
+        "deposed-leader-answers",
+        [Edit("broker/partitions/confirmation.py", "        if are_followed():\n", "        if True:\n")],
+    ),
+    Bug(
+        "deposed-leader-refuses",
+        [Edit("broker/partitions/replica_log.py", "if self.followed_at == math.inf:", "if True:")],
+    ),
+    Bug(
+        "deposed-leader-describes-queue",
+        [Edit("broker/queues/admin.py", "await confirm_leader(partition)", "pass")],
+    ),
+    Bug(
+        "failed-sync-is-a-refusal",
+        [
+            Edit(
+                "broker/partitions/leader_role.py",
+                "(Reason.OUTCOME_UNKNOWN, cause)",
+                "(Reason.UNKNOWN, cause)",
+            )
+        ],
+    ),
+    Bug(
+        "stale-server-denies-stream",
+        [
+            Edit(
+                "broker/api/client_servicer.py",
+                "if any(name not in self._controller.state.streams for name in names):",
+                "if False:",
+            )
+        ],
+    ),
+    Bug(
+        "silent-source-shows-no-lag",
+        [Edit("broker/partitions/mirror_progress.py", "(lag or is_recent)", "True")],
     ),
 )

@@ -2,7 +2,7 @@
 
     matrix   every single fault against every role, and then all pairs, in an order that the seed chooses
     random   random runs, without end
-    all      single faults, pairs and random runs in turn
+    all      the single faults of the leader, and then random runs, other single faults and pairs in turn
     repeat   a hundred random runs, each in two processes, which must give the same log and traffic
 
 Results are kept in build/virtual for each version of the source, so a search continues where the last one has
@@ -26,6 +26,7 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 from pathlib import Path
 
+import test_virtual_matrix as matrix
 from virtual_cluster import line_counts
 from virtual_cluster.runs import Result, Run
 from virtual_cluster.scenarios import RunServer
@@ -35,31 +36,31 @@ REPEATED_SEEDS = 100
 SOURCE_SUFFIXES = (".py", ".pyx", ".pxi", ".pxd", ".h", ".c")
 
 
-def matrix_runs(seed: int) -> tuple[list[Run], list[Run]]:
-    """Return the runs with single faults, and those with pairs."""
-    import test_virtual_matrix as matrix  # needs the folders that `virtual_cluster` adds to the path
-
+def matrix_runs(seed: int) -> list[list[Run]]:
+    """Return the runs with a single fault of the leader, those with another single fault, and the pairs."""
     choices = random.Random(seed)
 
     def shuffled(name: str, cases: list[dict[str, str]]) -> list[Run]:
         choices.shuffle(cases)
         return [Run(matrix.__name__, name, case, choices.randrange(10**6)) for case in cases]
 
-    return shuffled("test_one_fault", matrix.single_cases()), shuffled("test_two_faults", matrix.pair_cases())
+    leader, *others = matrix.ROLES
+    singles = [shuffled("test_one_fault", matrix.single_cases(roles)) for roles in ([leader], others)]
+    return [*singles, shuffled("test_two_faults", matrix.pair_cases())]
 
 
 def planned_runs(kind: str, seed: int) -> Iterator[Run]:
-    randoms = (
-        Run("test_virtual_random", "test_random_faults", {}, each) for each in itertools.count(seed * 10**6)
-    )
+    seeds = itertools.count(seed * 10**6)
+    randoms = (Run("test_virtual_random", "test_random_faults", {}, each) for each in seeds)
     if kind == "random":
         return randoms
     if kind == "repeat":
         return itertools.islice(randoms, REPEATED_SEEDS)
-    singles, pairs = matrix_runs(seed)
+    first, singles, pairs = matrix_runs(seed)
     if kind == "matrix":
-        return itertools.chain(singles, pairs)
-    return filter(None, itertools.chain.from_iterable(itertools.zip_longest(singles, randoms, pairs)))
+        return itertools.chain(first, singles, pairs)
+    in_turn = itertools.chain.from_iterable(itertools.zip_longest(randoms, singles, pairs))
+    return itertools.chain(first, filter(None, in_turn))
 
 
 def source_version() -> str:

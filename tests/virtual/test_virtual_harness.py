@@ -8,6 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 import trio
+from disk.powerloss import tree_of
 from virtual_cluster.disk import JOURNAL, LOGS
 from virtual_cluster.network import PORTS, as_stream
 from virtual_cluster.runs import Run
@@ -140,3 +141,69 @@ async def test_power_loss_drops_only_what_was_not_synced(cluster, policy, fault)
     async with cluster.client() as client:
         await publish(client, [11])
     assert await read_all(cluster) == numbers(11 if (policy, fault) == ("never", "power") else 1, 11)
+
+
+@scenario
+async def test_sync_covers_only_what_was_written_before_it_began(cluster):
+    machine = cluster.machine("s1")
+    file = machine.disk.directory.with_name("file")
+
+    def write_and_sync(data):
+        with file.open("r+b" if file.exists() else "wb", buffering=0) as opened:
+            opened.seek(0, os.SEEK_END)
+            opened.write(data)
+            os.fsync(opened.fileno())
+        os.fsync(os.open(file.parent, os.O_RDONLY))
+
+    CURRENT.set(Process("s1", machine))
+    machine.disk.slow_down(1)
+    async with trio.open_nursery() as tasks:
+        tasks.start_soon(trio.to_thread.run_sync, write_and_sync, b"synced")
+        await trio.sleep(0.5)
+        os.pwrite(os.open(file, os.O_WRONLY), b" during the sync", len(b"synced"))
+    machine.disk.hang()
+    cluster.tasks.start_soon(trio.to_thread.run_sync, write_and_sync, b" during a hang")
+    await trio.sleep(1)
+    file.with_name("unsynced name").touch()
+
+    machine.disk.note_stop()
+    machine.disk.lose_power(machine.time_ns(), torn=False)
+    assert {path.name: path.read_bytes() for path in file.parent.iterdir()} == {"file": b"synced"}
+
+
+@scenario
+async def test_each_machine_has_its_own_clock(cluster):
+    await cluster.form()
+    leader = await prepare(cluster)
+    cluster.machines[leader].set_clock(3600)
+    async with cluster.client() as client:
+        await publish(client, [11])
+        assert round((await client.latest(STREAM)).timestamp / 1e9 - time.time()) == 3600
+    await trio.sleep(2)
+    assert [line.split()[1] for line in world.lines if "this machine was set forward" in line] == [leader]
+
+
+@scenario
+async def test_killed_server_runs_no_more_code(cluster):
+    await cluster.form(size=1)
+    await prepare(cluster, "s1")
+    cluster.kill("s1")
+    files, logged = tree_of(cluster.directories["s1"]), len(world.lines)
+    await trio.sleep(100)
+    assert (tree_of(cluster.directories["s1"]), len(world.lines)) == (files, logged)
+
+
+@scenario
+async def test_watchdog_thread_of_the_client_extends_a_lease(cluster):
+    """The worker's connection is silent, so only its thread can keep the job."""
+    await cluster.form(size=1)
+    await prepare(cluster, "s1")
+    async with cluster.client() as client, client.queue(STREAM, group="q", lease=2) as jobs:
+        job = await anext(aiter(jobs))
+        cluster.network.forget("client", "s1")
+        await trio.sleep(5)
+        async with cluster.client() as observer:
+            (queue,) = await observer.cluster.queues(STREAM)
+        assert job.offset in [each.offset for each in queue.partitions[0].open_jobs]
+        assert queue.in_progress
+        await job.done()

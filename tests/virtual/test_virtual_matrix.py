@@ -4,6 +4,7 @@ A case is written FAULT@ROLE. The seed chooses how often snapshots are taken and
 """
 
 import itertools
+import math
 
 import pytest
 import trio
@@ -16,7 +17,7 @@ from virtual_cluster.world import world
 
 # The controller and the coordinator of the group are also followers. The forwarder is a fourth server, which
 # has no replica.
-ROLES = ("controller", "leader", "follower", "leading-controller", "forwarder", "coordinator")
+ROLES = ("leader", "controller", "follower", "leading-controller", "forwarder", "coordinator")
 SETTLING_SECONDS = 12  # some faults take effect late, and silent subscriptions must end
 # After one of two faults has ended, a server may have to start and catch up before the other is detected.
 RECOVERY_LIMIT = 20
@@ -60,8 +61,9 @@ async def test_one_fault(cluster, case):
     began = world.now()
     fault.begin(cluster, server)
     await trio.sleep(SETTLING_SECONDS)
-    await workload.expect_progress(since=began, outage=fault.outage)
-    await workload.expect_ready_servers_to_ack()
+    if fault.outage < math.inf:
+        await workload.expect_progress(since=began, outage=fault.outage)
+        await workload.expect_responses()
     assert not (fault.harmless and leaderships(since=began)), (
         f"leadership has moved: {leaderships(since=began)}"
     )
@@ -81,7 +83,8 @@ async def test_two_faults(cluster, first, second, ends_first):
         await let_time_pass()
     (early, early_server), (late, late_server) = faults if ends_first == "first" else reversed(faults)
     early.end(cluster, early_server)
-    if early.loses_data:  # the server may have no vote or no usable log yet
+    # A server that has lost data may have no vote or no usable log yet.
+    if early.loses_data or late.outage == math.inf:
         await let_time_pass()
     else:
         await workload.expect_acks(since=world.now(), outage=RECOVERY_LIMIT + late.outage)
@@ -89,8 +92,8 @@ async def test_two_faults(cluster, first, second, ends_first):
     await workload.finish()
 
 
-def single_cases():
-    return [{"case": f"{fault}@{role}"} for fault in FAULTS for role in ROLES]
+def single_cases(roles):
+    return [{"case": f"{fault}@{role}"} for fault in FAULTS for role in roles]
 
 
 def pair_cases():

@@ -2,22 +2,34 @@
 
 docs/internals/testing.md explains how to write and repeat a scenario.
 
-    scenarios.py  the decorator that makes a scenario a test
-    steps.py      what most scenarios do: prepare a stream, publish, read, wait
-    workload.py   clients that run during faults, and the checks of their history
-    faults.py     the faults of the matrix
-    cluster.py    starts, kills and pauses servers
-    network.py    connections and their faults
-    sockets.py    the sockets of that network
-    disk.py       syncs, their faults, and power loss
-    nats.py       a model of a NATS server
-    raw_rpc.py    gRPC calls without the client's retries and routing
-    threads.py    worker threads that run one at a time
-    world.py      the clock, the randomness and the log of a run
-    event_loop.py one event loop for all processes
-    patches.py    replaces the outside world with the above
-    runs.py       what identifies a run, and its result
-    runner.py     runs a scenario in a child process, and reports its result
+For scenarios:
+    scenarios.py     the decorator that makes a scenario a test
+    cluster.py       starts, kills and pauses servers
+    steps.py         what most scenarios do: prepare a stream, publish, read, wait
+    calls.py         what scenarios ask of one particular server
+    servers.py       adds and restarts servers, reads their logs and files, waits until they agree
+    publishers.py    clients that must notice nothing but a delay
+    raw_rpc.py       gRPC calls without the client's retries and routing
+    nats_client.py   a client of NATS that exchanges envelopes
+
+For the search:
+    faults.py        its faults
+    moments.py       operations during which they happen
+    workload.py      its clients and checks, with probes.py, side_streams.py and truncations.py
+    line_counts.py   which lines of the server it executes
+
+The outside world:
+    world.py         the clock, the randomness and the log of a run, and its machines and processes
+    event_loop.py    one event loop for all processes
+    threads.py       threads that run one at a time
+    network.py       connections and their faults, with the sockets of sockets.py
+    disk.py          syncs, their faults, and power loss
+    nats.py          a model of a NATS server
+    patches.py       puts all these in the place of the real ones; wall_clock.c does so for C code
+
+Running:
+    runs.py          what identifies a run, and its result
+    runner.py        runs a scenario in a child process
 
 Invariant: importing a module of this package patches nothing, so pytest can collect the scenarios in a
 process that also runs other tests.

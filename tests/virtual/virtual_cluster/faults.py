@@ -5,6 +5,7 @@ Invariant: `outage` is the limit for a cluster of at least three servers that ha
 
 from __future__ import annotations
 
+import math
 import shutil
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -27,7 +28,7 @@ class Fault:
     """A fault of one server.
 
     Attributes:
-        outage: the seconds until acks resume.
+        outage: the seconds until acks resume. Infinite if they need not.
         loses_data: whether the server loses what it has confirmed. Two such faults may lose messages.
         harmless: whether leadership must stay where it is.
         unready: whether the server must report that it is not ready.
@@ -122,10 +123,6 @@ def _restart_supervised(cluster: Cluster, name: str) -> None:
 # Syncs.
 
 
-def _slow_down(cluster: Cluster, name: str) -> None:
-    cluster.disks[name].slow_down(world.choices.choice((0.2, 2.5)))
-
-
 def _repair_disk(cluster: Cluster, name: str) -> None:
     cluster.disks[name].repair()
 
@@ -134,6 +131,12 @@ def _repair_disk_and_restart(cluster: Cluster, name: str) -> None:
     """A failed sync of the metadata journal is final."""
     _repair_disk(cluster, name)
     _restart(cluster, name)
+
+
+def _slow(seconds: float, outage: float) -> Fault:
+    return Fault(
+        lambda cluster, name: cluster.disks[name].slow_down(seconds), _repair_disk, outage, harmless=True
+    )
 
 
 def _hang(only: str | None = None) -> Fault:
@@ -196,7 +199,8 @@ FILE_FAULTS = {
     "damaged-log": Fault(_damage("streams/*/*/*.log"), _restart, loses_data=True),
 }
 DISK_FAULTS = {
-    "slow-syncs": Fault(_slow_down, _repair_disk, DISK_SECONDS, harmless=True),
+    "slow-syncs": _slow(0.2, FAILOVER_SECONDS),
+    "very-slow-syncs": _slow(2.5, math.inf),  # a flush with a new segment outlasts the timeouts of clients
     "syncs-hang": _hang(),
     "log-syncs-hang": _hang(LOGS),
     "journal-syncs-hang": _hang(JOURNAL),

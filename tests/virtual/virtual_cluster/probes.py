@@ -10,10 +10,12 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import suppress
+from contextlib import contextmanager, suppress
+from typing import Any
 
 import trio
 from chaos import programs
+from chaos.history import History
 from chaos.progress import ACKS, CUT_OFF_SECONDS
 from chaos.refusals import status_refuses
 
@@ -27,6 +29,25 @@ from virtual_cluster.world import world
 INTERVAL = 0.5  # between two publishes, and between two questions
 TIMEOUT = 10
 FAILURES = (CallEndedError, ConnectionError, trio.BrokenResourceError)
+
+
+async def publish_at(
+    name: str, stream: str, value: bytes, policy: int = api_pb2.ALL, **fields: object
+) -> Any:
+    """Publish a message through one server, and return its ack. Raises `FAILURES`."""
+    fields |= {"stream": stream, "value": value, "ackPolicy": policy}
+    return (await raw_rpc.call(name, "Publish", metadata={"grpc-timeout": f"{TIMEOUT}S"}, **fields)).ack
+
+
+@contextmanager
+def noting_refusal(history: History, value: bytes) -> Iterator[None]:
+    try:
+        yield
+    except CallEndedError as ended:
+        if status_refuses(ended.code.name, ended.trailers):
+            world.log(f"{value!r} is refused: {ended}", "client")
+            history.refuses(value, str(ended))
+        raise
 
 
 class Probes:
@@ -72,29 +93,15 @@ class Probes:
     # Publishers.
 
     async def _send(self, name: str, value: bytes, *, by_all: bool = True, **fields: object) -> None:
-        response = await raw_rpc.call(
-            name,
-            "Publish",
-            metadata={"grpc-timeout": f"{TIMEOUT}S"},
-            stream=STREAM,
-            value=value,
-            ackPolicy=api_pb2.ALL if by_all else api_pb2.LEADER,
-            **fields,
-        )
-        self._history.acks(value, response.ack.offset, by_all=by_all)
+        ack = await publish_at(name, STREAM, value, api_pb2.ALL if by_all else api_pb2.LEADER, **fields)
+        self._history.acks(value, ack.offset, by_all=by_all)
         if by_all:
             self._work.succeeds(ACKS)
 
     async def publish(self, name: str, *, by_all: bool = True) -> None:
         """Publish a new message through a server. Raises `FAILURES`."""
-        value = self._work.new_value(name)
-        try:
+        with noting_refusal(self._history, value := self._work.new_value(name)):
             await self._send(name, value, by_all=by_all)
-        except CallEndedError as ended:
-            if status_refuses(ended.code.name, ended.trailers):
-                world.log(f"{value!r} is refused: {ended}", "client")
-                self._history.refuses(value, str(ended))
-            raise
 
     async def _publish_and_forget(self, name: str) -> None:
         await self.publish(name, by_all=world.choices.random() > 0.1)

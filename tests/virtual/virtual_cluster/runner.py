@@ -113,14 +113,18 @@ async def _simulate(
     """Run the scenario. The process exits from here, so the servers need not unwind."""
     from virtual_cluster.cluster import Cluster  # imports the product, so it must follow the patches
 
+    async def give_up() -> None:
+        await trio.sleep(2 * VIRTUAL_LIMIT)
+        finish("the scenario has failed or timed out, and one of its tasks cannot be cancelled")
+
     event_loop.start(seed)
     async with trio.open_nursery() as background:
+        background.start_soon(give_up)
         CURRENT.set(Process("client"))
         try:
             with trio.fail_after(VIRTUAL_LIMIT):
                 async with trio.open_nursery() as tasks:
                     await scenario(Cluster(background, tasks))
-                    tasks.cancel_scope.cancel()
+                    finish()
         except Exception as error:
             finish(describe(error))
-        finish()

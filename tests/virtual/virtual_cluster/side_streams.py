@@ -15,12 +15,14 @@ import trio
 from chaos.history import Held, History
 
 from liftbridge.client import AckPolicy, Client, LiftbridgeError
+from virtual_cluster import raw_rpc
 from virtual_cluster.cluster import Cluster
+from virtual_cluster.probes import FAILURES, noting_refusal, publish_at
 from virtual_cluster.steps import KEY, STREAM, replica_messages, until, within
 from virtual_cluster.world import world
 
 INTERVAL = 2.0
-AGING = "aging"
+AGING, ORDERED = "aging", "ordered"
 AGE_LIMIT = 5  # seconds
 AGING_SERVERS = {"streams.compact.min.lag": f"{AGE_LIMIT}s"}  # what `AgingStream` needs of the servers
 # How far a mirror that shows a lag of 0 may be behind: five seconds without a response, and one poll.
@@ -73,6 +75,42 @@ class AgingStream:
             for name in replicas
             if (lacking := young - {message.offset for message in await replica_messages(name, AGING)})
         ]
+
+
+class OrderedStream:
+    """A stream that stores each message only at its expected offset (J-16).
+
+    A deposed leader that still gets messages from NATS would refuse those that its successor stores.
+    """
+
+    def __init__(self) -> None:
+        self.history = History()
+
+    async def create(self, client: Client) -> None:
+        await client.create_stream(
+            ORDERED, replication_factor=3, min_isr=2, optimistic_concurrency_control=True
+        )
+
+    async def run(self, cluster: Cluster) -> None:
+        offset = 0
+        for number in itertools.count():
+            await trio.sleep(INTERVAL / 2)
+            name, value = world.choices.choice(cluster.names), b"%d" % number
+            with trio.move_on_after(1), suppress(*FAILURES):
+                if offset is None:
+                    found = await raw_rpc.call(name, "FetchPartitionMetadata", stream=ORDERED)
+                    offset = found.metadata.newestOffset + 1
+                expected, offset = offset, None
+                self.history.sends(value)
+                with noting_refusal(self.history, value):
+                    ack = await publish_at(name, ORDERED, value, expectedOffset=expected)
+                self.history.acks(value, ack.offset, expected=expected)
+                offset = expected + 1
+
+    async def check(self, client: Client) -> list[str]:
+        leader = (await client.partition(ORDERED)).leader
+        held = {message.offset: Held.of(message) for message in await replica_messages(leader, ORDERED)}
+        return [f"{ORDERED}: {finding}" for finding in self.history.check({leader: held}, leader)]
 
 
 async def create_and_delete_streams(client: Client, existing: set[str]) -> None:

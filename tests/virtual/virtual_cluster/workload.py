@@ -23,6 +23,7 @@ from virtual_cluster.cluster import Cluster
 from virtual_cluster.probes import FAILURES, TIMEOUT, Probes
 from virtual_cluster.steps import (
     STREAM,
+    elect,
     move,
     numbers,
     prepare,
@@ -58,6 +59,7 @@ class Workload:
         self._work = programs.Workload(STREAM, self.history, Progress(), world.now, pause=PAUSE)
         self._probes = Probes(cluster, self._work)
         self._aging = side_streams.AgingStream()
+        self._ordered = side_streams.OrderedStream()
         self._mirror: Cluster | None = None
         self._changing = trio.CancelScope()
 
@@ -69,9 +71,12 @@ class Workload:
         async with self._cluster.client() as client:
             await client.create_stream(DEAD_LETTERS, replication_factor=3, min_isr=2)
             await self._aging.create(client)
+            await self._ordered.create(client)
             leader = await prepare(self._cluster, leader, dedup_window=DEDUP_WINDOW)
             if len(others := self._cluster.others(leader)) > 2:
                 await move(client, leader, *others[:2])
+            if leader in (await client.stream(side_streams.ORDERED)).partitions[0].replicas:
+                await elect(client, leader, side_streams.ORDERED)
             stream_id = (await client.cluster.contents([STREAM]))[STREAM, 0].stream_id
         self._truncations = TruncationWatch(self._cluster, stream_id, self.history)
         for offset, number in enumerate(numbers(1, 10)):
@@ -96,6 +101,7 @@ class Workload:
                 tasks.start_soon(programs.run_programs, self._cluster.client, self._work, programs.PUBLISHERS)
                 tasks.start_soon(self._probes.run_publishers)
                 tasks.start_soon(self._aging.run, client)
+                tasks.start_soon(self._ordered.run, self._cluster)
                 tasks.start_soon(side_streams.create_and_delete_streams, client, self._probes.existing)
 
     async def _fail_on_findings(self) -> None:
@@ -129,15 +135,14 @@ class Workload:
         await until(is_over)
         world.log(f"there is progress of {'all clients' if len(limits) > 1 else ACKS}")
 
-    async def expect_ready_servers_to_ack(self) -> None:
-        """Check that a cluster which has settled loses no message that is sent to a ready server."""
-        for name in self._cluster.names * 2:
-            if self._cluster.is_serving(name) and self._cluster.readiness(name).ready:
+    async def expect_responses(self) -> None:
+        """Check in a settled cluster that a ready server acks, and that an unready one acks or refuses."""
+        for name in filter(self._cluster.is_serving, self._cluster.names * 2):
+            with within(TIMEOUT - 1, f"{name} responds to a publish"):
                 try:
-                    with trio.fail_after(TIMEOUT):
-                        await self._probes.publish(name)
-                except (*FAILURES, trio.TooSlowError) as error:
-                    raise AssertionError(f"{name} is ready, but does not ack: {error!r}") from None
+                    await self._probes.publish(name)
+                except FAILURES as error:
+                    assert not self._cluster.readiness(name).ready, f"{name} is ready, but says {error}"
 
     async def finish(self) -> None:
         """Check that the cluster and all clients recover, and compare the history with all replicas."""
@@ -153,7 +158,8 @@ class Workload:
                 replicas["the mirror"] = await side_streams.mirrored(self._mirror, partition.high_watermark)
             await self._wait_for_readers(partition.high_watermark)
             _expect_none(self.history.check(replicas, partition.leader))
-            _expect_none(self._truncations.check(partition.leader) + await self._aging.check(client))
+            _expect_none(self._truncations.check(partition.leader))
+            _expect_none(await self._aging.check(client) + await self._ordered.check(client))
             await self._check_jobs(client)
 
     async def expect_recovery(self) -> None:
