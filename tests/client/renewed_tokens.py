@@ -2,6 +2,7 @@
 
 import contextlib
 import os
+import signal
 
 from calls import until
 
@@ -17,20 +18,19 @@ ACTIONS = (
     "Subscribe",
 )
 RULES = [f"p, joe, *, {action}" for action in ACTIONS]
-POLL_INTERVAL = 0.05
-# For `Server(prepare=...)`. Otherwise a server takes two seconds to notice each change.
-QUICK_RELOAD = f"from liftbridge.util import file_watch; file_watch.POLL_INTERVAL = {POLL_INTERVAL}"
 
 
 @contextlib.contextmanager
 def _reloaded(servers, entries):
-    """Wait after the block until the servers have loaded a token file with so many entries.
+    """Let the servers load a token file with so many entries after the block, and wait for that.
 
     The number identifies the reload, because servers also log one after each change of the policy.
     """
     line = f"tokens are in force: {entries} entries"
     before = {server: server.log.count(line) for server in servers}
     yield
+    for server in servers:
+        os.kill(server.pid, signal.SIGHUP)  # by itself, it takes two seconds to notice
     until(lambda: all(server.log.count(line) > count for server, count in before.items()))
 
 

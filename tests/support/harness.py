@@ -219,9 +219,9 @@ class Server:
     embedded NATS server's own file. Use `start`, then `stop` (SIGTERM, must end with 0) or `kill` (SIGKILL);
     as a context manager it starts and, whatever happens, leaves nothing running.
 
-    `prepare` is Python code that the process runs before the server starts, for example to set a limit or to
-    shorten an interval. `prefix` is a command that becomes the server. It needs a new interpreter, which
-    takes ten times as long to start as a fork.
+    `prepare` is Python code that the process runs before the server starts, to stand in for the outside
+    world: a limit, a disk or a clock. It must not change timeouts or protocols. `prefix` is a command that
+    becomes the server. It needs a new interpreter, which takes ten times as long to start as a fork.
 
     Under pytest, a server has `TEST_SETTINGS` and does not wait for the disk, unless `real_syncs` is set.
     Benchmarks and chaos runs get the defaults of production.

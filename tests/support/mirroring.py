@@ -7,10 +7,12 @@ from pathlib import Path
 from typing import Any
 
 import yaml
-from calls import read_all
+from calls import TIMEOUT, read_all
 from harness import Api, Server
 from operating import Operator
-from servers import until
+from servers import metadata, until
+
+from liftbridge.proto import api_pb2
 
 
 def write_sources(file: Path, **sources: dict[str, Any]) -> dict[str, str]:
@@ -56,3 +58,11 @@ def problem(server: Server, stream: str, cause: str) -> Any:
         return next((each.problem for each in problems if each.problem.cause == cause), None)
 
     return until(found)
+
+
+def delete_streams(server: Server) -> None:
+    """Delete the streams that a test has left on a shared server, where they would go on polling."""
+    api = server.api()
+    for name in sorted(each.name for each in metadata(api).streamMetadata):
+        if not name.startswith("__"):
+            api.DeleteStream(api_pb2.DeleteStreamRequest(name=name), timeout=TIMEOUT)

@@ -25,14 +25,6 @@ NO_FAILOVER = {"clustering.session.timeout": "15s"}
 SLOW_FAILOVER = {"clustering.session.timeout": "6s"}
 
 
-def constants(module: str, **values: float) -> str:
-    """Return code for `Server.prepare` that changes constants of the module `liftbridge.MODULE`."""
-    lines = [f"import liftbridge.{module} as module"]
-    for name, value in values.items():
-        lines += [f"assert hasattr(module, {name!r})", f"module.{name} = {value!r}"]
-    return "\n".join([*lines, ""])
-
-
 class Servers:
     """Servers of one cluster, by number; the first begins it, the others join.
 

@@ -145,7 +145,7 @@ async def test_removed_server_rejoins_with_old_data(cluster, restarted):
 @scenario
 async def test_rebalance_to_new_servers_causes_no_client_errors(cluster):
     async def replica_counts():
-        return [broker.replicas for broker in (await status("s1")).brokers]
+        return {broker.id: broker.replicas for broker in (await status("s1")).brokers}
 
     async def is_balanced():
         return not (await rpc("s1", "Rebalance", dry_run=True)).moves and not (await status("s1")).moving
@@ -157,12 +157,12 @@ async def test_rebalance_to_new_servers_causes_no_client_errors(cluster):
         add(cluster, name)
         await start(cluster, name)
     planned = (await rpc("s1", "Rebalance", dry_run=True)).moves
-    assert await replica_counts() == [8, 8, 0, 0]
+    assert await replica_counts() == {"s1": 8, "s2": 8, "s3": 0, "s4": 0}
     assert sum(len(set(move.replicas) - set(move.before)) for move in planned) == 8
     async with undisturbed_publishers(cluster, "s1"):
         assert (await rpc("s1", "Rebalance")).moves == planned
         await poll(is_balanced)
-    assert await replica_counts() == [4, 4, 4, 4]
+    assert await replica_counts() == dict.fromkeys(cluster.names, 4)
 
 
 @scenario

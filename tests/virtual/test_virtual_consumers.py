@@ -1,16 +1,13 @@
 """Forwarded subscriptions, queues and groups while their leaders are paused or die."""
 
 import itertools
-from contextlib import asynccontextmanager
 
 import pytest
 import trio
-from virtual_cluster import raw_rpc
 from virtual_cluster.calls import (
     all_messages,
     create,
     poll,
-    poll_for,
     reassign,
     refused,
     rpc,
@@ -29,14 +26,14 @@ from virtual_cluster.servers import (
     wait_isr,
     wait_log,
 )
-from virtual_cluster.steps import STREAM, prepare, wait_healthy
-from virtual_cluster.workload import Workload
+from virtual_cluster.steps import STREAM, wait_healthy
+from virtual_cluster.workers import QUEUE, wait_figures, worker_at
+from virtual_cluster.workload import SERVER_SETTINGS, Workload
 
 from liftbridge.client import StatusCode
 from liftbridge.proto import api_pb2
 
 CURSORS = {"cursors.stream.partitions": 1}
-QUEUE = {"stream": STREAM, "group": "g"}
 DEAD_LETTERS = f"{STREAM}.dead"
 
 
@@ -66,53 +63,6 @@ async def test_forwarded_subscription_ends_when_its_leader_is_paused_or_killed(c
     assert await poll(lambda: values("s1", 1)) == [b"job"]
 
 
-class Worker:
-    """A raw `Work` call, which does nothing by itself."""
-
-    def __init__(self, call):
-        self._call = call
-        self._sequences = itertools.count(2)
-        self._jobs = []
-        self.lost = []
-        self.confirmed = 0
-
-    async def receive(self):
-        response = await self._call.receive()
-        self._jobs += [job.offset for job in response.jobs]
-        self.lost += response.lost
-        self.confirmed = max(self.confirmed, response.confirmed)
-
-    async def offsets(self, count):
-        while len(self._jobs) < count:
-            await self.receive()
-        taken, self._jobs = self._jobs[:count], self._jobs[count:]
-        return taken
-
-    async def send(self, **fields):
-        await self._call.send(sequence=(sequence := next(self._sequences)), **fields)
-        return sequence
-
-    async def settle(self, **fields):
-        sequence = await self.send(**fields)
-        while self.confirmed < sequence:
-            await self.receive()
-
-
-@asynccontextmanager
-async def worker_at(name, credit=10, **fields):
-    request = {"sequence": 1, "open": QUEUE | {"worker": "w"} | fields, "credit": credit}
-    async with raw_rpc.open_call(name, "Work", **request) as call:
-        yield Worker(call)
-
-
-async def wait_figures(name, **expected):
-    async def figures():
-        (queue,) = (await rpc(name, "DescribeQueues", **QUEUE)).queues
-        return {field: getattr(queue.partitions[0], field) for field in ("error", *expected)}
-
-    await poll_for({"error": ""} | expected, figures)
-
-
 @scenario
 async def test_jobs_keep_their_state_when_leaders_are_paused_and_killed(cluster):
     await form_with_jobs(cluster, 8)
@@ -129,8 +79,7 @@ async def test_jobs_keep_their_state_when_leaders_are_paused_and_killed(cluster)
             assert (await worker.offsets(4), worker.lost) == ([4, 5, 6, 7], [])
             cluster.resume("s1")
             with refused(StatusCode.UNAVAILABLE):
-                while True:
-                    await old.receive()
+                await old.receive_until_end()
             assert old.confirmed < late
             await wait_healthy(cluster)
             await worker.settle(done=[2, 3, 4, 7], reject=[{"offset": 5}])
@@ -207,9 +156,10 @@ async def test_start_of_a_group_never_replaces_a_position(cluster):
 @scenario
 async def test_any_server_may_die_after_rolling_restarts(cluster):
     """Busy, idle and paused streams, cursors and groups go on each time."""
-    await cluster.form(CURSORS | {"cursors.stream.auto.pause.time": "1s"})
-    await prepare(cluster)
-    (workload := Workload(cluster)).start()
+    await cluster.form(SERVER_SETTINGS | CURSORS | {"cursors.stream.auto.pause.time": "1s"})
+    workload = Workload(cluster)
+    await workload.prepare()
+    await workload.start()
     numbers, read = itertools.count(), []
 
     async def consume():
@@ -240,5 +190,4 @@ async def test_any_server_may_die_after_rolling_restarts(cluster):
             await check_everything_works()
             await start(cluster, name)
         tasks.cancel_scope.cancel()
-    await wait_healthy(cluster)
     await workload.finish()

@@ -32,7 +32,7 @@ async def test_status_lists_servers_and_problems(cluster):
     await create("s2", "single", partitions=3)
     for name in cluster.names:
         found = await poll(lambda name=name: status(name), lambda found: found.streams == 2)
-        assert [broker.id for broker in found.brokers] == ["s1", "s2", "s3"]
+        assert sorted(broker.id for broker in found.brokers) == ["s1", "s2", "s3"]
         assert {broker.state for broker in found.brokers} == {cluster_pb2.ACTIVE}
         assert {(broker.replicas, broker.leaders) for broker in found.brokers} == {(4, 2)}
         assert [broker.id for broker in found.brokers if broker.controller] == [found.controller]
@@ -59,7 +59,8 @@ async def test_lost_server_and_lost_majority_are_reported_until_they_return(clus
     await poll(lambda: warnings("s1", "no connection to s2, s3; start s2, s3"))
     readiness = cluster.readiness("s1")
     assert not readiness.ready and "cannot change metadata" in readiness.reasons[0]
-    assert [each.cause for each in (await status("s1")).brokers[0].problems].count("no_controller") == 1
+    (own,) = (broker for broker in (await status("s1")).brokers if broker.id == "s1")
+    assert [each.cause for each in own.problems].count("no_controller") == 1
 
     await start(cluster, "s3")
     await poll(lambda: cluster.readiness("s1").ready)

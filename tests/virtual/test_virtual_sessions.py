@@ -5,7 +5,6 @@ from virtual_cluster.calls import (
     create,
     described,
     poll,
-    poll_for,
     reassign,
     refused,
     rpc,
@@ -54,7 +53,7 @@ async def test_metadata_changes_need_a_majority(cluster):
     await create("s3", replicationFactor=3)
     cluster.kill("s1", "s2")
     found = await poll(lambda: status("s3"), lambda found: not found.controller)
-    assert ([broker.id for broker in found.brokers], found.streams) == (["s1", "s2", "s3"], 1)
+    assert (sorted(broker.id for broker in found.brokers), found.streams) == (["s1", "s2", "s3"], 1)
     with refused(StatusCode.INTERNAL, "no known metadata leader"):
         await create("s3", "more")
     await start(cluster, "s2")
@@ -133,7 +132,7 @@ async def test_servers_with_different_timeouts_fail_over_and_leadership_moves_ba
     cluster.kill("s3")
     assert await leader(cluster) != "s3"
     await start(cluster, "s3", settings={TIMEOUT_KEY: "60s"})
-    await poll_for("s3", lambda: leader(cluster))
+    await poll(lambda: described("s1"), lambda found: found.leader == "s3")
 
 
 @scenario

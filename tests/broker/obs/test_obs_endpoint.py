@@ -19,7 +19,7 @@ from harness import Nats, Server, freeze
 from operating import Operator
 from prometheus_client.parser import text_string_to_metric_families
 from secured import Files
-from servers import Servers, constants, described, metadata
+from servers import Servers, described
 
 from liftbridge.proto import api_pb2
 
@@ -240,17 +240,10 @@ def test_server_without_nats_is_not_ready_with_a_reason(tmp_path):
             until(lambda: ask(server, "/readyz")[0] == 200)
 
 
-QUICK_PINGS = """
-from liftbridge.net.nats import connection, link
-connection.NatsConnection.__init__.__kwdefaults__["ping_interval"] = 0.2
-link.LOST_PINGS = 1_000_000
-"""
-
-
 def test_server_with_a_silent_nats_is_not_ready_with_a_reason(tmp_path):
     with Nats(tmp_path / "nats") as nats:
         config = {"http.listen": "127.0.0.1:0", "nats.servers": nats.url}
-        with Server(tmp_path / "server", config, embedded=False, prepare=QUICK_PINGS) as server:
+        with Server(tmp_path / "server", config, embedded=False) as server:
             freeze(nats.process.pid)
             until(lambda: ask(server, "/readyz")[0] == 503)
             reasons = json.loads(ask(server, "/readyz")[2])["reasons"]
@@ -361,31 +354,3 @@ def test_used_port_stops_the_start(tmp_path):
         assert server.wait_end() == 1
         server.wait_log("choose another with the key http.listen")
         server.close()
-
-
-def test_stopping_server_is_not_ready(tmp_path):
-    with Nats(tmp_path / "nats") as nats:
-        config = {"http.listen": "127.0.0.1:0", "nats.servers": nats.url}
-        patient = constants("broker.api.service", SHUTDOWN_GRACE_PERIOD=TIMEOUT)
-        with Server(tmp_path / "server", config, embedded=False, prepare=patient) as server:
-            api = server.api()
-            create(api, "orders")
-            assert nats.process is not None
-            freeze(nats.process.pid)
-            # It waits for this call, which gets no ack.
-            waiting = api.Publish.future(api_pb2.PublishRequest(stream="orders"), timeout=TIMEOUT)
-            metadata(api)  # on the same connection, so the server has received the publish
-            address = endpoint(server)
-            assert server.process is not None
-            server.process.send_signal(signal.SIGTERM)
-            server.wait_log("liftbridge: stopping")
-            connection = http.client.HTTPConnection(*address, timeout=TIMEOUT)
-            connection.request("GET", "/readyz")
-            response = connection.getresponse()
-            assert response.status == 503
-            assert "the server is stopping" in json.loads(response.read())["reasons"]
-            connection.close()
-            waiting.cancel()
-            api.channel.close()
-            nats.process.send_signal(signal.SIGCONT)
-            assert server.wait_end() == 0

@@ -7,18 +7,12 @@ from cli_support import cli
 from harness import Server
 from mirroring import column, problem, write_sources
 
-POLL_OFTEN = """
-from liftbridge.broker.mirrors import copier, service, state_copier
-service.SOURCES_POLL_INTERVAL = state_copier.POLL_INTERVAL = copier.MAX_BACKOFF = 0.2
-copier.PROBLEM_DELAY = 0.5
-"""
-
 
 def test_create_list_and_promote(shared, stubs, tmp_path):
     name = create(stubs, partitions=2)
     publish(stubs, name, b"a")
     config = write_sources(tmp_path / "sources.yaml", eu={"servers": [shared.address]})
-    with Server(tmp_path / "target", config, prepare=POLL_OFTEN) as target:
+    with Server(tmp_path / "target", config) as target:
         assert "has no source 'us'" in cli(target, "mirror", "create", name, "--from", "us", status=1).err
         flags = "--from", shared.address, "--stream", name, "--retention-max-messages", "70"
         done = cli(target, "mirror", "create", "copy", *flags)

@@ -8,7 +8,7 @@ import trustme
 from calls import fresh
 from client_support import in_thread, on_asyncio, run, take
 from harness import Server
-from renewed_tokens import POLL_INTERVAL, QUICK_RELOAD, RULES, issue, revoke, write
+from renewed_tokens import RULES, issue, revoke, write
 from secured import MODEL, Files, locked_pair
 from servers import NO_FAILOVER
 
@@ -30,13 +30,13 @@ def _files(tmp_path_factory):
 def _server(files):
     config = files.config(**{"tls.client.authz.tokens": str(files.tokens)})
     config["tls.client.auth.enabled"] = False
-    with Server(files.directory / "server", config, prepare=QUICK_RELOAD) as running:
+    with Server(files.directory / "server", config) as running:
         yield running
 
 
 @pytest.fixture(autouse=True)
-def _client_polls_as_often_as_the_server(monkeypatch):
-    monkeypatch.setattr(credentials, "_FILE_POLL_INTERVAL", POLL_INTERVAL)
+def _client_notices_files_soon(monkeypatch):
+    monkeypatch.setattr(credentials, "_FILE_POLL_INTERVAL", 0.05)
 
 
 @pytest.mark.parametrize(
@@ -160,9 +160,9 @@ def test_publisher_continues_at_the_leaders_of_a_cluster_with_a_renewed_token(fi
                 async with client.subscribe(name, partition, start="earliest", stop="latest") as messages:
                     assert [message.value async for message in messages] == sent[partition::2]
 
-    with Server(tmp_path / "first", config, prepare=QUICK_RELOAD) as first:
+    with Server(tmp_path / "first", config) as first:
         config |= {"clustering.raft.bootstrap.seed": False, "nats.servers": [first.nats_url]}
-        with Server(tmp_path / "second", config, embedded=False, prepare=QUICK_RELOAD) as second:
+        with Server(tmp_path / "second", config, embedded=False) as second:
             run("asyncio", scenario)
 
 

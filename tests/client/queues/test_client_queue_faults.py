@@ -6,7 +6,7 @@ import pytest
 from harness import Server
 from queue_support import GROUP, counted, filled
 from relay import Relay
-from renewed_tokens import QUICK_RELOAD, RULES, issue, revoke, write
+from renewed_tokens import RULES, issue, revoke, write
 from secured import MODEL, Files
 
 import liftbridge.client as lc
@@ -106,9 +106,7 @@ def test_worker_continues_with_a_renewed_token_and_ends_without_its_right(tmp_pa
     files.write_policy(*RULES, "p, joe, allowed, SetCursor")
     files.add_token("nobody")
     config = files.config(**{"tls.client.authz.tokens": str(files.tokens)}, **CURSORS)
-    with Server(
-        tmp_path / "server", config | {"tls.client.auth.enabled": False}, prepare=QUICK_RELOAD
-    ) as server:
+    with Server(tmp_path / "server", config | {"tls.client.auth.enabled": False}) as server:
         write(path, issue(files, server))
         with sync.connect(server.address, tls=lc.tls_context(ca=tmp_path / "ca.pem"), token=path) as client:
             with client.queue(filled(client, 2, name="allowed"), group=GROUP) as jobs:

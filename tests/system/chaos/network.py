@@ -20,7 +20,7 @@ import grpc
 import trustme
 from harness import Api, Nats, Server
 from ports import free_port
-from servers import Servers, constants
+from servers import Servers
 
 from liftbridge.client import Client, connect, sync, tls_context
 
@@ -31,8 +31,6 @@ NATS = "nats"
 CLIENT = "client"
 JOINED = "# cluster"  # begins a part of the configuration of NATS
 CURSORS = {"cursors.stream.partitions": 1, "cursors.stream.replication.factor": 3}
-# In a NATS cluster, a seed waits for other seeds. There are none here; `first_starts.py` has them.
-ONLY_SEED = "\n" + constants("broker.cluster.seed_election", NATS_CLUSTER_SECONDS=0.1)
 
 
 class Network(Servers):
@@ -79,7 +77,6 @@ class Network(Servers):
             moods = directory / f"{server.server_id}.moods"
             machine = self.machines[server.server_id] = Machine(library, moods, server.data_dir)
             machine.host(server)
-        self.all[0].prepare += ONLY_SEED
         self.ca_file = ""
         self._credentials = self._use_tls() if tls else None
 

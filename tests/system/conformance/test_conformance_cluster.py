@@ -25,8 +25,7 @@ INTERNAL_STREAMS = {"cursors.stream.partitions": 1, "activity.stream.enabled": T
 
 
 def test_seed_bootstrap(tmp_path):
-    prepare = "from liftbridge.broker.cluster import bootstrap; bootstrap.SEARCH_TIMEOUT = 0.5"
-    server = Server(tmp_path / "server", {"clustering.raft.bootstrap.seed": False}, prepare=prepare)
+    server = Server(tmp_path / "server", {"clustering.raft.bootstrap.seed": False})
     try:
         # Without it, it looks for a cluster to join, and says so.
         server.spawn()

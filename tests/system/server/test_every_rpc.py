@@ -18,7 +18,6 @@ from calls import TIMEOUT, RequestQueue, create, partition_metadata, publish, un
 from google.protobuf.message import Message
 from harness import Server
 from secured import Files
-from servers import constants
 
 import liftbridge.proto
 from liftbridge.broker.peers.model import PeerLinkKind
@@ -353,8 +352,7 @@ def _server(files, token, tmp_path):
         "tls.client.authz.audit.max.rate": 10_000,
         "groups.consumer.timeout": "1h",
     }
-    every_denial = constants("broker.authz.audit", PER_CLIENT=10_000)
-    with Server(tmp_path / "server", files.config() | config, prepare=every_denial) as running:
+    with Server(tmp_path / "server", files.config() | config) as running:
         yield running
 
 
@@ -390,11 +388,17 @@ def audited(server: Server, client: Client, path: str, status: grpc.StatusCode) 
     action = row.then if row.then and client.rules else row.action
     line = f"{what}: client {client.name!r}, action {action}, resource {resource!r}, peer ipv4:127.0.0.1:"
     before = len(server.lines)
+
+    def logged(text: str) -> bool:
+        return any(text in each for each in server.lines[before:])
+
     found = client.call(path)
     if found is status:
-        until(lambda: any(line in each for each in server.lines[before:]), describe=lambda: line)
+        until(lambda: logged(line) or logged("more in a second, not listed"), describe=lambda: line)
+        if not logged(line):  # this client was denied too often in the second that has just ended
+            found = client.call(path)
+            until(lambda: logged(line), describe=lambda: line)
     return found
-    # This client was denied too often in this second for a line of its own.
 
 
 def bearer(token: str) -> dict[str, Any]:

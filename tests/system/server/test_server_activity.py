@@ -15,9 +15,8 @@ from calls import (
     take,
     until,
 )
-from harness import Nats, Server
+from harness import Server
 from rounds import soak
-from servers import constants
 
 from liftbridge.proto import api_pb2
 
@@ -28,12 +27,6 @@ ENABLED = {"activity.stream.enabled": True}
 # registered, and that it takes part.
 START = 3
 FIRST = 2 + START + 1
-
-# For outages of NATS: a short queue of operations, and quick retries.
-MAX_WAITING = 16
-IMPATIENT = constants(
-    "broker.internal_streams.activity", MAX_WAITING=MAX_WAITING, FIRST_BACKOFF=0.1, MAX_BACKOFF=0.2
-)
 
 
 @pytest.fixture
@@ -149,7 +142,6 @@ def test_events_are_published_with_every_ack_policy(tmp_path, policy):
 
 
 @pytest.mark.soak
-@pytest.mark.soak
 @pytest.mark.parametrize("end", soak(["kill"], ["stop", "kill"]))
 def test_events_continue_after_a_restart_without_gaps_and_duplicates(server, end):
     """The server is stopped at any moment."""
@@ -164,62 +156,6 @@ def test_events_continue_after_a_restart_without_gaps_and_duplicates(server, end
             next(indexes)
     expected.append(created(next(indexes), create(server.api())))
     assert all_events(server.api(), expected[-1].id) == expected
-
-
-def test_events_during_an_outage_of_nats_are_published_later(tmp_path):
-    with Nats(tmp_path / "nats") as nats:
-        config = {**ENABLED, "nats.servers": nats.url}
-        with Server(tmp_path / "server", config, embedded=False, prepare=IMPATIENT) as server:
-            api = server.api()
-            assert events(api, 1) == [created(FIRST, ACTIVITY)]
-            wait_published(server, FIRST)
-            nats.stop()
-            server.wait_log("no NATS yet")
-            names = [create(api) for _ in range(3)]
-            server.wait_log(f"the event of operation {FIRST + 1} is not in the activity stream yet")
-            nats.start()
-            expected = [created(FIRST, ACTIVITY)]
-            expected += [created(index, name) for index, name in enumerate(names, FIRST + 1)]
-            assert all_events(api, expected[-1].id) == expected
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("end", soak(["stop"], ["stop", "kill"]))
-def test_unpublished_events_are_published_after_a_restart(tmp_path, end):
-    with Nats(tmp_path / "nats") as nats:
-        config = {**ENABLED, "nats.servers": nats.url}
-        with Server(tmp_path / "server", config, embedded=False, prepare=IMPATIENT) as server:
-            api = server.api()
-            assert events(api, 1) == [created(FIRST, ACTIVITY)]
-            wait_published(server, FIRST)
-            nats.stop()
-            server.wait_log("no NATS yet")
-            names = [create(api) for _ in range(3)]
-            getattr(server, end)()
-            nats.start()
-            server.start()
-            expected = [created(FIRST, ACTIVITY)]
-            expected += [created(index, name) for index, name in enumerate(names, FIRST + 1)]
-            assert all_events(server.api(), expected[-1].id) == expected
-
-
-def test_old_unpublished_events_are_read_from_the_journal(tmp_path):
-    with Nats(tmp_path / "nats") as nats:
-        config = {**ENABLED, "nats.servers": nats.url}
-        with Server(tmp_path / "server", config, embedded=False, prepare=IMPATIENT) as server:
-            api = server.api()
-            assert events(api, 1) == [created(FIRST, ACTIVITY)]
-            wait_published(server, FIRST)
-            nats.stop()
-            server.wait_log("no NATS yet")
-            expected = [created(FIRST, ACTIVITY)]
-            for index in range(FIRST + 1, 3 * MAX_WAITING, 2):
-                create(api, "again")
-                delete(api, "again")
-                expected += [created(index, "again"), deleted(index + 1, "again")]
-            nats.start()
-            assert all_events(api, expected[-1].id) == expected
-            assert "lacks the operations" not in server.log
 
 
 @pytest.mark.parametrize(

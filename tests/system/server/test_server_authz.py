@@ -10,7 +10,6 @@ from calls import TIMEOUT, RequestQueue, create, drain, publish, read_all, refus
 from harness import METHODS, Server
 from queue_calls import Worker
 from secured import Files
-from servers import constants
 
 from liftbridge.broker.api.client_servicer import ApiServicer
 from liftbridge.proto import api_pb2
@@ -76,9 +75,7 @@ def _files(tmp_path_factory):
 def _server(files):
     """One server for the module. It also checks groups and logs allowed calls."""
     more = {"tls.client.authz.groups.enabled": True, "tls.client.authz.audit.allowed": "info"}
-    # `reload` could mistake the log line of an automatic reload for the result of its signal.
-    only_signals = constants("util.file_watch", POLL_INTERVAL=3600)
-    with Server(files.directory / "server", files.config() | more, prepare=only_signals) as running:
+    with Server(files.directory / "server", files.config() | more) as running:
         yield running
 
 
@@ -93,10 +90,13 @@ def _admin(files, server):
 
 
 def reload(server: Server, text: str = "") -> str:
-    """Send SIGHUP, wait for the result in the log, and return the new lines."""
+    """Send SIGHUP, wait for the result in the log, and return the new lines.
+
+    The server also reloads a changed policy by itself, but then without reading its certificate first.
+    """
     before = len(server.log)
     os.kill(server.pid, signal.SIGHUP)
-    until(lambda: (text or "is in force") in server.log[before:])
+    until(lambda: (text or "is in force") in server.log[before:].partition("get the certificate of")[2])
     return server.log[before:]
 
 

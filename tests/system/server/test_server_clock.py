@@ -5,7 +5,6 @@ import time
 import grpc
 from calls import create, drain, subscribe, until
 from harness import Server
-from servers import constants
 
 from liftbridge.proto.api_pb2 import PublishRequest
 
@@ -26,9 +25,7 @@ def values(api):
 
 def test_messages_stored_under_a_slow_clock_are_retained(tmp_path):
     (wrong := tmp_path / "wrong").touch()
-    prepare = CLOCK.format(error=3 * DAY, file=str(wrong)) + constants(
-        "broker.datadir.clock", CHECK_INTERVAL=0.1
-    )
+    prepare = CLOCK.format(error=3 * DAY, file=str(wrong))
     with Server(tmp_path / "server", prepare=prepare) as server:
         api = server.api()
         create(api, "orders", subject="orders")

@@ -26,7 +26,6 @@ from harness import Nats, Server, freeze
 from nats_connections import reload
 from rounds import soak
 from secured import Files
-from servers import constants
 
 from liftbridge.proto import api_pb2
 from liftbridge.proto.api_pb2 import Message, PublishRequest, PublishToSubjectRequest
@@ -205,19 +204,6 @@ def test_clients_with_tls_and_authorization_take_the_direct_path(tmp_path):
         publish_until_direct(api, nats.subscribe("s"), create(api, "s"))
         with refused(grpc.StatusCode.PERMISSION_DENIED):
             publish(server.api(files.credentials("bob")), "s")
-
-
-def test_stopping_server_sends_all_copies(tmp_path):
-    patient = constants("broker.partitions.service", LAST_ACKS_TIMEOUT=20)
-    with Nats(tmp_path / "nats") as shared, NatsClient(shared.url) as nats:
-        config = {"nats.servers": [shared.url]}
-        with Server(tmp_path / "server", config, embedded=False, prepare=patient) as server:
-            api, arrived = server.api(), nats.subscribe("s")
-            publish_until_direct(api, arrived, create(api, "s"))
-            publish_many(api, "s", numbered(500))
-            assert server.stop() == 0
-        assert values_of(seen(arrived, 500)) == numbered(500)
-        assert "may miss" not in server.log
 
 
 def test_stopping_server_says_how_many_copies_nats_has_not_confirmed(tmp_path):

@@ -8,7 +8,6 @@ import grpc
 import pytest
 from calls import TIMEOUT, create, publish, read_all, refused, subscribe, take
 from harness import Server
-from servers import constants
 from small_disk import DISK_BYTES, MIB, Disk
 
 from liftbridge.broker.datadir import reserve
@@ -32,9 +31,8 @@ def make(disk, tmp_path):
     """A function that makes a server whose data is on the disk."""
     servers = []
 
-    def make(interval=0.1, **config):
-        prepare = constants("broker.datadir.free_space", INTERVAL_SECONDS=interval) + disk.prepare
-        server = Server(tmp_path / "server", config, prepare=prepare)
+    def make(**config):
+        server = Server(tmp_path / "server", config, prepare=disk.prepare)
         server.data_dir = disk.mounted / "data"
         servers.append(server)
         return server
@@ -99,7 +97,7 @@ def test_messages_are_refused_below_the_minimum_free_space(make, disk):
 def test_flood_of_messages_leaves_the_minimum_free_space(make, disk):
     """Free space is checked after a number of stored bytes, not only periodically."""
     floor = 32 * MIB
-    server = make(interval=3600, **{"streams.disk.min.free": floor, "streams.sync.policy": "never"}).start()
+    server = make(**{"streams.disk.min.free": floor, "streams.sync.policy": "never"}).start()
     api = server.api()
     create(api, "orders")
     values = [bytes([number]) * 200_000 for number in range(250)]

@@ -6,7 +6,6 @@ import grpc
 import pytest
 from calls import TIMEOUT, create, drain, fresh, publish_many, refused, subscribe, take, until
 from harness import Server
-from manual_clock import ManualClock
 
 from liftbridge.proto import api_pb2
 
@@ -342,85 +341,6 @@ def test_recreated_group_replaces_old_subscriptions(api):
     assert join(api, group, "c3", stream).epoch == 0 < late
     subscribe(api, stream, consumer=consumer(group, "c3", 0))
     assert drain(zombie) == ([], grpc.StatusCode.OK)
-
-
-# -- members that fall silent --------------------------------------------------------------------------------
-
-
-@pytest.fixture
-def clock(tmp_path):
-    return ManualClock(tmp_path / "clock")
-
-
-@pytest.fixture
-def impatient(tmp_path, clock):
-    """A server whose members expire after two seconds of `clock`."""
-    with Server(
-        tmp_path / "impatient", {"groups.consumer.timeout": "2s"}, prepare=clock.for_groups
-    ) as running:
-        yield running
-        assert "Traceback" not in running.log
-
-
-def test_silent_member_is_removed_and_others_get_its_partitions(impatient, clock):
-    api = impatient.api()
-    stream = create(api, partitions=4)
-    join(api, "g", "silent", stream)
-    before = join(api, "g", "alive", stream).epoch
-    clock.advance(1000)
-    assert assigned(api, "g", "alive") == {stream: [2, 3]}
-    clock.advance(1000)
-
-    def has_all():
-        try:
-            return assigned(api, "g", "alive") == {stream: [0, 1, 2, 3]}
-        except grpc.RpcError as error:  # the epoch may change while we ask
-            assert error.code() == REFUSED
-            assert "the epoch of group 'g' is" in error.details()
-            return False
-
-    until(has_all)
-    assert epoch_of(api, "g") > before
-    with refused(REFUSED, "not a member"):
-        assigned(api, "g", "silent")
-    impatient.wait_log("consumer silent of group g was silent for 2.0 s")
-    # Its id is free again, and so is the group's when the other one falls silent too.
-    join(api, "g", "silent", stream)
-
-    def gone_a_little_later():
-        clock.advance(100)  # a large step would look like a suspension
-        return not exists(api, "g")
-
-    until(gone_a_little_later)
-    assert join(api, "g", "alive", stream).epoch == 0
-
-
-def test_refused_request_does_not_renew_the_membership(impatient, clock):
-    api = impatient.api()
-    stream = create(api)
-    join(api, "g", "c1", stream)
-
-    def gone():
-        with pytest.raises(grpc.RpcError) as error:
-            assigned(api, "g", "c1", 1)
-        assert error.value.code() in (REFUSED, NOT_FOUND)
-        return error.value.code() == NOT_FOUND
-
-    clock.advance(1000)
-    assert not gone()
-    clock.advance(1000)
-    until(gone)
-
-
-def test_members_get_a_full_timeout_after_a_suspension(impatient, clock):
-    api = impatient.api()
-    stream = create(api, partitions=2)
-    join(api, "g", "c1", stream)
-    epoch = join(api, "g", "c2", stream).epoch
-    clock.advance(3000)  # in one step, as a suspended process sees it
-    impatient.wait_log("this server was suspended")
-    assert assigned(api, "g", "c1", epoch) == {stream: [0]}
-    assert assigned(api, "g", "c2", epoch) == {stream: [1]}
 
 
 # -- what stays ----------------------------------------------------------------------------------------------

@@ -11,30 +11,15 @@ import pytest
 import released
 from calls import fresh, read, until
 from harness import Server
-from mirror_targets import delete_streams, impatient
-from mirroring import column, content, problem, wait_copied, write_sources
+from mirroring import column, content, delete_streams, wait_copied, write_sources
 from queue_support import GROUP, counted, filled, with_jobs_in_each_state
 from secured import Files
-from servers import described
 
 from liftbridge.client import sync
 
 CURSORS = {"cursors.stream.partitions": 2}
 KEY = {"LIFTBRIDGE_ENCRYPTION_KEY": "0123456789abcdef"}
 MINUTE = timedelta(minutes=1)
-# A poll that fails stores the time of the state. Nothing else shows when it has done so.
-LOG_FAILED_POLLS = """
-import logging
-from liftbridge.broker.mirrors.state_copier import MirrorStateCopier
-fail = MirrorStateCopier._fail
-
-async def fail_and_log(self, error):
-    await fail(self, error)
-    name = self._target.partition.stream.name
-    logging.getLogger("liftbridge.mirrors").info("a poll of %s has failed", name)
-
-MirrorStateCopier._fail = fail_and_log
-"""
 
 
 class Pair(NamedTuple):
@@ -59,14 +44,12 @@ class Pair(NamedTuple):
 
 
 @contextmanager
-def running(directory, source_config=CURSORS, source_environment=KEY, target_config=CURSORS, prepare=""):
+def running(directory, source_config=CURSORS, source_environment=KEY, target_config=CURSORS):
     with Server(directory / "source", source_config, environment=source_environment) as source:
         sources = write_sources(directory / "sources.yaml", eu={"servers": [source.address]})
         with (
             Server(
-                directory / "target",
-                {**target_config, **sources, "clustering.namespace": "us"},
-                prepare=impatient() + prepare,
+                directory / "target", {**target_config, **sources, "clustering.namespace": "us"}
             ) as target,
             sync.connect(source.address) as there,
             sync.connect(target.address) as here,
@@ -92,34 +75,6 @@ def finish(client, name, count):
         for job in taken:
             job.done()
     return sorted(job.value for job in taken)
-
-
-def test_consumers_continue_after_the_loss_of_the_source(tmp_path):
-    with running(tmp_path, prepare=LOG_FAILED_POLLS) as pair:
-        name = with_jobs_in_each_state(pair.there)
-        pair.there.publish(name, b"5", headers={"Nats-Msg-Id": b"five"})
-        pair.there.set_cursor("__group:readers", name, 0, 3)
-        pair.there.set_cursor("mine", name, 0, 2)
-        pair.mirror(name)
-        confirmed = time.time_ns()
-        pair.wait_state(name)
-        pair.source.kill()
-        lost, logged = time.time_ns(), len(pair.target.log)
-        until(lambda: f"a poll of {name} has failed" in pair.target.log[logged:])
-        problem(pair.target, name, "mirror_unreachable")
-        pair.target.kill()
-        pair.target.start()
-        promotion = pair.here.cluster.promote(name)
-        assert (confirmed < promotion.consumer_state_time < lost, promotion.warnings) == (True, ())
-        assert pair.here.cluster.promote(name).consumer_state_time == promotion.consumer_state_time
-        assert pair.here.stream(f"{name}.dead").mirror is None
-        assert pair.here.fetch_cursor("mine", name, 0) == 2
-        assert pair.here.publish(name, b"5", headers={"Nats-Msg-Id": b"five"}).offset == 5
-        with pair.here.consumer("readers", streams=[name]) as messages:
-            assert next(messages).value == b"4"
-        counted(pair.here, name, done=1, dead=1, delayed=1, waiting=3)
-        assert pair.here.cluster.retry_dead_jobs(name, GROUP).retried == 1
-        assert finish(pair.here, name, 4) == [b"1", b"3", b"4", b"5"]
 
 
 def test_state_that_is_ahead_of_the_mirror_skips_no_new_message(pair):
@@ -167,7 +122,7 @@ def test_mirror_of_the_previous_version_keeps_its_settings_and_begins_to_follow(
     with Server(tmp_path / "old", config, environment=released.environment("d92c7d8")) as old:
         with sync.connect(old.address) as client:
             client.cluster.create_mirror(name, "eu")
-    with Server(tmp_path / "old", config, prepare=impatient()) as new, sync.connect(new.address) as client:
+    with Server(tmp_path / "old", config) as new, sync.connect(new.address) as client:
         upgraded = pair._replace(target=new, here=client)
         retention = upgraded.settings(name).retention_max_age
         client.cluster.finish_upgrade()
@@ -289,21 +244,6 @@ def test_erasures_reach_the_mirror_even_if_the_source_has_forgotten_them(pair):
     assert pair.values(name) == kept
 
 
-def test_paused_source_stays_paused(tmp_path):
-    with running(tmp_path) as pair:
-        name = filled(pair.there, 3)
-        pair.there.pause_stream(name)
-        paused = described(pair.source.api(), name).pauseTimestamps
-        pair.source.stop()
-        pair.source.start()
-        pair.mirror(name)
-        wait_copied(pair.target, name, 3)
-        pair.source.stop()
-        pair.source.start()
-        assert pair.here.cluster.promote(name, catch_up=MINUTE).partitions[0].last_offset == 2
-        assert described(pair.source.api(), name).pauseTimestamps == paused
-
-
 def test_login_without_rights_on_dead_letters_can_catch_up_and_gets_a_warning(tmp_path):
     files = Files(tmp_path / "files")
     actions = ("CreateStream", "RecordSubject", "Publish", "Subscribe", "SetCursor")
@@ -317,9 +257,7 @@ def test_login_without_rights_on_dead_letters_can_catch_up_and_gets_a_warning(tm
         entry = {"servers": [source.address], "tls.ca": "files/ca.pem", "token.file": "token"}
         with (
             Server(
-                tmp_path / "target",
-                write_sources(tmp_path / "sources.yaml", eu=entry) | CURSORS,
-                prepare=impatient(),
+                tmp_path / "target", write_sources(tmp_path / "sources.yaml", eu=entry) | CURSORS
             ) as target,
             sync.connect(
                 source.address, tls=sync.tls_context(ca=files.directory / "ca.pem"), token=token

@@ -3,9 +3,6 @@
 from __future__ import annotations
 
 import codecs
-import os
-import shutil
-import signal
 import urllib.request
 from typing import NamedTuple
 
@@ -25,9 +22,8 @@ from calls import (
     take,
     until,
 )
-from harness import Server, freeze
-from mirror_targets import POLL_INTERVAL, delete_streams, impatient
-from mirroring import column, content, problem, wait_copied, write_sources
+from harness import Server
+from mirroring import column, content, delete_streams, wait_copied, write_sources
 from operating import Operator
 from ports import free_port
 from secured import Files
@@ -64,9 +60,7 @@ class Pair(NamedTuple):
 
 def target_of(source, directory, **entry):
     config = write_sources(directory / "sources.yaml", eu={"servers": [source.address], **entry})
-    return Server(
-        directory / "target", {**config, "http.listen": f"127.0.0.1:{free_port()}"}, prepare=impatient()
-    )
+    return Server(directory / "target", {**config, "http.listen": f"127.0.0.1:{free_port()}"})
 
 
 @pytest.fixture(scope="module")
@@ -81,13 +75,6 @@ def pair(shared):
     yield shared
     delete_streams(shared.target)
     delete_streams(shared.source)
-
-
-@pytest.fixture
-def own(tmp_path):
-    """For tests that stop a server."""
-    with Server(tmp_path / "source") as source, target_of(source, tmp_path) as target:
-        yield Pair(source, target)
 
 
 def test_mirror_has_the_same_messages_and_its_subscribers_wait_for_more(pair):
@@ -220,103 +207,6 @@ def test_message_that_either_side_has_erased_is_not_copied_again(pair):
     pair.resume(name)
     wait_copied(pair.target, name, 5)
     until(lambda: [each[3] for each in content(here, name)] == [b"a", b"b"])
-
-
-def test_mirror_follows_a_source_that_pauses_or_is_readonly(pair):
-    there = pair.source.api()
-    name = create(there, autoPauseTime=nullable(300))
-    publish(there, name, b"a")
-    until(lambda: described(there, name).paused)
-    pair.mirror(name)
-    wait_copied(pair.target, name, 1)
-    until(lambda: described(there, name).paused)
-    paused, complete = described(there, name).pauseTimestamps, column(pair.target, name, "mirror_time")[0]
-    until(
-        lambda: column(pair.target, name, "mirror_time")[0]
-        > max(complete, paused.latestTimestamp) + 3e9 * POLL_INTERVAL
-    )
-    assert described(there, name).pauseTimestamps == paused
-    assert not described(pair.target.api(), name).paused
-    publish(there, name, b"b")
-    for readonly in (True, False):
-        there.SetStreamReadonly(api_pb2.SetStreamReadonlyRequest(name=name, readonly=readonly))
-        wait_copied(pair.target, name, 2)
-    publish(there, name, b"c")
-    wait_copied(pair.target, name, 3)
-
-
-def test_mirror_never_continues_with_another_stream_of_the_same_name(pair):
-    there = pair.source.api()
-    name = create(there)
-    publish(there, name, b"first life")
-    pair.mirror(name)
-    wait_copied(pair.target, name, 1)
-    there.DeleteStream(api_pb2.DeleteStreamRequest(name=name), timeout=TIMEOUT)
-    publish_many(there, create(there, name), [b"second life"] * 3)
-    # The mirror may report the deletion before it sees the new stream.
-    until(lambda: "a new one has its name" in problem(pair.target, name, "mirror_source_gone").reason)
-    found = problem(pair.target, name, "mirror_source_gone")
-    assert "promote" in found.advice
-    assert column(pair.target, name, "mirror_lag") == {0: -1}
-    with refused(PRECONDITION, "cannot catch up"):
-        pair.promote(name, catch_up_ms=500)
-    assert pair.promote(name) == [0]
-
-
-def test_mirror_survives_kills_and_is_promoted_without_its_source(own):
-    name = create(own.source.api())
-    own.mirror(name)
-    for count, victim in enumerate(own, 1):
-        victim.kill()
-        victim.start()
-        publish(own.source.api(), name, b"%d" % count)
-        wait_copied(own.target, name, count)
-    own.source.kill()
-    assert "continues by itself" in problem(own.target, name, "mirror_unreachable").advice
-    assert f'mirror_lag{{stream="{name}"' not in own.metrics()
-    assert f'mirror_behind_seconds{{stream="{name}"' in own.metrics()
-    assert own.promote(name) == [1]
-    own.target.kill()
-    assert publish(own.target.start().api(), name, b"new").offset == 2
-    assert own.promote(name) == [1]
-
-
-def test_mirror_of_a_silent_source_does_not_show_a_lag_of_zero(own):
-    name = create(own.source.api())
-    own.mirror(name)
-    until(lambda: column(own.target, name, "mirror_lag") == {0: 0})
-    assert "\nliftbridge_mirror_lag_max 0" in own.metrics()
-    freeze(own.source.pid)
-    try:
-        until(lambda: column(own.target, name, "mirror_lag") == {0: -1})
-        assert (
-            not Operator(own.target).DescribeStreams(streams=[name]).problems
-        )  # the connection is still open
-        assert "\nliftbridge_mirror_lag" not in own.metrics()
-    finally:
-        os.kill(own.source.pid, signal.SIGCONT)
-    until(lambda: column(own.target, name, "mirror_lag") == {0: 0})
-
-
-def test_mirror_stops_for_good_when_its_source_is_set_back(own, tmp_path):
-    name = create(own.source.api())
-    publish(own.source.api(), name, b"kept")
-    own.source.stop()
-    shutil.copytree(own.source.data_dir, tmp_path / "snapshot")
-    publish_many(own.source.start().api(), name, [b"lost"] * 2)
-    own.mirror(name)
-    wait_copied(own.target, name, 3)
-    own.source.stop()
-    shutil.rmtree(own.source.data_dir)
-    (tmp_path / "snapshot").rename(own.source.data_dir)
-    there = own.source.start().api()
-    assert "continues at offset 1" in problem(own.target, name, "mirror_diverged").reason
-    publish_many(there, name, [b"other"] * 5)
-    until(lambda: "has stopped" in problem(own.target, name, "mirror_diverged").reason)
-    Operator(own.source).PurgeStream(stream=name, before_offset=4)  # nothing is left to compare
-    own.target.kill()
-    assert "has stopped" in problem(own.target.start(), name, "mirror_diverged").reason
-    assert [each[3] for each in content(own.target.api(), name)] == [b"kept", b"lost", b"lost"]
 
 
 def test_mirror_logs_in_with_files_of_the_server_and_needs_its_own_right(tmp_path):

@@ -6,7 +6,6 @@ from pathlib import Path
 import pytest
 from calls import create, publish, read, until
 from harness import Server
-from servers import constants
 
 PARTITIONS = 140
 FILES = 120
@@ -15,8 +14,7 @@ LIMITED = f"import resource; resource.setrlimit(resource.RLIMIT_NOFILE, ({FILES}
 
 @pytest.mark.parametrize("policy", ["always", "never"])
 def test_server_has_more_partitions_than_open_files(tmp_path, policy):
-    prepare = LIMITED + constants("broker.partitions.streams", OPEN_FILES_POLL_INTERVAL=0.2)
-    with Server(tmp_path / "server", {"streams.sync.policy": policy}, prepare=prepare) as server:
+    with Server(tmp_path / "server", {"streams.sync.policy": policy}, prepare=LIMITED) as server:
         api = server.api()
         streams = [create(api, partitions=PARTITIONS // 4) for _ in range(4)]
         for turn in range(2):

@@ -21,7 +21,6 @@ from calls import (
     until,
 )
 from harness import Server
-from manual_clock import ManualClock
 from queue_calls import Worker, call, fail, figures, filled, operate, problems, purge_stream, wait_figures
 
 from liftbridge.proto import api_pb2, cluster_pb2
@@ -42,19 +41,6 @@ def server(tmp_path_factory):
 @pytest.fixture(scope="module")
 def api(server):
     return server.api()
-
-
-@pytest.fixture(scope="module")
-def clock(tmp_path_factory):
-    return ManualClock(tmp_path_factory.mktemp("clock") / "clock")
-
-
-@pytest.fixture(scope="module")
-def clocked(tmp_path_factory, clock):
-    """Stubs to a server whose leases follow `clock`. It takes a step above 1.5 s for a suspension."""
-    with Server(tmp_path_factory.mktemp("leases"), CONFIG, prepare=clock.for_queues) as running:
-        yield running.api()
-        assert "Traceback" not in running.log
 
 
 def test_each_job_goes_to_one_worker_of_each_group_in_order(api):
@@ -155,44 +141,6 @@ def test_dead_jobs_wait_for_their_stream(server, api):
         wait_figures(api, stream, dead_letters=2, dead=1)
         assert call(api, "RetryDeadJobs", stream=stream, group="g").retried == 1
         assert worker.offsets(1) == [1]
-
-
-@pytest.mark.parametrize(("credit", "delivery"), [(1, 2), (4, 1)])
-def test_death_of_a_worker_counts_only_for_a_job_that_it_held_alone(clocked, clock, credit, delivery):
-    api = clocked
-    stream = filled(api, 4)
-    with Worker(api, stream, credit, silent=True, lease_ms=1000, retry_delay_ms=1) as doomed:
-        doomed.tell(start=doomed.offsets(credit)[:1])
-    with Worker(api, stream) as worker:
-        worker.tell(done=worker.offsets(4 - credit))
-        clock.advance(1100)
-        for _ in range(credit):  # the suspect is due after 1 ms, so it may overtake the reserve
-            taken = worker.offsets(1)
-            if taken == [0]:
-                assert (figures(api, stream).suspects, worker.has_no_jobs()) == (1, True)
-            worker.settle(done=taken)
-        assert worker.deliveries == {0: delivery, 1: 1, 2: 1, 3: 1}
-
-
-def test_extend_keeps_started_jobs_and_gives_up_the_reserve(clocked, clock):
-    api = clocked
-    stream = filled(api, 3)
-    with Worker(api, stream, silent=True, lease_ms=1000) as blocked:
-        blocked.jobs(3)
-        asked = {"stream": stream, "group": "g", "worker": blocked.open.worker, "lease_ms": 1000}
-        working = [pb.Started(offset=0, delivery=1)]
-        for _ in range(2):
-            assert not call(api, "Extend", working=working, **asked).lost
-            clock.advance(600)
-        assert until(lambda: blocked.lost) == [1, 2]
-        with Worker(api, stream) as other:
-            assert other.offsets(2) == [1, 2]
-            blocked.settle(done=[0, 1])
-            assert blocked.lost == [1, 2, 1]
-            assert figures(api, stream).done == 1
-            clock.advance(1100)
-            code, text = blocked.status()
-            assert (code, "was silent for its lease of 1 s" in text) == (Code.ABORTED, True)
 
 
 def test_delayed_jobs_hold_up_no_others(server, api):

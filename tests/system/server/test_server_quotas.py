@@ -30,7 +30,6 @@ from calls import (
 from harness import Server, run_command
 from queue_calls import Worker
 from secured import MODEL, Files
-from servers import constants
 
 from liftbridge.client import AckPolicy, sync
 from liftbridge.console.findings import _quotas
@@ -63,9 +62,7 @@ def server(files):
         "limits.inflight.connection.max.bytes": 1 << 20,
         "streams.sync.policy": "never",
     }
-    # Leaves a busy server several seconds to refuse a call before its deadline.
-    prepare = constants("broker.quotas.publishing", MAX_WAIT_FRACTION=0.25)
-    with Server(files.directory / "server", config, prepare=prepare) as running:
+    with Server(files.directory / "server", config) as running:
         yield running
         assert "Traceback" not in running.log
 
@@ -155,8 +152,9 @@ def test_connections_of_a_login_share_its_quota_and_others_do_not_wait(files, se
     stream, other = create(api), fresh("user")
     publish(api, stream, bytes(50_000))
     publish(api, create(api), bytes(1_000_000))  # the quota of 25 seconds
+    # The server waits for four fifths of the timeout. The rest has to be enough for a busy one to refuse.
     with refused(EXHAUSTED, f"client {user!r} is above its quota of 40000 per second"):
-        files.api(server, user).Publish(PublishRequest(stream=stream, value=b"late"), timeout=8)
+        files.api(server, user).Publish(PublishRequest(stream=stream, value=b"late"), timeout=15)
     api.SetCursor(api_pb2.SetCursorRequest(stream=stream, cursorId="c", offset=0), timeout=TIMEOUT)
     assert publish(files.api(server, other), stream, b"other").offset == 1
     assert reached(files, server, user) == {"quotas.client.publish.bytes"}

@@ -22,7 +22,8 @@ from virtual_cluster.raw_rpc import CallEndedError, RawCall
 from virtual_cluster.steps import STREAM
 
 TIMEOUT = 30  # only failing scenarios wait so long
-POLL_INTERVAL = 0.1
+# Between two attempts of `poll`. A call costs as much processor time as a cluster that idles for 0.1 s.
+FIRST_DELAY, MAX_DELAY = 0.02, 0.5
 
 
 async def poll(get: Callable[[], Any], accept: Callable[[Any], Any] = bool, seconds: float = TIMEOUT) -> Any:
@@ -30,7 +31,7 @@ async def poll(get: Callable[[], Any], accept: Callable[[Any], Any] = bool, seco
 
     A failed call counts as "not yet", because a server that is starting answers with errors.
     """
-    last = None
+    last, delay = None, FIRST_DELAY
     with trio.move_on_after(seconds):
         while True:
             try:
@@ -40,7 +41,8 @@ async def poll(get: Callable[[], Any], accept: Callable[[Any], Any] = bool, seco
             else:
                 if accept(last):
                     return last
-            await trio.sleep(POLL_INTERVAL)
+            await trio.sleep(delay)
+            delay = min(2 * delay, MAX_DELAY)
     raise AssertionError(f"not within {seconds:g} s; the last result was {last!r}")
 
 
