@@ -224,7 +224,7 @@ class ClusterMembershipManager:
         await trio.to_thread.run_sync(finish_replacement, self._data)
         if MetadataJournal.exists(self._data.path / METADATA_DIRECTORY):
             if await trio.to_thread.run_sync(self._rejoining.begin_anew):
-                self._revisions.begin_anew()
+                self._revisions.begin_anew(time.time_ns() // 10**6)
             await self._start_discovery()
             await replace_old_copy(self._data, self._revisions, self._discovery, self._identify, self._search)
         elif clustering.raft_bootstrap_seed:
@@ -291,7 +291,7 @@ class ClusterMembershipManager:
             peers=self._config.clustering.raft_bootstrap_peers,
         )
         await trio.to_thread.run_sync(create_initial_journal, self._data, decision)
-        self._revisions.begin_anew()
+        self._revisions.begin_anew(time.time_ns() // 10**6)
         self._fresh = True
 
     async def _start_controller(self) -> MetadataController:

@@ -37,9 +37,13 @@ class DataDirectoryRevision:
         if revision > self._inherited and revision not in self._issued:
             self.newer = max(self.newer, revision)
 
-    def begin_anew(self) -> None:
-        """Jump past every revision that other servers may remember, after repairing an outdated directory."""
-        self.own = self._inherited = max(self.own, self.newer) + (_SKIPPED_REVISIONS << RANDOM_BITS)
+    def begin_anew(self, now_ms: int) -> None:
+        """Jump past every revision that other servers may remember, for an empty or a repaired directory.
+
+        An empty one knows nothing of the directory that it replaces, except that it began at an earlier time.
+        """
+        highest = max(self.own, self.newer, now_ms << RANDOM_BITS)
+        self.own = self._inherited = highest + (_SKIPPED_REVISIONS << RANDOM_BITS)
         self.newer = 0
 
     def following(self, noise: int) -> int:
