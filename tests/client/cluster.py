@@ -111,7 +111,7 @@ class Node:
                 self._cluster.falls_after = None
                 self._cluster.leader = self._cluster.next_leader
                 context.abort(*self._cluster.fall)
-        context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "end of the range")
+        context.abort(grpc.StatusCode.RESOURCE_EXHAUSTED, "Stop offset reached")
 
 
 class Cluster:

@@ -122,8 +122,8 @@ def test_connecting_asks_for_no_streams(shared, backend):
         async with lc.connect(shared.address) as client:
             await client.create_stream(fresh())
         async with lc.connect(shared.address) as client:
-            assert set(client._router._known.streams) <= {"__cursors"}
-            assert client._router._known.brokers
+            assert set(client._router.streams._entries) <= {"__cursors"}
+            assert client._router._brokers
 
     run(backend, scenario)
 

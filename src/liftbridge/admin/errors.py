@@ -14,7 +14,7 @@ import sys
 
 from liftbridge.admin.deferred import lc
 from liftbridge.backup.reporting import BackupError
-from liftbridge.protocol.reasons import Reason, without_quotations
+from liftbridge.protocol.reasons import Reason
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -65,12 +65,8 @@ def unreadable_file_error(file: object, error: OSError) -> CommandError:
     )
 
 
-_START_SERVER = "start a server with `liftbridge dev`, or name one with --server or a context"
 _LIST_STREAMS = "`liftbridge stream list` shows the existing streams"
 _STATUS = "`liftbridge cluster status` shows whether servers are missing"
-_NO_CONTROLLER = (
-    "a change needs a majority of the servers: start those that `liftbridge cluster status` names"
-)
 
 
 @functools.cache
@@ -116,29 +112,23 @@ def _error_table() -> tuple[tuple[type[lc.LiftbridgeError], ExitStatus, str], ..
         ),
         (lc.UnsupportedError, ExitStatus.FAILED, "this server is too old for the command"),
         (lc.UnauthenticatedError, ExitStatus.DENIED, "give a valid token with --token-file, or --tls-cert"),
-        (lc.LogTruncatedError, ExitStatus.FAILED, ""),
     )
 
 
-_TLS_CAUSES = (
-    ("this client uses none", "connect with --tls, or with --tls-ca FILE for a private CA"),
-    ("does not use TLS on this port", "connect with --no-tls"),
-)
-_CAUSES = (
-    ("cannot connect to 127.0.0.1:9292:", _START_SERVER),
-    ("has no leader", "`liftbridge cluster status` shows the affected partitions"),
-    ("service not known", "check the name of the host in --server or the context"),
-    ("cannot connect to", "start the server there, or name another one with --server or a context"),
-    ("Liftbridge has a port of its own", ""),
-    ("clients have another, usually 9292", ""),
-    ("limits.streams.per.connection", "make fewer calls at a time, or raise the limit"),
-    ("perhaps no stream records the subject", ""),
-    ("no such partition", "`liftbridge stream info STREAM` shows its partitions"),
-    ("a request message of", "split it, or raise limits.request.max.bytes of the server"),
-    ("max_payload", "split it, or raise max_payload of NATS"),
-    ("clustering.replication.max.bytes", "split it, or raise that key of the server"),
-)
-"""Phrases that identify the cause of an error, with the advice for each. The first match applies."""
+_ADVICE_BY_REASON: dict[str, str] = {
+    Reason.CONNECT_FAILED: "start the server there, or name another one with --server or a context; "
+    "`liftbridge dev` starts one on this machine",
+    Reason.HOST_NOT_FOUND: "check the name of the host in --server or the context",
+    Reason.WRONG_PORT: "",
+    Reason.TLS_REQUIRED: "connect with --tls, or with --tls-ca FILE for a private CA",
+    Reason.TLS_NOT_OFFERED: "connect with --no-tls",
+    Reason.TOO_MANY_CALLS: "make fewer calls at a time, or raise the limit",
+    Reason.NO_LEADER: "`liftbridge cluster status` shows the affected partitions",
+    Reason.NO_CONTROLLER: "a change needs a majority of the servers: start those that "
+    "`liftbridge cluster status` names",
+    Reason.PARTITION_NOT_FOUND: "`liftbridge stream info STREAM` shows its partitions",
+}
+"""Advice that is more specific than that of the error's class."""
 
 
 def explain(error: BaseException) -> tuple[ExitStatus, str] | None:
@@ -151,22 +141,19 @@ def explain(error: BaseException) -> tuple[ExitStatus, str] | None:
     if isinstance(error, BackupError):
         return ExitStatus[error.failure.name], str(error)
     if isinstance(error, lc.LiftbridgeError):
-        for kind, status, advice in _error_table():
-            if isinstance(error, kind):
-                return status, _error_text(error, _advice_on(error, advice))
-        leaderless = isinstance(error, lc.RpcError) and error.reason == Reason.NO_CONTROLLER
-        return ExitStatus.FAILED, _error_text(error, _NO_CONTROLLER if leaderless else "")
+        status, advice = next(
+            (row[1:] for row in _error_table() if isinstance(error, row[0])), (ExitStatus.FAILED, "")
+        )
+        if not isinstance(error, lc.RpcError):
+            return status, str(error)
+        # These two classes have the reason of an underlying error, which is not what the user must act on.
+        if not isinstance(error, (lc.UnknownOutcomeError, lc.UnreachableServerError)):
+            advice = _ADVICE_BY_REASON.get(error.reason, advice)
+        text = error.message or error.code.name
+        if isinstance(error, (lc.StreamExistsError, lc.PartitionReadonlyError, lc.PartitionPausedError)):
+            text = text.partition("; ")[0]  # the server's own advice names RPCs rather than commands
+        return status, f"{text}; {advice}" if advice else text
     return None
-
-
-def _advice_on(error: lc.LiftbridgeError, advice: str) -> str:
-    """Return the advice for the specific cause in the error message, or else the given default `advice`."""
-    text = without_quotations(error.message if isinstance(error, lc.RpcError) else str(error))
-    several = lc.UnavailableError, lc.DeadlineExceededError, lc.NotFoundError, lc.MessageTooLargeError
-    if not isinstance(error, several) or isinstance(error, lc.UnreachableServerError):
-        return advice
-    causes = _TLS_CAUSES if isinstance(error, lc.TlsError) else _CAUSES
-    return next((found for words, found in causes if words.lower() in text.lower()), advice)
 
 
 def contains_exception(error: BaseException, kind: type[BaseException]) -> bool:
@@ -174,11 +161,3 @@ def contains_exception(error: BaseException, kind: type[BaseException]) -> bool:
     if isinstance(error, BaseExceptionGroup):
         return any(contains_exception(inner, kind) for inner in error.exceptions)
     return isinstance(error, kind)
-
-
-def _error_text(error: lc.LiftbridgeError, advice: str) -> str:
-    text = error.message or error.code.name if isinstance(error, lc.RpcError) else str(error)
-    if isinstance(error, (lc.StreamExistsError, lc.PartitionReadonlyError, lc.PartitionPausedError)):
-        # Drop the advice in the error message, since it refers to Python methods rather than commands.
-        text = text.partition("; ")[0].partition(": publish to it")[0]
-    return f"{text}; {advice}" if advice and advice not in text else text

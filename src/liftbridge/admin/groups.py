@@ -168,10 +168,10 @@ async def delete_group(client: lc.Client, name: str) -> int:
     if group.members:
         names = ", ".join(repr(member.id) for member in group.members[:3])
         text = f"group {name!r} has members, such as {names}: stop them first"
-        raise lc.RpcError(lc.StatusCode.FAILED_PRECONDITION, text)
+        raise lc.RpcError.of(lc.Reason.FAILED_PRECONDITION, text)
     if found.incomplete:
         text = f"the positions of group {name!r} are not known: {found.incomplete}"
-        raise lc.RpcError(lc.StatusCode.FAILED_PRECONDITION, text)
+        raise lc.RpcError.of(lc.Reason.FAILED_PRECONDITION, text)
     stored = [each for each in group.positions if each.position is not None]
     for each in stored:
         await client.set_cursor(

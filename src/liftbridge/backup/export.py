@@ -150,7 +150,7 @@ class StreamExporter:
         if found is None or found.creation_timestamp != self._created.setdefault(
             name, found.creation_timestamp
         ):
-            raise lc.StreamDeletedError(lc.StatusCode.NOT_FOUND, f"stream {name!r} was deleted")
+            raise lc.StreamDeletedError.of(lc.Reason.STREAM_DELETED, f"stream {name!r} was deleted")
         return found
 
     async def _write_stream(self, info: lc.StreamInfo, known: lc.Metadata) -> None:
@@ -276,8 +276,6 @@ class StreamExporter:
                                 size = 0
                         left -= len(batch)
                         advance(len(batch))
-        except lc.InvalidArgumentError:
-            pass  # retention has removed all the requested messages
         except lc.NotFoundError:
             raise
         except lc.LiftbridgeError as error:

@@ -20,9 +20,10 @@ from liftbridge.client._cluster.cluster import Cluster
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._connections.connection import NO_METADATA
 from liftbridge.client._connections.credentials import AuthTokenProvider, Token
-from liftbridge.client._connections.routing import CURSORS, RpcRouter, open_router
+from liftbridge.client._connections.routing import RpcRouter, open_router
+from liftbridge.client._connections.stream_cache import CURSORS
 from liftbridge.client._groups.consumer import Consumer
-from liftbridge.client._publish.key_warnings import UnpartitionedKeyWarner
+from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.producers import ProducerPool
 from liftbridge.client._publish.publisher import Publisher
@@ -47,6 +48,7 @@ from liftbridge.client._util.background import ScopedTask
 from liftbridge.client.errors import (
     CursorsDisabledError,
     NotFoundError,
+    Reason,
     StreamDeletedError,
     StreamExistsError,
 )
@@ -98,7 +100,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         self._router = router
         self._options = options
         self._producers = ProducerPool()
-        self._key_warnings = UnpartitionedKeyWarner(router, options)
+        self._warnings = IgnoredArgumentWarner(router, options)
         self.cluster = Cluster(router, options)
         """The operator API."""
         self.partition_watch = PartitionWatcher(router, options)
@@ -337,7 +339,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             partitioner: `by_key`, a `RoundRobin()`, or your own `Partitioner`.
             ack_policy: When the server acknowledges the message.
             expected_offset: The offset that the message must get in a stream with optimistic concurrency
-                control, or -1 for any.
+                control, or -1 for any. Other streams ignore it, which is logged once as a warning.
             correlation_id: An id that is returned in the ack.
             timeout: Seconds to wait for the ack. By default, the message is resent whenever no ack
                 arrives within `Options.ack_timeout`, for up to `Options.retry_timeout` in total. It is
@@ -378,7 +380,9 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         except TypeError as error:
             raise wrong_type(error, value, key, headers) from None
         if key and partition is None and partitioner is None:
-            self._key_warnings.note(stream)
+            self._warnings.note_key(stream)
+        if expected_offset != -1:
+            await self._warnings.check_expected_offset(stream)
         options = self._options
         producer = None
         if ack_policy is not AckPolicy.NONE and await self._router.takes_numbers():
@@ -496,7 +500,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             self._options,
             policy=ack_policy,
             partitioner=partitioner,
-            key_warnings=self._key_warnings,
+            warnings=self._warnings,
             max_in_flight=max_in_flight,
             max_bytes=max_bytes,
             ack_timeout=ack_timeout or self._options.ack_timeout,
@@ -748,15 +752,16 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
     ) -> bytes:
         timeout = timeout or self._options.timeout
         try:
-            count = len((await self._router.stream(CURSORS, timeout)).partitions)
+            # The number of its partitions never changes, so an expired entry is as good as a new one.
+            cursors = self._router.streams.peek(CURSORS) or await self._router.stream(CURSORS, timeout)
         except NotFoundError as error:
             text = (
                 "this cluster stores no cursors, which consumer groups need: set cursors.stream.partitions "
                 "to 1 or more in the configuration of a server, and restart it"
             )
-            raise CursorsDisabledError(error.code, text) from error
+            raise CursorsDisabledError(error.code, text, reason=Reason.CURSORS_DISABLED) from error
         key = f"{request.cursorId},{request.stream},{request.partition}"
-        cursors_partition = zlib.crc32(key.encode()) % count
+        cursors_partition = zlib.crc32(key.encode()) % len(cursors.partitions)
         try:
             return await self._router.call_leader(
                 method, request.SerializeToString(), CURSORS, cursors_partition, timeout, metadata
@@ -764,7 +769,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         except NotFoundError as error:
             if not metadata:
                 raise
-            raise StreamDeletedError(error.code, error.message) from error
+            raise error.reworded(StreamDeletedError) from error
 
     async def _call(self, method: str, request: Any, timeout: float | None) -> bytes:
         return await self._router.call(method, request.SerializeToString(), timeout or self._options.timeout)

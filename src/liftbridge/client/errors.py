@@ -4,6 +4,9 @@ Every exception is a `LiftbridgeError`, and those with a gRPC status are `RpcErr
 of its own is raised as a plain `RpcError`. `UnknownOutcomeError` is reserved for published messages that may
 or may not be stored.
 
+The client creates its own errors with `RpcError.of` and `RpcError.reworded`, so each has an explicit reason.
+Only for the answer of a server that sends none does the constructor derive one from the text.
+
 Each error message ends with a suggested next step. If that step is the same for all errors of a class, it is
 in the class attribute `advice`.
 """
@@ -11,9 +14,10 @@ in the class attribute `advice`.
 from __future__ import annotations
 
 import enum
-from typing import ClassVar
+from typing import Any, TypeVar
 
-from liftbridge.protocol.reasons import Reason, reason_in_text
+from liftbridge.protocol.error_texts import reason_in_text
+from liftbridge.protocol.reasons import Reason
 
 __all__ = [
     "AckTimeoutError",
@@ -73,11 +77,22 @@ class StatusCode(enum.IntEnum):
 
 
 class LiftbridgeError(Exception):
-    """The base class of all client errors."""
+    """The base class of all client errors. They can be pickled and copied."""
+
+    def __reduce__(self) -> tuple[Any, ...]:
+        # By default the class would be called with `args`, which subclasses with other parameters reject.
+        return _uninitialized, (type(self),), {"args": self.args, **vars(self)}
+
+
+def _uninitialized(kind: type[LiftbridgeError]) -> LiftbridgeError:
+    return kind.__new__(kind)
 
 
 class ClientClosedError(LiftbridgeError):
     """A client, publisher or subscription was used after its `async with` block ended."""
+
+
+_E = TypeVar("_E", bound="RpcError")
 
 
 class RpcError(LiftbridgeError):
@@ -89,9 +104,10 @@ class RpcError(LiftbridgeError):
         reason: The machine-readable cause: a `Reason`, a reason that a newer server has introduced, or the
             name of `code` if there is nothing more specific.
         may_have_run: Whether the server may have executed the call despite the error.
+        damaged_offsets: With DATA_LOSS, the first and the last unreadable offset, if they are known.
     """
 
-    advice: ClassVar[str] = ""
+    advice: str = ""
     """A suggested next step, which is appended to the error message."""
 
     def __init__(
@@ -104,6 +120,16 @@ class RpcError(LiftbridgeError):
         self.may_have_run = may_have_run
         self.cut_off = False
         """Whether an earlier attempt of the same call was interrupted and may have been executed."""
+        self.damaged_offsets: tuple[int, int] | None = None
+
+    @classmethod
+    def of(cls: type[_E], reason: Reason, message: str, *, may_have_run: bool = False) -> _E:
+        """Create an error with the usual status code of `reason`."""
+        return cls(StatusCode[reason.code], message, may_have_run=may_have_run, reason=reason)
+
+    def reworded(self, kind: type[_E], message: str = "", *, may_have_run: bool = False) -> _E:
+        """Return an error of class `kind` with the same code and reason, and by default the same message."""
+        return kind(self.code, message or self.message, may_have_run=may_have_run, reason=self.reason)
 
     def __str__(self) -> str:
         text = f"{self.message} ({self.code.name})" if self.message else self.code.name
@@ -168,6 +194,8 @@ class StreamDeletedError(NotFoundError):
 
 class PartitionPausedError(RpcError):
     """The partition is paused. A publish resumes it, and so does `subscribe(..., resume=True)`."""
+
+    advice = "publish to it, or pass resume=True"
 
 
 class PartitionReadonlyError(RpcError):
@@ -294,5 +322,5 @@ _CLASSES: dict[StatusCode, type[RpcError]] = {
 
 
 def from_status(code: StatusCode, message: str, *, may_have_run: bool = True, reason: str = "") -> RpcError:
-    """Return the exception for the gRPC status that ended a call."""
+    """Return the exception for the gRPC status that ended a call. `reason` is empty if none was sent."""
     return _CLASSES.get(code, RpcError)(code, message, may_have_run=may_have_run, reason=reason)

@@ -31,8 +31,8 @@ class Options:
     """The delay before the first retry. It doubles with each retry, up to one second."""
     connect_timeout: float = 5.0
     """The timeout of one connection attempt, including the TLS handshake."""
-    metadata_interval: float = 30.0
-    """How often subscriptions poll for partitions that were added to their stream."""
+    metadata_interval: float = 5.0
+    """How long stream metadata is cached, and so how soon publishers and readers notice added partitions."""
     keepalive_interval: float = 5.0
     """How long a server may be silent while calls are open, before the client sends a PING.
 

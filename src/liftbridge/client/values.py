@@ -237,6 +237,8 @@ class StreamInfo:
     """The subjects that the stream records besides `subject`."""
     mirror: MirrorInfo | None = field(default=None, kw_only=True)
     """The source of a mirror, or None for an ordinary stream. A mirror is read-only but still grows."""
+    ignores_expected_offset: bool = field(default=False, kw_only=True)
+    """Whether the stream lacks optimistic concurrency control. Servers up to 0.4.0 do not report it."""
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -324,6 +326,7 @@ def metadata_of(response: Any) -> Metadata:
                 more_subjects=tuple(entry.moreSubjects),
                 creation_timestamp=entry.creationTimestamp,
                 mirror=MirrorInfo(entry.mirrorSource, entry.mirrorStream) if entry.mirrorSource else None,
+                ignores_expected_offset=entry.ignoresExpectedOffset,
                 partitions={number: partition_of(entry.partitions[number]) for number in entry.partitions},
             )
             for entry in response.streamMetadata

@@ -119,6 +119,4 @@ class ExportResponse:
             self._problems.append({"partition": number, "text": text})
 
     def _note(self, number: int, error: lc.LiftbridgeError) -> None:
-        # These two errors only mean that the requested range is empty.
-        if not isinstance(error, (lc.InvalidArgumentError, lc.PartitionReadonlyError)):
-            self._problems.append({"partition": number, "text": str(to_api_error(error))})
+        self._problems.append({"partition": number, "text": str(to_api_error(error))})

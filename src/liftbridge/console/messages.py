@@ -133,12 +133,9 @@ async def _read(
                     while progress := await subscription.progress():
                         if _take(wanted, part, progress):
                             return
-                part.complete = True
-            except (lc.InvalidArgumentError, lc.PartitionReadonlyError):
-                part.complete = True  # the requested range is empty
             except lc.LiftbridgeError as error:
                 part.problem = str(to_api_error(error))
-                part.complete = True
+            part.complete = True
 
 
 def _take(wanted: MessageQuery, part: _PartitionScanState, progress: Progress) -> bool:

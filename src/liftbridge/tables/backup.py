@@ -18,7 +18,7 @@ from liftbridge.backup.file_format import BackupFileError, check_complete, gap_t
 from liftbridge.client._subscribe.subscription import logger
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
-from liftbridge.client.errors import NotFoundError, StatusCode
+from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.client.values import Gap
 from liftbridge.native._table import PartitionScanCursor, frames_of_backup
 from liftbridge.proto import api_pb2, backup_pb2
@@ -67,7 +67,7 @@ class BackupFileSource:
                 elif block.HasField("messages"):  # all streams come before the first message
                     break
         text = f"{self._path} has no stream {name!r}; it has {', '.join(others) or 'none'}"
-        raise NotFoundError(StatusCode.NOT_FOUND, text)
+        raise NotFoundError.of(Reason.STREAM_NOT_FOUND, text)
 
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
         query = self._query

@@ -20,7 +20,7 @@ from liftbridge.broker.metadata.journal_format import JournalError
 from liftbridge.broker.metadata.journal_recovery import JournalRecoveryReader
 from liftbridge.client._tables.query import TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
-from liftbridge.client.errors import NotFoundError, StatusCode
+from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.client.values import Gap
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.model import StreamRecord
@@ -94,7 +94,7 @@ def _find_stream(path: Path, name: str) -> tuple[Path, dict[int, int]]:
     streams = _streams(path)
     if name not in streams:
         text = f"{path} has no stream {name!r}; it has {', '.join(sorted(streams)) or 'none'}"
-        raise NotFoundError(StatusCode.NOT_FOUND, text)
+        raise NotFoundError.of(Reason.STREAM_NOT_FOUND, text)
     stream = streams[name]
     return path / "streams" / str(stream.stream_id), {each.id: each.purged for each in stream.partitions}
 

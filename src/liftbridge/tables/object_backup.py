@@ -18,7 +18,7 @@ from liftbridge.backup.reporting import BackupError, BackupFailureKind
 from liftbridge.client._subscribe.subscription import logger
 from liftbridge.client._tables.query import LATEST, TableQuery
 from liftbridge.client._tables.table import MessageChunk, TableError
-from liftbridge.client.errors import NotFoundError, StatusCode
+from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.client.values import Gap
 from liftbridge.native._table import PartitionScanCursor
 from liftbridge.proto import api_pb2, backup_pb2
@@ -36,7 +36,7 @@ class ObjectBackupSource:
         store = self._reader.store
         if query.stream not in manifest.streams:
             text = f"{store} has no stream {query.stream!r}; it has {', '.join(manifest.streams) or 'none'}"
-            raise NotFoundError(StatusCode.NOT_FOUND, text)
+            raise NotFoundError.of(Reason.STREAM_NOT_FOUND, text)
         definition = api_pb2.CreateStreamRequest.FromString(manifest.streams[query.stream].definition)
         self.partition_count = max(1, definition.partitions)
         numbers = query.chosen(range(self.partition_count))
@@ -80,5 +80,5 @@ def _table_errors() -> Iterator[None]:
         yield
     except BackupError as error:
         if error.failure is BackupFailureKind.NOT_FOUND:
-            raise NotFoundError(StatusCode.NOT_FOUND, str(error)) from None
+            raise NotFoundError.of(Reason.NOT_FOUND, str(error)) from None
         raise TableError(str(error)) from None

@@ -19,7 +19,7 @@ from liftbridge.cli import main
 from liftbridge.cli.commands import COMMANDS
 from liftbridge.client._connections.routing import NoLeaderError
 
-START = "start a server with `liftbridge dev`"
+START = "`liftbridge dev` starts one"
 
 
 @pytest.mark.parametrize("limit", [5_000, 2_000_000])
@@ -29,7 +29,7 @@ def test_limit_of_a_request_is_named(tmp_path, limit):
         done = cli(
             server, "publish", "--stream", name, "--input", "whole", stdin=b"a" * (limit + 1), status=1
         )
-    assert "raise limits.request.max.bytes of the server" in done.err
+    assert "(limits.request.max.bytes); split it, or raise that limit" in done.err
     assert "max_payload" not in done.err
 
 
@@ -126,28 +126,20 @@ def test_key_with_a_pass_phrase_is_named(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("error", "advice"),
+    ("kind", "reason", "advice"),
     [
-        (lc.UnavailableError(lc.StatusCode.UNAVAILABLE, "cannot connect to 127.0.0.1:9292: refused"), START),
-        (
-            lc.UnavailableError(lc.StatusCode.UNAVAILABLE, "cannot connect to 10.0.0.7:9292: refused"),
-            "start the server there",
-        ),
-        (NoLeaderError(lc.StatusCode.UNAVAILABLE, "partition 0 has no leader"), "liftbridge cluster status"),
-        (
-            lc.UnavailableError(lc.StatusCode.UNAVAILABLE, "the server is stopping"),
-            "liftbridge cluster status",
-        ),
-        (
-            lc.DeadlineExceededError(lc.StatusCode.DEADLINE_EXCEEDED, "(limits.streams.per.connection)"),
-            "make fewer calls at a time",
-        ),
-        (lc.NotFoundError(lc.StatusCode.NOT_FOUND, "No such partition: 7"), "stream info"),
-        (lc.RpcError(lc.StatusCode.INTERNAL, "no known metadata leader"), "a majority of the servers"),
+        (lc.UnavailableError, lc.Reason.CONNECT_FAILED, START),
+        (lc.UnavailableError, lc.Reason.HOST_NOT_FOUND, "check the name of the host"),
+        (NoLeaderError, lc.Reason.NO_LEADER, "shows the affected partitions"),
+        (lc.UnavailableError, lc.Reason.UNAVAILABLE, "liftbridge cluster status"),
+        (lc.DeadlineExceededError, lc.Reason.TOO_MANY_CALLS, "make fewer calls at a time"),
+        (lc.NotFoundError, lc.Reason.PARTITION_NOT_FOUND, "stream info"),
+        (lc.RpcError, lc.Reason.NO_CONTROLLER, "a majority of the servers"),
+        (lc.UnknownOutcomeError, lc.Reason.CONNECT_FAILED, "read the end of the stream"),
     ],
 )
-def test_advice_follows_the_cause(error, advice):
-    found = explain(error)
+def test_advice_follows_the_reason_whatever_the_text(kind, reason, advice):
+    found = explain(kind.of(reason, "cannot connect to a: no such partition"))
     assert found is not None
     assert advice in found[1]
     assert (START in found[1]) == (advice == START)

@@ -49,6 +49,14 @@ def test_messages_that_are_not_stored_again_are_reported(shared, stubs):
     )
 
 
+def test_expected_offset_that_the_stream_ignores_is_reported(shared, stubs):
+    name = create(stubs)
+    done = cli(shared, "publish", "--stream", name, "x", "--expected-offset", "7")
+    assert done.err.startswith("liftbridge: ")
+    assert "--optimistic-concurrency-control" in done.err
+    assert [message.offset for message in read_all(stubs, name)] == [0]
+
+
 def test_subject_without_stream_is_reported(shared):
     done = cli(shared, "publish", "nobody.listens", "x", prepare=SHORT_ACK_TIMEOUT, status=7)
     assert "no stream records the subject" in done.err

@@ -60,7 +60,8 @@ def full_pipe():
 def test_signal_ends_a_command_whose_pipe_is_full(
     shared, stubs, tmp_path, full_pipe, number, command, full, endless
 ):
-    name, mark = create(stubs, partitions=2), tmp_path / "blocked"
+    name = create(stubs, partitions=2, optimisticConcurrencyControl={"value": "--expected" in command})
+    mark = tmp_path / "blocked"
     publish(stubs, name, b"first")
     (tmp_path / "input").write_text("line\n")
     variables = environment(LIFTBRIDGE_CLIENT_SERVER=shared.address, MARK=str(mark))

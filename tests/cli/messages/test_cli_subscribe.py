@@ -6,7 +6,7 @@ from datetime import datetime, timedelta, timezone
 
 import pytest
 from calls import create, fresh, publish, publish_many
-from cli_support import CONFIG, cli, line_of, on_terminal, started
+from cli_support import CONFIG, cli, client_options, line_of, on_terminal, started
 from harness import Server
 
 
@@ -112,9 +112,9 @@ def test_messages_of_partitions_are_merged_by_time(shared, stubs):
             assert line_of(process.stdout) == f"new {partition}\n"
 
 
-def test_added_partitions_are_printed_from_their_first_message(shared, stubs):
+def test_partitions_that_are_added_or_become_writable_are_printed(shared, stubs):
     name = create(stubs)
-    often = "patch('liftbridge.cli.common.session._METADATA_INTERVAL', 0.1)"
+    often = client_options(metadata_interval=0.1)
     with started(shared, "subscribe", name, "--all-partitions", prepare=often) as process:
         publish(stubs, name, b"a")
         assert line_of(process.stdout) == f"0\t{name}\ta\n"
@@ -123,6 +123,12 @@ def test_added_partitions_are_printed_from_their_first_message(shared, stubs):
             publish(stubs, name, b"b", partition=partition)
         lines = sorted(line_of(process.stdout) for _ in range(2))
         assert lines == [f"{partition}\t0\t{name}.{partition}\tb\n" for partition in (1, 2)]
+        cli(shared, "stream", "readonly", name, "--partition", "0")
+        publish(stubs, name, b"c", partition=1)
+        assert line_of(process.stdout) == f"1\t1\t{name}.1\tc\n"
+        cli(shared, "stream", "readonly", name, "--off")
+        publish(stubs, name, b"d")
+        assert line_of(process.stdout) == f"0\t1\t{name}\td\n"
 
 
 def test_stop_offset_is_awaited_in_every_partition(shared, stubs):

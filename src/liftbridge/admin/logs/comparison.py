@@ -6,19 +6,17 @@ messages that the cluster has not committed, do not count as differences.
 
 from __future__ import annotations
 
-import re
 from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from liftbridge import client as lc
 from liftbridge.admin.logs.files import read_records
-from liftbridge.client import Message, PartitionContents, StatusCode
+from liftbridge.client import Message, PartitionContents
 from liftbridge.log.inspection_results import InspectionFinding
 from liftbridge.log.layout import ParsedLogRecord
 
 # Matches the damaged offset range in the server's DATA_LOSS error.
-_DAMAGED_OFFSETS = re.compile(r"with the offsets (\d+) to (\d+)")
 
 
 class OffsetRanges:
@@ -116,8 +114,8 @@ async def _messages(
                     yield message
             offset = last + 1
         except lc.RpcError as error:  # noqa: PERF203 (once per damaged range)
-            damage = _DAMAGED_OFFSETS.search(error.message) if error.code == StatusCode.DATA_LOSS else None
-            if damage is None:
+            if error.damaged_offsets is None:
                 raise
-            lost.add(max(offset, int(damage[1])), int(damage[2]))
-            offset = int(damage[2]) + 1
+            first, end = error.damaged_offsets
+            lost.add(max(offset, first), end)
+            offset = end + 1

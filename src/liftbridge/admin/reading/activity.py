@@ -54,7 +54,7 @@ async def events(
     seen: deque[bytes] = deque(maxlen=_DEDUPLICATION_WINDOW)
     subscription = client.subscribe(ACTIVITY_STREAM, start=start, stop=stop)
     try:
-        async for batch in batches(subscription, stop, [] if live is None else live):
+        async for batch in batches(subscription, [] if live is None else live):
             found = []
             for message in batch:
                 event = decode_event(message)

@@ -1,4 +1,4 @@
-"""Reads subscriptions in batches, treating an empty range or a read-only partition as a normal end."""
+"""Reads subscriptions in batches, treating the end of a read-only partition as a normal end."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING
 from liftbridge.admin.deferred import lc
 
 if TYPE_CHECKING:
-    from liftbridge.client import Message, StopPosition, StreamInfo
+    from liftbridge.client import Message, StreamInfo
 
 
 @dataclass(frozen=True)
@@ -45,20 +45,20 @@ async def newest_offsets(client: lc.Client, info: StreamInfo, partitions: Sequen
 
 
 async def batches(
-    subscription: lc.Subscription, stop: StopPosition, live: list[lc.Subscription]
+    subscription: lc.Subscription, live: list[lc.Subscription]
 ) -> AsyncGenerator[list[Message], None]:
     """Yield a subscription's messages in batches. The subscription is in the list `live` while it is open."""
-    async with aclosing(progress_steps(subscription, stop, live)) as steps:
+    async with aclosing(progress_steps(subscription, live)) as steps:
         async for step in steps:
             if step.messages:
                 yield step.messages
 
 
 async def progress_steps(
-    subscription: lc.Subscription, stop: StopPosition, live: list[lc.Subscription]
+    subscription: lc.Subscription, live: list[lc.Subscription]
 ) -> AsyncGenerator[lc.Progress, None]:
     """Like `batches`, but yield `Progress` objects, which have no messages if a filter skipped them all."""
-    try:
+    with suppress(lc.PartitionReadonlyError):
         async with subscription:
             live.append(subscription)
             try:
@@ -66,10 +66,3 @@ async def progress_steps(
                     yield step
             finally:
                 live.remove(subscription)
-    except lc.PartitionReadonlyError:
-        return
-    except lc.RpcError as error:
-        # The server reports an empty range as an error. Ignore that error if `stop` is a time or `latest`.
-        empty = isinstance(error, lc.InvalidArgumentError) or error.reason == lc.Reason.EMPTY_RANGE
-        if not empty or not (stop == "latest" or is_time(stop)):
-            raise

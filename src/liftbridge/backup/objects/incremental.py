@@ -290,12 +290,9 @@ class IncrementalBackup(StreamExporter):
         # Try the exact offset first: without a stop offset, the server sends a whole batch of older messages,
         # of which only the first is needed.
         for stop in (offset, None):
-            try:
-                async with self._client.subscribe(
-                    name, number, start=offset, stop=stop, reverse=True, resume=True, keep_paused=True
-                ) as messages:
-                    if batch := await messages.encoded_batch():
-                        return batch[0]
-            except lc.InvalidArgumentError:  # noqa: PERF203
-                return None  # retention has removed it meanwhile
+            async with self._client.subscribe(
+                name, number, start=offset, stop=stop, reverse=True, resume=True, keep_paused=True
+            ) as messages:
+                if batch := await messages.encoded_batch():
+                    return batch[0]
         return None

@@ -71,6 +71,26 @@ class CommandOutput:
         self.line(text)
         self.document(document)
 
+    @contextmanager
+    def warnings_as_notes(self) -> Iterator[None]:
+        """Print the warnings that the client logs during the block as notes."""
+        import logging
+
+        write_note = self.note
+
+        class NoteHandler(logging.Handler):
+            def emit(self, record: logging.LogRecord) -> None:
+                if sys.stderr.isatty():
+                    sys.stderr.write("\r\x1b[K")  # remove the progress bar
+                write_note(record.getMessage())
+
+        logger, handler = logging.getLogger("liftbridge.client"), NoteHandler(logging.WARNING)
+        logger.addHandler(handler)
+        try:
+            yield
+        finally:
+            logger.removeHandler(handler)
+
     def note(self, text: str) -> None:
         """Print a notice on standard error, as a JSON object with --json."""
         if self.as_json:

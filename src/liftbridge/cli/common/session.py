@@ -26,8 +26,6 @@ from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument, integer
 from liftbridge.util.user_text import composition_hint
 
-_METADATA_INTERVAL = 5.0  # seconds; short, so that `subscribe --all-partitions` notices new partitions
-
 ClientAction: TypeAlias = "Callable[[argparse.Namespace, lc.Client, CommandOutput], Awaitable[None]]"
 
 
@@ -133,7 +131,7 @@ def connect(
 ) -> AbstractAsyncContextManager[lc.Client]:
     """Connect to the servers that the command's options select. Raises CommandError."""
     retries = {"retry_timeout": float("inf")} if retry_forever else {}
-    return target(options, os.environ).connect(metadata_interval=_METADATA_INTERVAL, **retries)
+    return target(options, os.environ).connect(**retries)
 
 
 def run(

@@ -60,9 +60,11 @@ async def _explain(options: argparse.Namespace, client: lc.Client, output: Comma
     found = await client.cluster.explain(
         options.stream, options.offset, partition=options.partition, resume=options.resume
     )
+    is_unknown = any(copy.state == "unknown" for copy in found.replicas)
+    paused = is_unknown and (await client.stream(found.stream)).partitions[found.partition].paused
     output.document(asdict(found))
     output.line(output.bold(f"offset {found.offset} in partition {found.partition} of {plain(found.stream)}"))
-    for label, text in (*_message_rows(found), *_replica_rows(found), *_reader_rows(found)):
+    for label, text in (*_message_rows(found), *_replica_rows(found, paused=paused), *_reader_rows(found)):
         output.line(f"{label:<14}{plain(text)}")
 
 
@@ -88,12 +90,12 @@ def _message_rows(found: lc.MessageHistory) -> Iterator[tuple[str, str]]:
         yield "committed", _time(found.committed_time, found) or f"yes; {_FORGOTTEN}"
 
 
-def _replica_rows(found: lc.MessageHistory) -> Iterator[tuple[str, str]]:
+def _replica_rows(found: lc.MessageHistory, *, paused: bool) -> Iterator[tuple[str, str]]:
     for copy in found.replicas:
         role = "leader" if copy.leader else "in sync" if copy.in_sync else "not in sync"
         if copy.file is None:
             text = ": ".join(filter(None, (_COPIES.get(copy.state, copy.state), copy.reason)))
-            if copy.reason.endswith("is paused"):
+            if paused and copy.state == "unknown":
                 text += "; --resume opens it"
         else:
             what = "has another message" if copy.state == "different" else "has it"

@@ -220,17 +220,18 @@ async def _to_stream(options: argparse.Namespace, client: lc.Client, output: Com
         async with aclosing(_messages(options)) as batches:
             async for batch in batches:
                 message = _with_default_partition(batch[0].message, partitioner)
-                ack = await client.publish(
-                    options.name,
-                    message.value,
-                    key=message.key,
-                    headers=message.headers,
-                    partition=message.partition,
-                    partitioner=partitioner,
-                    ack_policy=_policy(options),
-                    expected_offset=options.expected_offset,
-                    at_least_once=options.at_least_once,
-                )
+                with output.warnings_as_notes():
+                    ack = await client.publish(
+                        options.name,
+                        message.value,
+                        key=message.key,
+                        headers=message.headers,
+                        partition=message.partition,
+                        partitioner=partitioner,
+                        ack_policy=_policy(options),
+                        expected_offset=options.expected_offset,
+                        at_least_once=options.at_least_once,
+                    )
                 _print_ack(output, ack, options.name, wanted=options.verbose)
         return
     await _publish_pipelined(options, client, output, partitioner)
@@ -304,7 +305,7 @@ class PublishResultCounter:
     """Messages sent with the ack policy NONE."""
     maybe_lost: int = 0
     """How many of the `unacked` messages may be lost, because they were refused or their RPC failed."""
-    first_failure: tuple[int, lc.LiftbridgeError] | None = None
+    first_failure: tuple[int, Exception] | None = None
     input_error: CommandError | None = None
     _reading: anyio.CancelScope | None = None
 
@@ -348,7 +349,7 @@ class PublishResultCounter:
             self.duplicates += ack.duplicate
             acks.append(ack)
 
-    def failed(self, number: int, error: lc.LiftbridgeError) -> None:
+    def failed(self, number: int, error: Exception) -> None:
         """Count a message that was refused or whose outcome is unknown."""
         self.first_failure = self.first_failure or (number, error)
         if isinstance(error, lc.UnknownOutcomeError):
@@ -465,8 +466,10 @@ async def _to_subject(options: argparse.Namespace, client: lc.Client, output: Co
     except lc.LiftbridgeError as error:
         number = tally.stored + tally.unacked + 1
         if isinstance(error, lc.DeadlineExceededError):
-            error = lc.DeadlineExceededError(error.code, await _explain_missing_ack(client, options.name))
-        tally.failed(number, error)
+            text = await _explain_missing_ack(client, options.name)
+            tally.failed(number, CommandError(text, ExitStatus.TIMED_OUT))
+        else:
+            tally.failed(number, error)
     except CommandError as error:
         tally.input_error = error
     tally.end()

@@ -226,6 +226,7 @@ class _PartitionReader:
         self._progress: ProgressBar | None = None
         self._total = self._done = 0
         self._open = 0  # partitions that are still being read
+        self._suspended: dict[int, StartPosition] = {}  # where each read-only partition continues
         self._on_metadata: Callable[[StreamInfo], None] | None = None
         self.subscriptions: list[lc.Subscription] = []
 
@@ -267,7 +268,7 @@ class _PartitionReader:
                 if reverse:
                     source = self._messages(number, start, self._stop, reverse=True)
                 elif _has_stored(start, ends[number]):
-                    source = self._messages(number, start, self._end(ends[number]), finite=True)
+                    source = self._messages(number, start, self._end(ends[number]))
                 else:
                     continue
                 sources[number] = await stack.enter_async_context(aclosing(source))
@@ -290,10 +291,7 @@ class _PartitionReader:
             end = ends[number]
             if stop is not None and stop <= end:
                 continue
-            if not _has_stored(start, end):
-                found[number] = start
-            elif not self._info.partitions[number].readonly:
-                found[number] = end + 1
+            found[number] = end + 1 if start == "new" or _has_stored(start, end) else start
         return found
 
     def begin(
@@ -304,7 +302,7 @@ class _PartitionReader:
         readers.start_soon(self._print_partition, number, start, printer)
 
     def watch_added(self, readers: trio.Nursery, printer: _MessagePrinter) -> None:
-        """Also print partitions that are added to the stream while others are still being read."""
+        """Also print partitions that are added or become writable while others are still being read."""
         known = set(self._info.partitions)
 
         def on_metadata(info: StreamInfo) -> None:
@@ -312,6 +310,9 @@ class _PartitionReader:
                 known.add(number)
                 printer.form = formatter_of(self._options, several=True)
                 self.begin(readers, number, "earliest", printer)
+            for number, partition in info.partitions.items():
+                if number in self._suspended and not partition.readonly:
+                    self.begin(readers, number, self._suspended.pop(number), printer)
 
         self._on_metadata = on_metadata
         self._client.partition_watch.begin(self._info.name, on_metadata)
@@ -322,6 +323,8 @@ class _PartitionReader:
             async with aclosing(source) as messages:
                 async for batch in messages:
                     await self._print(batch, printer)
+                    start = batch[-1].offset + 1
+            self._suspended[number] = start
         finally:
             self._open -= 1
             if not self._open and self._on_metadata is not None:
@@ -340,9 +343,8 @@ class _PartitionReader:
         stop: StopPosition,
         *,
         reverse: bool = False,
-        finite: bool = False,
     ) -> Batches:
-        """Yield batches from one partition. With `finite`, all messages up to `stop` already exist."""
+        """Yield batches from one partition."""
         from liftbridge.client.values import nanoseconds_of
 
         floor = nanoseconds_of(stop) if reverse and is_time(stop) else None  # type: ignore[arg-type]
@@ -358,9 +360,7 @@ class _PartitionReader:
             keys=self._filters.keys,
             headers=self._filters.headers,
         )
-        async with aclosing(
-            progress_steps(subscription, "latest" if finite else stop, self.subscriptions)
-        ) as steps:
+        async with aclosing(progress_steps(subscription, self.subscriptions)) as steps:
             async for step in steps:
                 batch = step.messages
                 kept = (

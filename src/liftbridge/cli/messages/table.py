@@ -5,7 +5,6 @@ from __future__ import annotations
 import argparse
 import json
 import os
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -149,7 +148,7 @@ def _run(options: argparse.Namespace) -> int:
         with _wrong_arguments():
             made.append(await client.table(options.stream, resume=options.resume, **_arguments(options)))
 
-    with _warnings_as_notes(output):
+    with output.warnings_as_notes():
         status = run_local(options, prepare)
         if status == ExitStatus.OK and not made:
             status = run(options, ask)
@@ -207,24 +206,6 @@ def _wrong_arguments() -> Iterator[None]:
         yield
     except (ValueError, TypeError) as error:
         raise CommandError(str(error), ExitStatus.USAGE) from error
-
-
-@contextmanager
-def _warnings_as_notes(output: CommandOutput) -> Iterator[None]:
-    import logging
-
-    class NoteHandler(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            if sys.stderr.isatty():
-                sys.stderr.write("\r\x1b[K")  # remove the progress bar
-            output.note(record.getMessage())
-
-    logger, handler = logging.getLogger("liftbridge.client"), NoteHandler(logging.WARNING)
-    logger.addHandler(handler)
-    try:
-        yield
-    finally:
-        logger.removeHandler(handler)
 
 
 def _write(options: argparse.Namespace, table: Table, output: CommandOutput) -> None:

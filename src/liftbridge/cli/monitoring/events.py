@@ -68,7 +68,7 @@ async def _start_of_newest(client: lc.Client, count: int, options: argparse.Name
 
     newest = client.subscribe(ACTIVITY_STREAM, start="latest", reverse=True)
     try:
-        async with aclosing(batches(newest, None, [])) as messages:
+        async with aclosing(batches(newest, [])) as messages:
             begins = await start_of_newest({0: messages}, count, wanted)
     except lc.NotFoundError as error:
         raise CommandError(ACTIVITY_DISABLED, ExitStatus.NOT_FOUND) from error

@@ -7,15 +7,12 @@ Invariant: a value that no server knows is None, never a guess.
 
 from __future__ import annotations
 
-import re
 from dataclasses import dataclass
 
 from liftbridge.client._cluster.calls import dataclass_of
 from liftbridge.client._cluster.readers import ClusterStreamReadersMixin, StreamReaders
 from liftbridge.client.errors import RpcError
 from liftbridge.proto import cluster_pb2
-
-_NOTE_ABOUT_SUBSCRIPTIONS = re.compile(r"(the |\S+ has \d+ )?subscriptions\b")
 
 
 @dataclass(frozen=True, slots=True)
@@ -128,8 +125,11 @@ class ClusterMessageHistoryMixin(ClusterStreamReadersMixin):
             stream=stream, partition=partition, offset=offset, resume=resume
         )
         found = await self._call("ExplainMessage", request, timeout)
+        wanted = cluster_pb2.DescribeReadersRequest(
+            stream=stream, partitions=[found.partition], positions_only=True
+        )
         try:
-            readers = await self.readers(stream, [found.partition], timeout=timeout)
+            readers = await self._readers(wanted, timeout)
         except RpcError as error:
             readers = StreamReaders(incomplete=(f"groups and cursors are not known: {error}",))
 
@@ -152,10 +152,7 @@ class ClusterMessageHistoryMixin(ClusterStreamReadersMixin):
             cursors=tuple(
                 reader(name, at.position) for name, every in readers.cursors.items() for at in every
             ),
-            # The history does not include subscriptions, so omit warnings that they could not be listed.
-            incomplete=tuple(
-                each for each in readers.incomplete if not _NOTE_ABOUT_SUBSCRIPTIONS.match(each)
-            ),
+            incomplete=readers.incomplete,
         )
 
 

@@ -297,7 +297,7 @@ class ClusterQueueAdminMixin(ClusterMixinBase):
             if method in _ORIGINAL_QUEUE_METHODS:
                 raise no_queues(error) from None
             text = f"this server is of an earlier version, which does not have {method}; upgrade it first"
-            raise UnsupportedError(error.code, text) from None
+            raise error.reworded(UnsupportedError, text) from None
         return getattr(queue_pb2, f"{method}Response").FromString(raw)
 
 

@@ -100,13 +100,21 @@ class ClusterStreamReadersMixin(ClusterConsumerGroupMixin):
         Raises:
             NotFoundError: The stream or partition does not exist.
         """
-        request = cluster_pb2.DescribeReadersRequest(stream=stream, partitions=partitions)
+        return await self._readers(
+            cluster_pb2.DescribeReadersRequest(stream=stream, partitions=partitions), timeout
+        )
+
+    async def _readers(
+        self, request: cluster_pb2.DescribeReadersRequest, timeout: float | None
+    ) -> StreamReaders:
+        stream, partitions = request.stream, frozenset(request.partitions)
         try:
             response = await self._call("DescribeReaders", request, timeout)
         except (UnsupportedError, PermissionDeniedError) as error:
-            incomplete = [_unknown("subscriptions and work queues", "DescribeReaders", error)]
-            groups = await self._groups_in(stream, frozenset(partitions), incomplete, timeout)
-            cursors = await self._cursors_in(stream, frozenset(partitions), incomplete, timeout)
+            omitted = _unknown("subscriptions and work queues", "DescribeReaders", error)
+            incomplete = [] if request.positions_only else [omitted]
+            groups = await self._groups_in(stream, partitions, incomplete, timeout)
+            cursors = await self._cursors_in(stream, partitions, incomplete, timeout)
             return StreamReaders(groups, cursors, (), tuple(incomplete))
         subscriptions = (dataclass_of(OpenSubscription, each) for each in response.subscriptions)
         return StreamReaders(

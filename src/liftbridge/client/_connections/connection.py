@@ -43,11 +43,19 @@ from liftbridge.client._connections.silence import (
     SilentCallError,
     response_limit,
 )
-from liftbridge.client._connections.socket_errors import ONLY_TLS, is_alert, is_tls, other_protocol, words
+from liftbridge.client._connections.socket_errors import (
+    ONLY_TLS,
+    connect_error,
+    is_alert,
+    is_tls,
+    other_protocol,
+    words,
+)
 from liftbridge.client._connections.transport import ByteTransport, SocketTransport, connect_socket
 from liftbridge.client._util.background import current_clock, protected
 from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import (
+    DeadlineExceededError,
     Reason,
     ResponseTooLargeError,
     RpcError,
@@ -152,7 +160,7 @@ class GrpcClientCall:
         """Give the call up, with `error` or CANCELLED, and notify the server. Does nothing after its end."""
         if not self._finished:
             self._connection.abandon(self)
-            self.end(error or from_status(StatusCode.CANCELLED, "the call was cancelled"))
+            self.end(error or RpcError.of(Reason.CANCELLED, "the call was cancelled", may_have_run=True))
 
     # Sending.
 
@@ -199,7 +207,8 @@ class GrpcClientCall:
         connection = self._connection
         while True:
             if self._finished:
-                raise self._error or from_status(StatusCode.UNAVAILABLE, "the server has ended the call")
+                text = "the server has ended the call"
+                raise self._error or UnavailableError.of(Reason.UNAVAILABLE, text, may_have_run=True)
             room = min(self.send_window, connection.send_room())
             if room > 0:
                 count = min(wanted, room)
@@ -279,7 +288,7 @@ class GrpcClientCall:
                 if self._error is not None:
                     raise self._error
                 if self._inbound:
-                    raise from_status(StatusCode.INTERNAL, "the response ends in the middle of a message")
+                    raise _malformed("the response ends in the middle of a message")
                 return []
             await self._wait_for(needed)
 
@@ -333,12 +342,10 @@ class GrpcClientCall:
         flag, length = PREFIX.unpack_from(self._inbound)
         self.cancel()
         if flag:
-            raise from_status(
-                StatusCode.INTERNAL, f"the response has the unsupported compression flag {flag}"
-            )
+            raise _malformed(f"the response has the unsupported compression flag {flag}")
         limit = self._connection.options.max_message_bytes
-        raise ResponseTooLargeError(
-            StatusCode.RESOURCE_EXHAUSTED,
+        raise ResponseTooLargeError.of(
+            Reason.RESOURCE_EXHAUSTED,
             f"{self.method}: the server sends a message of {length} bytes, the limit is {limit} "
             "(max_message_bytes)",
             may_have_run=True,
@@ -391,7 +398,7 @@ class GrpcClientConnection:
         """Wakes blocked senders when bytes were sent, a window has grown or a call has ended."""
         self.on_failure: Callable[[], None] = lambda: None
         """Reports that the server is silent, unavailable or not the leader, so that another is tried."""
-        self._tls_failed = False
+        self._handshake_error = UnavailableError.of(Reason.UNAVAILABLE, "")  # `ready` adds the text
         self._transport = transport
         self._now = current_clock()
         head = {":method": "POST", ":scheme": scheme, ":authority": address}
@@ -450,7 +457,7 @@ class GrpcClientConnection:
         """Wait for the server's SETTINGS frame. Raises UnavailableError if the connection closes first."""
         await self._handshake_done.wait()
         if self.lost is not None:
-            raise (TlsError if self._tls_failed else UnavailableError)(StatusCode.UNAVAILABLE, self.lost)
+            raise self._handshake_error.reworded(type(self._handshake_error), self.lost)
 
     def _write_preface(self) -> None:
         self.write(
@@ -472,7 +479,7 @@ class GrpcClientConnection:
             return
         self.lost = f"the connection to {self.address} is closed: {reason}"
         for call in list(self._calls.values()):
-            call.end(UnavailableError(StatusCode.UNAVAILABLE, self.lost, may_have_run=True))
+            call.end(UnavailableError.of(Reason.UNAVAILABLE, self.lost, may_have_run=True))
         self._handshake_done.set()
         self._slot_freed.wake()
         self.sending.wake()
@@ -496,7 +503,8 @@ class GrpcClientConnection:
             await self._transport.run(self._on_received, self.sending.wake)
         except OSError as error:
             reason = words(error)
-            self._tls_failed = is_tls(error)
+            if is_tls(error):
+                self._handshake_error = connect_error(reason, error)
         except Http2ConnectionFailure as failure:
             reason = f"the server violates HTTP/2: {failure}"
         self.close(reason)
@@ -505,10 +513,11 @@ class GrpcClientConnection:
         self.last_received, self._unanswered_since = self._now(), math.inf
         self._received_in_tick += len(received)
         if not self._has_settings and is_alert(received):
-            self._tls_failed = True
+            self._handshake_error = TlsError.of(Reason.TLS_REQUIRED, ONLY_TLS)
             self.close(ONLY_TLS)
             return
         if not self._has_settings and (other := other_protocol(received)):
+            self._handshake_error = UnavailableError.of(Reason.WRONG_PORT, other)
             self.close(other)
             return
         for kind, flags, call_id, payload in self._frames.frames(received):
@@ -556,7 +565,7 @@ class GrpcClientConnection:
             queued = busy and not (self.maybe_proxied and call.id in self._long_lived)
             if call.silence.advance(tick, excused=queued or call.is_backlogged) >= call.max_silence:
                 text = f"{call.method}: nothing has arrived from {self.address} for {call.max_silence:g} s"
-                call.cancel(SilentCallError(StatusCode.UNAVAILABLE, text, may_have_run=True))
+                call.cancel(SilentCallError.of(Reason.UNAVAILABLE, text, may_have_run=True))
 
     # Calls.
 
@@ -598,7 +607,7 @@ class GrpcClientConnection:
         while True:
             if self.lost is not None or self.draining:
                 reason = self.lost or f"the server at {self.address} is stopping"
-                raise UnavailableError(StatusCode.UNAVAILABLE, reason)
+                raise UnavailableError.of(Reason.UNAVAILABLE, reason)
             if self._next_id >= _MAX_CALL_ID:
                 self.draining = True
                 continue
@@ -606,7 +615,7 @@ class GrpcClientConnection:
                 # Concurrently opened long-lived calls took all slots. Fail instead of waiting forever, so
                 # that the caller retries on another connection.
                 text = f"the connection to {self.address} has {self._max_calls} long-lived calls"
-                raise UnavailableError(StatusCode.UNAVAILABLE, text)
+                raise UnavailableError.of(Reason.UNAVAILABLE, text)
             if len(self._calls) < self._max_calls:
                 break
             await self._slot_freed.wait()
@@ -648,13 +657,14 @@ class GrpcClientConnection:
                 return await self._unary_attempt(method, request, server_timeout, metadata, retries)
             except TokenRefusedError:
                 return await self._unary_attempt(method, request, server_timeout, metadata, retries)
-        text = f"{method}: no answer from {self.address} in {timeout:g} s"
+        reason, text = Reason.DEADLINE_EXCEEDED, f"{method}: no answer from {self.address} in {timeout:g} s"
         if len(self._calls) >= self._max_calls:
+            reason = Reason.TOO_MANY_CALLS
             text += (
                 f", as the connection has {self._max_calls} calls, which is the limit of the server "
                 "(limits.streams.per.connection) or of a proxy"
             )
-        raise from_status(StatusCode.DEADLINE_EXCEEDED, text)
+        raise DeadlineExceededError.of(reason, text, may_have_run=True)
 
     async def _unary_attempt(
         self, method: str, request: bytes, timeout: float, metadata: Mapping[str, str], retries: int | None
@@ -665,9 +675,7 @@ class GrpcClientConnection:
             while more := await call.receive():
                 messages += more
         if len(messages) != 1:
-            raise from_status(
-                StatusCode.INTERNAL, f"{method} returned {len(messages)} responses instead of one"
-            )
+            raise _malformed(f"{method} returned {len(messages)} responses instead of one")
         return messages[0]
 
     def forget(self, call: GrpcClientCall, error: RpcError | None) -> None:
@@ -792,7 +800,7 @@ class GrpcClientConnection:
         if isinstance(error, UnauthenticatedError) and self._credentials is not None:
             self._credentials.note_refusal(call.token)
             if not call.token_is_new or call.leading:  # a newer token may be available
-                error = TokenRefusedError(StatusCode.UNAVAILABLE, error.message)
+                error = TokenRefusedError.of(Reason.UNAVAILABLE, error.message)
         call.end(error, trailers)
 
     def _on_rst_stream(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
@@ -806,7 +814,7 @@ class GrpcClientConnection:
             status = _STATUS_OF_RESET.get(code, StatusCode.INTERNAL)
             refused = code == Http2ErrorCode.REFUSED_STREAM and not call.leading
             text = f"the server at {self.address} has reset the call ({name})"
-            call.end(from_status(status, text, may_have_run=not refused))
+            call.end(from_status(status, text, may_have_run=not refused, reason=status.name))
 
     def _on_settings(self, flags: int, call_id: int, payload: http2.Buffer) -> None:
         if flags & http2.ACK:
@@ -860,7 +868,7 @@ class GrpcClientConnection:
         self.draining = True
         for call in list(self._calls.values()):
             if call.id > last:  # the server never processed this call, so a retry is safe
-                call.end(UnavailableError(StatusCode.UNAVAILABLE, f"{self.address} takes no calls: {text}"))
+                call.end(UnavailableError.of(Reason.UNAVAILABLE, f"{self.address} takes no calls: {text}"))
         self._slot_freed.wake()
         if not self._calls:
             self.close(text)
@@ -902,18 +910,21 @@ async def open_connection(
                     await transport.start_tls(tls, host)
         except TimeoutError:
             text = f"cannot connect to {address}: no answer in {options.connect_timeout:g} s"
-            raise UnavailableError(StatusCode.UNAVAILABLE, text) from None
+            raise UnavailableError.of(Reason.CONNECT_FAILED, text) from None
         except OSError as error:
-            kind = TlsError if is_tls(error) else UnavailableError
-            raise kind(StatusCode.UNAVAILABLE, f"cannot connect to {address}: {words(error)}") from error
+            raise connect_error(f"cannot connect to {address}: {words(error)}", error) from error
         if transport.tls is not None and transport.tls.selected_alpn_protocol() not in ("h2", None):
             text = f"cannot connect to {address}: it does not offer HTTP/2 over TLS"
-            raise TlsError(StatusCode.UNAVAILABLE, text)
+            raise TlsError.of(Reason.UNAVAILABLE, text)
         if credentials is not None and tls is None and not is_loopback(remote):
             text = f"the token is not sent to {address} in plain text: connect with TLS"
-            raise TlsError(StatusCode.UNAVAILABLE, text)
+            raise TlsError.of(Reason.UNAVAILABLE, text)
         on_failure.pop_all()
     return GrpcClientConnection(transport, address, scheme_of(tls), options, credentials, metadata)
+
+
+def _malformed(text: str) -> RpcError:
+    return RpcError.of(Reason.INTERNAL, text, may_have_run=True)
 
 
 def scheme_of(tls: ssl.SSLContext | None) -> str:

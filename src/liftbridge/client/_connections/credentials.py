@@ -21,7 +21,7 @@ from pathlib import Path
 
 import anyio
 
-from liftbridge.client.errors import StatusCode, UnauthenticatedError
+from liftbridge.client.errors import Reason, UnauthenticatedError
 from liftbridge.protocol.credentials import MAX_CHARACTERS, check_credentials, credentials_in
 from liftbridge.util.file_watch import FileState, state_of
 from liftbridge.util.limited_files import read_limited
@@ -115,7 +115,7 @@ class AuthTokenProvider:
             return check_credentials(await given if inspect.isawaitable(given) else given)
         except Exception as error:
             text = f"the function that supplies the token has failed: {type(error).__name__}: {error}"
-            raise UnauthenticatedError(StatusCode.UNAUTHENTICATED, text) from error
+            raise UnauthenticatedError.of(Reason.UNAUTHENTICATED, text) from error
 
 
 def read_token(path: Path) -> str:

@@ -15,8 +15,9 @@ from hpack import Decoder, HPACKError
 
 from liftbridge import __version__
 from liftbridge.client._connections.proxies import http_error
-from liftbridge.client.errors import RpcError, StatusCode, from_status
+from liftbridge.client.errors import Reason, RpcError, StatusCode, from_status
 from liftbridge.protocol import http2, reasons
+from liftbridge.protocol.error_texts import damaged_offsets_in_text
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
 
 _MAX_CACHED_BLOCKS = 16
@@ -91,13 +92,20 @@ def status_error(
         if number == 0:
             return None
         if number > StatusCode.UNAUTHENTICATED:
-            return from_status(StatusCode.UNKNOWN, f"unknown gRPC status {number}: {text}")
-        return from_status(
+            return from_status(
+                StatusCode.UNKNOWN, f"unknown gRPC status {number}: {text}", reason=Reason.UNKNOWN
+            )
+        error = from_status(
             StatusCode(number),
             text,
             may_have_run=http2.NOT_RUN not in trailers,
             reason=trailers.get(reasons.TRAILER, ""),
         )
+        if error.code is StatusCode.DATA_LOSS:
+            first, _, last = trailers.get(reasons.DAMAGED_OFFSETS_TRAILER, "").partition("-")
+            is_sent = first.isdecimal() and last.isdecimal()
+            error.damaged_offsets = (int(first), int(last)) if is_sent else damaged_offsets_in_text(text)
+        return error
     if head.get(":status", "200") != "200" or not is_grpc(head):
         return http_error(head.get(":status", "none"), head.get("content-type"), streaming=streaming)
-    return from_status(StatusCode.INTERNAL, "the response ends without a status")
+    return RpcError.of(Reason.INTERNAL, "the response ends without a status", may_have_run=True)

@@ -15,39 +15,29 @@ from __future__ import annotations
 
 import logging
 import math
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 
 import anyio
 
 from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.pool import ConnectionPool
+from liftbridge.client._connections.stream_cache import CURSORS, StreamMetadataCache
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.options import Options
-from liftbridge.client.values import Metadata, StreamInfo, metadata_of
+from liftbridge.client.values import StreamInfo, metadata_of
 from liftbridge.proto import api_pb2
 from liftbridge.util.backoff import ExponentialBackoff
 
-_REFRESH_INTERVAL = 2.0  # seconds for which the leaders of a stream are cached
+_REFRESH_INTERVAL = 2.0  # seconds after which the leaders of a stream are refreshed
+_SINGLE_SERVER_INTERVAL = 30.0  # seconds between checks whether a single server has become a cluster
 _FIRST_BACKOFF = 1.0  # seconds to avoid a leader after a failure; doubles while failures continue
 _MAX_BACKOFF = 30.0
 # A leader that stays silent while acks are pending is pinged, and disconnected if it does not respond.
 _PING_INTERVAL = 0.5
 _PING_TIMEOUT = 1.0
-_MAX_CACHED_STREAMS = 10_000
+_MAX_AVOIDED_STREAMS = 10_000
 
 logger = logging.getLogger("liftbridge.client")
-
-UnaryCall = Callable[[str, bytes, float], Awaitable[bytes]]
-"""A function that sends a unary call to any server, given the method, request and timeout."""
-
-
-@dataclass(slots=True)
-class _StreamLeaderCache:
-    due: float  # when to refresh the leaders
-    info: StreamInfo | None = None
-    addresses: dict[int, str] = field(default_factory=dict)  # leader address by partition
-    avoided_until: float = -math.inf
 
 
 @dataclass(slots=True)
@@ -61,35 +51,35 @@ class _LeaderConnectionState:
 
 
 class LeaderConnectionCache:
-    """A client's cache of partition leaders, and its connections to them.
+    """A client's connections to partition leaders.
 
     Attributes:
-        alone: Whether the latest metadata listed only one server, which then leads every partition.
+        addresses: The addresses of the servers by id, according to the latest metadata.
     """
 
-    def __init__(self, pool: ConnectionPool, options: Options, call: UnaryCall) -> None:
+    def __init__(self, pool: ConnectionPool, options: Options, streams: StreamMetadataCache) -> None:
         fast_keepalive = replace(options, keepalive_interval=_PING_INTERVAL, keepalive_timeout=_PING_TIMEOUT)
         # A separate pool, whose failures do not make the router leave the server that stands in.
         self._pool = ConnectionPool(pool.tasks, pool.tls, fast_keepalive, pool.credentials)
         self._options = options
-        self._call = call
-        self._streams: dict[str, _StreamLeaderCache] = {}
+        self._streams = streams
         self._servers: dict[str, _LeaderConnectionState] = {}
-        self._stale: dict[str, _StreamLeaderCache] = {}  # streams whose leaders need a refresh
-        self._refreshing = False
-        self.alone = True
+        self._avoided_until: dict[str, float] = {}  # by stream
+        self.addresses: dict[str, str] = {}
 
     def connection(self, stream: str, partition: int) -> GrpcClientConnection | None:
         """Return the connection to a partition's leader, or None to use any server.
 
         Raises ClientClosedError.
         """
-        now = self._pool.tasks.now()
-        known = self._stream(stream, now)
-        if now >= known.due:
-            self._schedule_refresh(stream, known)
-        address = known.addresses.get(partition)
-        if address is None or now < known.avoided_until:
+        if len(self.addresses) < 2:
+            self._streams.peek(CURSORS, _SINGLE_SERVER_INTERVAL)
+            return None
+        info, now = self._streams.peek(stream, _REFRESH_INTERVAL), self._pool.tasks.now()
+        if info is None or partition not in info.partitions or now < self._avoided_until.get(stream, now):
+            return None
+        address = self.addresses.get(info.partitions[partition].leader)
+        if address is None:
             return None
         self._pool.tasks.check_loop()
         server = self._servers.get(address) or self._servers.setdefault(address, _LeaderConnectionState())
@@ -98,7 +88,7 @@ class LeaderConnectionCache:
         connection = server.connection
         if connection is not None and connection.lost is None and not connection.draining:
             return connection if connection.has_room(lasting=True) else None
-        self._pool.tasks.start_soon(self._connect, address, server, known.info)
+        self._pool.tasks.start_soon(self._connect, address, server, info)
         server.connecting = True
         return None
 
@@ -116,72 +106,24 @@ class LeaderConnectionCache:
 
         That message goes through any server, so a later one sent directly to the leader could overtake it.
         """
-        now = anyio.current_time()
-        self._stream(stream, now).avoided_until = now + self._options.retry_timeout
-
-    def forget(self, stream: str) -> None:
-        """Drop the cached leaders of a stream."""
-        known = self._streams.get(stream)
-        if known is not None and known.addresses:
-            known.addresses, known.due = {}, -math.inf
+        self._avoided_until.pop(stream, None)  # keeps the dictionary in the order of the times
+        self._avoided_until[stream] = anyio.current_time() + self._options.retry_timeout
+        if len(self._avoided_until) > _MAX_AVOIDED_STREAMS:
+            del self._avoided_until[next(iter(self._avoided_until))]
 
     def close(self) -> None:
         self._pool.close()
-
-    def _stream(self, name: str, now: float) -> _StreamLeaderCache:
-        known = self._streams.get(name)
-        if known is None:
-            if len(self._streams) >= _MAX_CACHED_STREAMS:
-                del self._streams[next(iter(self._streams))]
-            known = _StreamLeaderCache(now + self._options.metadata_interval if self.alone else now)
-            self._streams[name] = known
-        return known
-
-    def _schedule_refresh(self, name: str, known: _StreamLeaderCache) -> None:
-        self._pool.tasks.check_loop()
-        if not self._refreshing:
-            self._pool.tasks.start_soon(self._refresh)
-            self._refreshing = True
-        self._stale[name] = known
-        known.due = math.inf
-
-    async def _refresh(self) -> None:
-        """Fetch the leaders of all stale streams, batched into as few calls as possible."""
-        while self._stale:
-            stale, self._stale = self._stale, {}
-            try:
-                raw = await self._call("FetchMetadata", _request(*stale), self._options.timeout)
-            except LiftbridgeError as error:  # if publishes are affected too, they report the error
-                logger.debug("cannot fetch the partition leaders: %s", error)
-            else:
-                self._update(stale, _decode(raw))
-            due = anyio.current_time() + (
-                self._options.metadata_interval if self.alone else _REFRESH_INTERVAL
-            )
-            for known in stale.values():
-                known.due = due
-        self._refreshing = False
-
-    def _update(self, stale: dict[str, _StreamLeaderCache], found: Metadata) -> None:
-        self.alone = len(found.brokers) == 1
-        for name, known in stale.items():
-            known.info = found.streams.get(name)
-            partitions = {} if known.info is None or self.alone else known.info.partitions
-            known.addresses = {
-                number: found.brokers[partition.leader].address
-                for number, partition in partitions.items()
-                if partition.leader in found.brokers
-            }
 
     async def _connect(self, address: str, server: _LeaderConnectionState, stream: StreamInfo) -> None:
         server.connection = None
         try:
             connection = await self._pool.get(address, lasting=True)
-            raw = await connection.unary("FetchMetadata", _request(stream.name), self._options.timeout)
+            request = api_pb2.FetchMetadataRequest(streams=[stream.name]).SerializeToString()
+            raw = await connection.unary("FetchMetadata", request, self._options.timeout)
         except (LiftbridgeError, ValueError) as error:  # ValueError: a malformed advertised address
             problem = str(error)
         else:
-            remote = _decode(raw).streams.get(stream.name)
+            remote = metadata_of(api_pb2.FetchMetadataResponse.FromString(raw)).streams.get(stream.name)
             if remote is not None and remote.creation_timestamp == stream.creation_timestamp:
                 server.connection = connection
                 return
@@ -191,11 +133,3 @@ class LeaderConnectionCache:
             server.connecting = False
         logger.debug("messages for the leader at %s go through another server: %s", address, problem)
         self.failed(address)
-
-
-def _request(*streams: str) -> bytes:
-    return api_pb2.FetchMetadataRequest(streams=streams).SerializeToString()
-
-
-def _decode(raw: bytes) -> Metadata:
-    return metadata_of(api_pb2.FetchMetadataResponse.FromString(raw))

@@ -85,7 +85,7 @@ class ConnectionPool:
         earlier = self._errors.get(address)
         async with self._locks.setdefault(address, anyio.Lock()):
             if (error := self._errors.get(address)) is not None and error is not earlier:
-                raise type(error)(error.code, error.message)
+                raise error.reworded(type(error))  # each waiting task gets its own traceback
             return self._with_room(address, lasting=lasting) or await self._open(address, lasting=lasting)
 
     def _with_room(self, address: str, *, lasting: bool) -> GrpcClientConnection | None:

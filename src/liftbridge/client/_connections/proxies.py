@@ -8,7 +8,14 @@ configurations that avoid these limits.
 
 from __future__ import annotations
 
-from liftbridge.client.errors import Reason, RpcError, StatusCode, from_status
+from liftbridge.client.errors import (
+    Reason,
+    ResourceExhaustedError,
+    RpcError,
+    StatusCode,
+    UnavailableError,
+    from_status,
+)
 
 _SIZE_SETTINGS = "client_max_body_size of nginx"
 _TIMEOUT_SETTINGS = (
@@ -38,21 +45,20 @@ _HTTP_STATUSES = {
 def http_error(status: str, content_type: str | None, *, streaming: bool) -> RpcError:
     """Return the error for a response that is not gRPC."""
     code, cause = _HTTP_STATUSES.get(status, (StatusCode.UNKNOWN, ""))
-    if not cause:
-        return from_status(
-            code,
-            f"a proxy or another kind of server has answered, not Liftbridge: HTTP status {status}, "
-            f"content-type {content_type!r}; check the address, and the proxy if there is one",
-        )
     text = f"a proxy has answered with HTTP status {status}: {cause}"
+    if not cause:
+        text = (
+            f"a proxy or another kind of server has answered, not Liftbridge: HTTP status {status}, "
+            f"content-type {content_type!r}; check the address, and the proxy if there is one"
+        )
     if status != "413":
-        return from_status(code, text)
+        return from_status(code, text, reason=code.name)
     if streaming:  # the proxy limits the total bytes of a call, so a retry on a new call works
-        return from_status(StatusCode.UNAVAILABLE, text)
-    return from_status(code, text, may_have_run=False, reason=Reason.MESSAGE_TOO_LARGE)
+        return UnavailableError.of(Reason.UNAVAILABLE, text, may_have_run=True)
+    return ResourceExhaustedError.of(Reason.MESSAGE_TOO_LARGE, text)
 
 
 def reset_error(address: str, code_name: str) -> RpcError:
     """Return the error for a call that was reset by a peer that is probably a proxy."""
     text = f"{address} has reset the call ({code_name}); if that is a proxy, {_USUAL_CAUSES}"
-    return from_status(StatusCode.UNAVAILABLE, text)
+    return UnavailableError.of(Reason.UNAVAILABLE, text, may_have_run=True)

@@ -1,8 +1,8 @@
 """Selection of the server for each call, and retries.
 
-A call goes to any server, to the leader of a partition, or to a server with a given id. The client caches
-cluster metadata until a call shows that it is stale. Calls for a server whose advertised address is
-unreachable are relayed through another server (`relays.py`).
+A call goes to any server, to the leader of a partition, or to a server with a given id. Leaders are looked
+up in `stream_cache.py`. Calls for a server whose advertised address is unreachable are relayed through
+another server (`relays.py`).
 
 Connections report their failures here, so callers only have to retry. After any failure the client also
 fetches its metadata from another server, because one that is cut off from its cluster names the old leaders.
@@ -31,11 +31,13 @@ from liftbridge.client._connections.pool import ConnectionPool
 from liftbridge.client._connections.relays import RelayConnectionManager
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.silence import SilentCallError
+from liftbridge.client._connections.stream_cache import CURSORS, StreamMetadataCache
 from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import (
     DeadlineExceededError,
     LiftbridgeError,
     NotFoundError,
+    Reason,
     RpcError,
     StatusCode,
     TlsError,
@@ -43,12 +45,9 @@ from liftbridge.client.errors import (
     UnreachableServerError,
 )
 from liftbridge.client.options import Options
-from liftbridge.client.values import Metadata, PartitionInfo, StreamInfo, metadata_of, names_of
+from liftbridge.client.values import Broker, Metadata, PartitionInfo, StreamInfo, metadata_of, names_of
 from liftbridge.proto import api_pb2
 from liftbridge.util.user_text import composition_hint
-
-CURSORS = "__cursors"
-"""The stream that stores the cursors."""
 
 _T = TypeVar("_T")
 _NUMBERS_RECHECK_INTERVAL = 1.0
@@ -72,7 +71,8 @@ class RpcRouter:
         self._bootstrap = list(bootstrap)
         self._pool = pool
         self._options = options
-        self._known = Metadata({}, {})
+        self._brokers: Mapping[str, Broker] = {}
+        self.streams = StreamMetadataCache(pool.tasks, options.metadata_interval, self.metadata)
         self._addresses = AddressRotation(bootstrap)
         self._metadata_source: GrpcClientConnection | None = None  # where the latest metadata came from
         pool.on_failure = self._avoid
@@ -81,7 +81,7 @@ class RpcRouter:
         """Whether the last server that responded can relay calls."""
         self.relays = RelayConnectionManager(pool)
         self._numbers_checked_at = -math.inf  # when `_takes_numbers` was last fetched
-        self.leaders = LeaderConnectionCache(pool, options, self.call)
+        self.leaders = LeaderConnectionCache(pool, options, self.streams)
         """Direct connections to partition leaders, for publishing."""
 
     @property
@@ -143,7 +143,7 @@ class RpcRouter:
 
     def _leave(self, connection: GrpcClientConnection) -> None:
         """Retire a connection if a new one may reach another server, as with a DNS name or a balancer."""
-        advertised = [broker.address for broker in self._known.brokers.values()]
+        advertised = [broker.address for broker in self._brokers.values()]
         if len(advertised) != 1 and advertised.count(connection.address) != 1:
             connection.retire()
 
@@ -215,7 +215,7 @@ class RpcRouter:
             except TimeoutError:
                 if last is None:
                     text = f"no server answered in {timeout:g} s"
-                    last = DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, text)
+                    last = DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text)
                 raise last from None
             if not await retries.wait():
                 raise last
@@ -233,10 +233,12 @@ class RpcRouter:
     ) -> Metadata:
         """Fetch metadata and update the cache. Raises RpcError if no server responds."""
         request = api_pb2.FetchMetadataRequest(streams=names_of(streams), groups=names_of(groups))
+        generation = self.streams.generation
         raw = await self.call("FetchMetadata", request.SerializeToString(), timeout or self._options.timeout)
         response = api_pb2.FetchMetadataResponse.FromString(raw)
         found, self.forwards = metadata_of(response), response.forwardsCalls
-        self._update_cache(found, set(streams))
+        self.streams.store(streams, found.streams, generation)
+        self._note_cluster(found)
         return found
 
     async def takes_numbers(self) -> bool:
@@ -253,31 +255,22 @@ class RpcRouter:
                 await self.discover()
         return self._takes_numbers
 
-    def _update_cache(self, found: Metadata, asked: set[str]) -> None:
+    def _note_cluster(self, found: Metadata) -> None:
         self._takes_numbers = found.producer_numbers
         self._numbers_checked_at = anyio.current_time()
-        streams = dict(found.streams)
-        if asked:
-            streams = {
-                **{name: info for name, info in self._known.streams.items() if name not in asked},
-                **streams,
-            }
-        self._known = Metadata(found.brokers, streams)
-        self.leaders.alone = len(found.brokers) == 1
+        self._brokers = found.brokers
+        self.leaders.addresses = {name: broker.address for name, broker in found.brokers.items()}
         if len(found.brokers) == 1:
             # The cluster's only server has just responded at the current address, so ignore the address that
             # it advertises.
             return
-        self._addresses.update([*self._bootstrap, *(broker.address for broker in found.brokers.values())])
+        self._addresses.update([*self._bootstrap, *self.leaders.addresses.values()])
 
     def forget(self, stream: str) -> None:
         """Drop the cached metadata of a stream, because it is stale."""
         # Recheck support for sequence numbers, which a cluster may enable when its first stream is created.
         self._numbers_checked_at = -math.inf
-        self.leaders.forget(stream)
-        self._known = Metadata(
-            self._known.brokers, {name: info for name, info in self._known.streams.items() if name != stream}
-        )
+        self.streams.drop(stream)
 
     def forget_after(self, error: BaseException, stream: str) -> None:
         """Drop the cached metadata of a stream after a call to one of its leaders has failed.
@@ -289,28 +282,33 @@ class RpcRouter:
             self.forget(stream)
 
     async def stream(self, name: str, timeout: float | None = None) -> StreamInfo:
-        """Return a stream's metadata, fetching it if it is not cached. Raises NotFoundError and RpcError."""
-        info = self._known.streams.get(name)
+        """Return a stream's metadata, fetching it if it is not cached or has expired.
+
+        Raises NotFoundError and RpcError.
+        """
+        info = self.streams.peek(name) and await self.streams.current(name)
         if info is None:
             info = (await self.metadata([name], timeout=timeout)).streams.get(name)
         if info is None:
             hint = composition_hint(name)
-            raise NotFoundError(StatusCode.NOT_FOUND, f"there is no stream {name!r}{hint and f': {hint}'}")
+            raise NotFoundError.of(
+                Reason.STREAM_NOT_FOUND, f"there is no stream {name!r}{hint and f': {hint}'}"
+            )
         return info
 
     async def partition(self, stream: str, partition: int, timeout: float | None = None) -> PartitionInfo:
-        """Return a partition's metadata, fetching it if it is not cached.
+        """Return a partition's metadata, even if it has expired: a call to the wrong leader corrects it.
 
         Raises NotFoundError and RpcError.
         """
-        info = await self.stream(stream, timeout)
-        if partition not in info.partitions:
-            # The partition may have been added since the metadata was cached.
-            self.forget(stream)
+        info = self.streams.peek(stream)
+        if info is None or partition not in info.partitions:  # the partition may have been added since
+            if info is not None:
+                self.forget(stream)
             info = await self.stream(stream, timeout)
         if partition not in info.partitions:
             text = f"stream {stream!r} has no partition {partition}"
-            raise NotFoundError(StatusCode.NOT_FOUND, text)
+            raise NotFoundError.of(Reason.PARTITION_NOT_FOUND, text)
         return info.partitions[partition]
 
     # Calls for one server.
@@ -320,11 +318,11 @@ class RpcRouter:
 
         Raises UnavailableError if it is unknown or unreachable.
         """
-        broker = self._known.brokers.get(server)
+        broker = self._brokers.get(server)
         if broker is None:
             self._distrust_metadata()
-            raise UnavailableError(StatusCode.UNAVAILABLE, f"server {server!r} is not known")
-        address = self._current_address() if len(self._known.brokers) == 1 else broker.address
+            raise UnavailableError.of(Reason.UNAVAILABLE, f"server {server!r} is not known")
+        address = self._current_address() if len(self._brokers) == 1 else broker.address
         if self._can_relay(address):
             if (direct := await self.relays.direct(address, lasting=lasting)) is not None:
                 return direct
@@ -337,8 +335,8 @@ class RpcRouter:
             self._distrust_metadata()
             if address in self._bootstrap:
                 raise
-            raise UnreachableServerError(
-                error.code,
+            raise error.reworded(
+                UnreachableServerError,
                 f"{error.message}. Start server {server}; if it runs, clients cannot reach it at this "
                 "address: set `host` and `port` in its configuration",
                 may_have_run=error.may_have_run,
@@ -349,7 +347,7 @@ class RpcRouter:
 
         Bootstrap addresses are assumed to be routable, so a failure there means that the server is down.
         """
-        return self.forwards and len(self._known.brokers) > 1 and address not in self._bootstrap
+        return self.forwards and len(self._brokers) > 1 and address not in self._bootstrap
 
     async def leader(
         self, stream: str, partition: int, *, replica: bool = False, lasting: bool = False
@@ -363,18 +361,18 @@ class RpcRouter:
         info = await self.partition(stream, partition)
         server = info.leader
         if replica:
-            servers = [name for name in info.isr if name in self._known.brokers]
+            servers = [name for name in info.isr if name in self._brokers]
             server = random.choice(servers) if servers else info.leader  # noqa: S311
             # Calls can be relayed only to the leader, so use the leader if this replica is unreachable.
-            address = self._known.brokers[server].address if servers else ""
+            address = self._brokers[server].address if servers else ""
             if servers and self._can_relay(address):
                 if (direct := await self.relays.direct(address, lasting=lasting)) is not None:
                     return direct
                 server = info.leader
         if not server:
             self._distrust_metadata()
-            raise NoLeaderError(
-                StatusCode.UNAVAILABLE,
+            raise NoLeaderError.of(
+                Reason.NO_LEADER,
                 f"partition {partition} of stream {stream!r} has no leader: start the servers that have its "
                 f"replicas ({', '.join(info.replicas)})",
             )

@@ -8,7 +8,10 @@ from __future__ import annotations
 
 import errno
 import os
+import socket
 import ssl
+
+from liftbridge.client.errors import Reason, TlsError, UnavailableError
 
 # Explanations of the OpenSSL reason codes that are not self-explanatory.
 _OPENSSL_REASONS = {
@@ -30,6 +33,19 @@ ONLY_TLS = "the server wants TLS on this port, and this client uses none"
 def is_tls(error: BaseException | None) -> bool:
     """Return whether a socket error was caused by TLS."""
     return error is not None and (isinstance(error, ssl.SSLError) or is_tls(error.__cause__))
+
+
+def connect_error(text: str, cause: BaseException) -> UnavailableError:
+    """Return the error for a connection that could not be established because of a socket error."""
+    link: BaseException | None = cause
+    while link is not None:
+        if isinstance(link, ssl.SSLError):
+            is_plaintext = link.reason == "WRONG_VERSION_NUMBER"
+            return TlsError.of(Reason.TLS_NOT_OFFERED if is_plaintext else Reason.UNAVAILABLE, text)
+        if isinstance(link, socket.gaierror):
+            return UnavailableError.of(Reason.HOST_NOT_FOUND, text)
+        link = link.__cause__
+    return UnavailableError.of(Reason.CONNECT_FAILED, text)
 
 
 def is_alert(received: bytes) -> bool:

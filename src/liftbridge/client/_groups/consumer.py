@@ -13,6 +13,8 @@ sends the stream's creation time with each position, and starts over if the stre
 
 Messages that a filter excludes count as handled once all earlier messages are handled.
 
+A read-only partition stays assigned, and is read again once it is writable.
+
 Unlike the Go client, a member keeps the subscriptions of retained partitions when the group epoch changes,
 polls again immediately when it learns of a new epoch, and rejoins if the group has removed it.
 """
@@ -49,6 +51,8 @@ from liftbridge.client.errors import (
     LogTruncatedError,
     NotFoundError,
     PartitionPausedError,
+    PartitionReadonlyError,
+    Reason,
     RpcError,
     StatusCode,
     StreamDeletedError,
@@ -118,6 +122,8 @@ class _AssignedPartition:
     position: _PartitionProgress = field(default_factory=lambda: _PartitionProgress(0))
     revoked: bool = False
     """Whether the assignment has ended, so that no more of its messages may be delivered."""
+    at_end: bool = False
+    """Whether the partition is read-only and was read to its end."""
 
 
 _PartitionBatch = tuple[_AssignedPartition, list[Message], int]
@@ -131,6 +137,8 @@ class Consumer:
     """An iterator over the messages assigned to a consumer group member, created by `Client.consumer`.
 
     Messages are ordered within each partition. A message counts as handled when the next one is requested.
+    Iteration raises `PartitionReadonlyError` once all partitions of all its streams are read-only, and the
+    member has read its own to their end.
 
     Attributes:
         group: The id of the consumer group.
@@ -504,7 +512,7 @@ class Consumer:
     async def _check_not_recreated(self, owned: _AssignedPartition) -> None:
         """Raise StreamDeletedError if the stream was deleted and recreated."""
         if await self._created.of(owned.stream) != owned.position.created:
-            raise StreamDeletedError(StatusCode.NOT_FOUND, f"stream {owned.stream!r} was deleted")
+            raise StreamDeletedError.of(Reason.STREAM_DELETED, f"stream {owned.stream!r} was deleted")
 
     def _start_after(self, cursor: int) -> StartPosition:
         """Return the start position that follows a stored cursor."""
@@ -526,15 +534,36 @@ class Consumer:
             position = self._positions[key] = _PartitionProgress(created)
         owned.position = position
         last = await self._last_handled(owned)
-        while (before := await self._read_after(owned, last)) is not None:
-            last = before
+        while True:
+            try:
+                last = await self._read_after(owned, last)
+            except PartitionReadonlyError:
+                if not await self._wait_until_writable(owned):
+                    raise
+                last = await self._last_handled(owned)
 
-    async def _read_after(self, owned: _AssignedPartition, last: int) -> int | None:
-        """Read a partition from the offset after `last`, and return None at its end.
+    async def _wait_until_writable(self, owned: _AssignedPartition) -> bool:
+        """Wait at the end of a read-only partition. Return False if no partition can deliver any more."""
+        owned.at_end = True
+        if all(each.at_end for each in self._owned.values()):
+            self._router.forget(owned.stream)  # it may have become read-only just now
+        while owned.at_end:
+            if all(each.at_end for each in self._owned.values()) and await self._are_all_readonly():
+                return False
+            await anyio.sleep(self._options.metadata_interval)
+            partition = (await self._router.stream(owned.stream)).partitions.get(owned.partition)
+            owned.at_end = partition is not None and partition.readonly
+        return True
 
-        If reading must restart at an earlier offset, return the new value for `last` instead. This happens if
-        the log was truncated, or if the partition's previous owner stored a cursor that is lower than the
-        offset at which this subscription started.
+    async def _are_all_readonly(self) -> bool:
+        streams = [await self._router.stream(name) for name in self._membership.streams]
+        return all(each.readonly and not info.mirror for info in streams for each in info.partitions.values())
+
+    async def _read_after(self, owned: _AssignedPartition, last: int) -> int:
+        """Read a partition from the offset after `last`, until reading must restart at an earlier offset.
+
+        Returns the new value for `last`. A restart is needed if the log was truncated, or if the partition's
+        previous owner stored a cursor that is lower than the offset at which this subscription started.
         """
         opened_after = last
         member = GroupMember(self.group, self.id, self._membership.epoch)
@@ -567,8 +596,7 @@ class Consumer:
                     progress = await messages.progress()
                 except LogTruncatedError as error:
                     return await self._rewind(owned, error.found)
-                if progress is None:
-                    break
+                assert progress is not None, "an endless subscription ends only with an error"
                 if messages.faults != faults:  # the stream may have been recreated while reconnecting
                     faults = messages.faults
                     await self._check_not_recreated(owned)
@@ -581,7 +609,6 @@ class Consumer:
                 end = progress.offset if progress.skipped and progress.offset > last else -1
                 if fresh or end >= 0:
                     await self._sender.send((owned, fresh, end))
-        return None
 
     async def _rewind(self, owned: _AssignedPartition, following: int) -> int:
         """Rewind the group's cursor to the offset at which a truncated log continues.

@@ -14,7 +14,7 @@ from collections.abc import Mapping
 import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client.errors import LiftbridgeError, NotFoundError, StatusCode
+from liftbridge.client.errors import LiftbridgeError, NotFoundError, Reason
 from liftbridge.client.values import StreamInfo
 
 
@@ -52,5 +52,5 @@ class StreamCreationTimeLookup:
             raise request.error
         info = (request.found or {}).get(stream)
         if info is None:
-            raise NotFoundError(StatusCode.NOT_FOUND, f"there is no stream {stream!r}")
+            raise NotFoundError.of(Reason.STREAM_NOT_FOUND, f"there is no stream {stream!r}")
         return info.creation_timestamp

@@ -12,7 +12,8 @@ from collections.abc import Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
-from liftbridge.client._connections.routing import CURSORS, RpcRouter
+from liftbridge.client._connections.routing import RpcRouter
+from liftbridge.client._connections.stream_cache import CURSORS
 from liftbridge.client.errors import AlreadyMemberError, ConsumerFencedError, RpcError, StatusCode
 from liftbridge.proto import api_pb2
 
@@ -76,7 +77,7 @@ class GroupMembershipClient:
                     await self.leave()
                 await self.join()
                 return
-            raise AlreadyMemberError(error.code, error.message, may_have_run=error.may_have_run) from error
+            raise error.reworded(AlreadyMemberError, may_have_run=error.may_have_run) from error
         response = api_pb2.JoinConsumerGroupResponse.FromString(raw)
         self.joined = True
         self.coordinator, self.epoch = response.coordinator, response.epoch
@@ -115,7 +116,7 @@ class GroupMembershipClient:
         except RpcError as error:
             self.failed_heartbeats += 1
             if error.code is StatusCode.ABORTED:
-                raise ConsumerFencedError(error.code, error.message) from error
+                raise error.reworded(ConsumerFencedError) from error
             raise
         self.failed_heartbeats = 0
         response = api_pb2.FetchConsumerGroupAssignmentsResponse.FromString(raw)

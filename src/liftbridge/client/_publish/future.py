@@ -29,14 +29,14 @@ class PublishFuture:
         "bytes",
         "correlation_id",
         "deadline",
+        "first_sent_at",
         "frame",
         "give_up",
-        "in_doubt",
+        "may_be_stored",
         "number",
         "partition",
         "refused",
         "seen",
-        "sent",
     )
 
     def __init__(self, correlation_id: str, frame: bytes, partition: int) -> None:
@@ -47,9 +47,9 @@ class PublishFuture:
         self.deadline = math.inf
         self.give_up = math.inf
         self.number = -1  # sequence number, or -1 until it is assigned
-        self.sent = -1.0  # when the message was first sent with a sequence number
+        self.first_sent_at = -1.0  # when the message was first sent with a sequence number
         self.refused = False  # the server rejected the message, and it will be resent
-        self.in_doubt = False  # an earlier attempt may have stored the message
+        self.may_be_stored = False  # an earlier attempt may have stored the message
         self.seen = False
         self._ack: Ack | None = None
         self._error: LiftbridgeError | None = None

@@ -36,18 +36,19 @@ from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.fire_and_forget import FireAndForgetTracker
 from liftbridge.client._publish.future import PublishFuture
-from liftbridge.client._publish.key_warnings import UnpartitionedKeyWarner
+from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
 from liftbridge.client._publish.leader_calls import LeaderPublishCallPool
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client._publish.producers import FIELDS_SIZE, PartitionSendQueue
 from liftbridge.client._publish.quota_delays import REPORT_DELAYS, QuotaDelayTracker
 from liftbridge.client._publish.single import (
-    after_doubt,
     check_partition,
+    final_error,
     is_outcome_unknown,
-    leaves_doubt,
     lost_ack,
+    may_have_stored,
     publish_one,
+    unknown_outcome,
 )
 from liftbridge.client._util.background import protected
 from liftbridge.client._util.wakeups import ReusableEvent
@@ -118,7 +119,7 @@ class Publisher:
         at_least_once: bool,
         retry_timeout: float = Options.retry_timeout,
         numbered: bool = False,
-        key_warnings: UnpartitionedKeyWarner | None = None,
+        warnings: IgnoredArgumentWarner | None = None,
     ) -> None:
         if max_in_flight < 1 or max_bytes < 1 or not ack_timeout > 0:
             raise ValueError("max_in_flight, max_bytes and ack_timeout must be positive")
@@ -127,8 +128,9 @@ class Publisher:
         self._options = options
         self._policy = policy
         self._partitioner = partitioner
-        self._key_warnings = key_warnings or UnpartitionedKeyWarner(router, options)
-        self._partitions = 0
+        self._warnings = warnings or IgnoredArgumentWarner(router, options)
+        self._has_checked_offsets = False
+        self._partitions = 0  # looked up again after each batch, so that a message costs no lookup
         self._max_in_flight = max_in_flight
         self._max_bytes = max_bytes
         self._ack_timeout = ack_timeout
@@ -185,7 +187,7 @@ class Publisher:
             key: The message key, which partitioners and compaction use.
             headers: Headers to deliver to subscribers with the message.
             partition: The target partition, or None to let the partitioner choose.
-            expected_offset: The offset that the message must get, or -1 for any.
+            expected_offset: The offset that the message must get, or -1 for any, as in `Client.publish`.
 
         Returns:
             A future for the ack.
@@ -200,6 +202,9 @@ class Publisher:
             partition = (
                 await self._choose_partition(key, value) if key or self._partitioner is not None else 0
             )
+        if expected_offset != -1 and not self._has_checked_offsets:
+            self._has_checked_offsets = True
+            await self._warnings.check_expected_offset(self._stream)
         return self._enqueue(value, key, headers, partition, expected_offset)
 
     async def send_batch(self, messages: Iterable[bytes | Outgoing]) -> list[PublishFuture]:
@@ -284,7 +289,7 @@ class Publisher:
 
     async def _choose_partition(self, key: bytes, value: bytes) -> int:
         if self._partitioner is None:
-            self._key_warnings.note(self._stream)
+            self._warnings.note_key(self._stream)
             return 0
         if not self._partitions:
             self._partitions = len((await self._router.stream(self._stream)).partitions)
@@ -383,7 +388,7 @@ class Publisher:
                 connection = await self._router.any_connection()
                 call = await connection.call("PublishAsync", metadata=REPORT_DELAYS)
         except TimeoutError as error:
-            raise RpcError(StatusCode.UNAVAILABLE, "timed out opening a publish call to a server") from error
+            raise RpcError.of(Reason.UNAVAILABLE, "timed out opening a publish call to a server") from error
         self._requeue_in_flight()
         self._stored = self._renewing = False
         self._fire_and_forget.forget_all()
@@ -429,13 +434,14 @@ class Publisher:
                 if self._ending or self._renewing:
                     await call.send(b"", last=True)
                     await self._delays.wait(anyio.sleep_forever)
-                    raise RpcError(
-                        StatusCode.UNAVAILABLE, "the server did not end the PublishAsync call in time"
+                    raise RpcError.of(
+                        Reason.UNAVAILABLE, "the server did not end the PublishAsync call in time"
                     )
                 await self._wait_for_work()
             if not self._numbered and anyio.current_time() >= self._next_numbers_check:
                 await self._begin_numbering()
                 continue
+            self._partitions = 0
             max_size = max(self._safe_bytes, self._largest_acked)
             if unsent[0].bytes > max_size:
                 await self._send_alone()
@@ -580,7 +586,7 @@ class Publisher:
                 pause=self._options.retry_pause,
                 at_least_once=self._at_least_once,
                 fields=fields,
-                sent=future.number >= 0 or future.in_doubt,
+                may_be_stored=future.number >= 0 or future.may_be_stored,
                 stream=self._stream,
             )
         except RpcError as error:
@@ -626,11 +632,18 @@ class Publisher:
         self._fire_and_forget.confirm()
         if self._renewing:
             self._router.note_refusal(call.token)
-        raise RpcError(StatusCode.UNAVAILABLE, "the server has ended PublishAsync", may_have_run=True)
+        raise RpcError.of(Reason.UNAVAILABLE, "the server has ended PublishAsync", may_have_run=True)
+
+    def _refusal_of(self, error: api_pb2.PublishAsyncError) -> RpcError:
+        """Return the exception for a rejected message, and drop metadata that it shows to be stale."""
+        kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
+        if kind is NotFoundError:
+            self._router.forget(self._stream)
+            self._partitions = 0
+        return kind(status, error.message, reason=error.reasonCode)
 
     def _on_fire_and_forget_refusal(self, correlation_id: str, error: api_pb2.PublishAsyncError) -> None:
-        kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
-        refusal = kind(status, error.message, reason=error.reasonCode)
+        refusal = self._refusal_of(error)
         resend = self._fire_and_forget.refused(correlation_id, refusal, renewing=self._renewing)
         if resend is not None:
             # This flag makes `_send` half-close the call, so that the server still reports the rejections of
@@ -644,9 +657,8 @@ class Publisher:
     def _on_refusal(
         self, call: GrpcClientCall, future: PublishFuture, error: api_pb2.PublishAsyncError
     ) -> None:
-        kind, status = _ASYNC_ERRORS.get(error.code, (PublishError, StatusCode.UNKNOWN))
-        refusal = kind(status, error.message, reason=error.reasonCode)
-        future.in_doubt |= leaves_doubt(refusal)
+        refusal = self._refusal_of(error)
+        future.may_be_stored |= may_have_stored(refusal)
         if self._stored and isinstance(refusal, PermissionDeniedError) and self._router.renews_token:
             # Servers recheck the call's token for each message, so it may have expired during the call.
             if call in self._leaders:
@@ -657,7 +669,7 @@ class Publisher:
             self._refused.append(future)
             return
         if refusal.reason == Reason.MESSAGE_TOO_LARGE:
-            refusal = MessageTooLargeError(status, error.message, reason=refusal.reason)
+            refusal = refusal.reworded(MessageTooLargeError)
         elif self._numbered and refusal.reason in _RESEND_IF_NUMBERED:
             leader = self._queues[future.partition].leader
             if leader is not None and refusal.reason != Reason.EARLIER_MESSAGES_MISSING:
@@ -667,9 +679,9 @@ class Publisher:
                     self._last_refusal = refusal.message
                 self._schedule_resend(future)
                 return
-            refusal = UnknownOutcomeError(status, error.message, may_have_run=True, reason=refusal.reason)
+            refusal = unknown_outcome(refusal)
         elif is_outcome_unknown(refusal) and not self._at_least_once:
-            refusal = UnknownOutcomeError(status, error.message, may_have_run=True, reason=refusal.reason)
+            refusal = unknown_outcome(refusal)
         elif (
             error.code in _RETRYABLE_CODES
             and (self._at_least_once or refusal.reason == Reason.PUBLISH_AGAIN)
@@ -678,9 +690,7 @@ class Publisher:
             self._last_refusal = refusal.message
             self._schedule_resend(future)
             return
-        self._settle(
-            future, None, after_doubt(refusal, numbered=self._numbered) if future.in_doubt else refusal
-        )
+        self._settle(future, None, final_error(refusal, future.may_be_stored, numbered=self._numbered))
 
     def _end_for_renewal(self, call: GrpcClientCall) -> None:
         """End the call if its token has expired and all its messages have a response.
@@ -694,7 +704,7 @@ class Publisher:
         unanswered = [each for each in self._in_flight.values() if not each.refused]
         if not set(unanswered) - set(self._refused):
             self._router.note_refusal(call.token)
-            raise RpcError(StatusCode.UNAVAILABLE, "the token is not valid any more")
+            raise RpcError.of(Reason.UNAVAILABLE, "the token is not valid any more")
 
     async def _resend(self, call: GrpcClientCall) -> None:
         """Resend rejected messages, with exponential backoff while the server keeps rejecting them."""
@@ -730,7 +740,7 @@ class Publisher:
         unsettled: dict[int, list[PublishFuture]] = {partition: [] for partition in partitions}
         if not all(self._queues[partition].settled for partition in partitions):
             for future in [each for each in self._in_flight.values() if each.partition in unsettled]:
-                future.in_doubt |= not future.refused
+                future.may_be_stored |= not future.refused
                 unsettled[future.partition].append(self._in_flight.pop(future.correlation_id))
         for partition, futures in unsettled.items():
             queue = self._queues[partition]
@@ -762,9 +772,9 @@ class Publisher:
         for future in [future for future in self._in_flight.values() if future.deadline <= now]:
             leader = self._queues[future.partition].leader if self._numbered else None
             late.add(leader)
-            future.in_doubt = True
+            future.may_be_stored = True
             if not may_resend or now >= future.give_up:
-                error = AckTimeoutError(StatusCode.DEADLINE_EXCEEDED, text, may_have_run=True)
+                error = AckTimeoutError.of(Reason.DEADLINE_EXCEEDED, text, may_have_run=True)
                 self._settle(future, None, error)
             elif leader is None:
                 self._schedule_resend(future)
@@ -773,7 +783,7 @@ class Publisher:
                 self._router.leader_failed(leader)
                 self._leaders.end(leader)
         if may_resend and None in late and now > self._responded_at + self._ack_timeout:
-            raise RpcError(StatusCode.UNAVAILABLE, text, may_have_run=True)
+            raise RpcError.of(Reason.UNAVAILABLE, text, may_have_run=True)
 
     def _schedule_resend(self, future: PublishFuture) -> None:
         """Schedule a message for resending on the current call, which is still working."""
@@ -803,7 +813,9 @@ class Publisher:
             self._restart(list(self._queues))
         else:
             for future in set(self._in_flight.values()).difference(self._refused):
-                future.in_doubt |= self._at_least_once  # otherwise only calls that never ran are repeated
+                future.may_be_stored |= (
+                    self._at_least_once
+                )  # otherwise only calls that never ran are repeated
             self._unsent.extendleft(reversed(self._in_flight.values()))
         self._in_flight = {}
         self._refused = []
@@ -812,7 +824,7 @@ class Publisher:
         """Fail the messages in flight that cannot be resent safely. Return whether the call made progress."""
         if len(self._in_flight) == 1 and error.reason == Reason.MESSAGE_TOO_LARGE and not self._at_least_once:
             (future,) = self._in_flight.values()
-            self._settle(future, None, MessageTooLargeError(error.code, error.message))
+            self._settle(future, None, error.reworded(MessageTooLargeError))
         elif self._numbered:
             pass  # all unacknowledged messages can be resent safely
         elif not error.may_have_run and not self._at_least_once:
@@ -846,8 +858,7 @@ class Publisher:
         for future in self._unsent:
             # A message that was requeued from a lost call may already be stored.
             maybe = (self._at_least_once or self._numbered) and future.give_up != math.inf
-            unknown = UnknownOutcomeError(error.code, error.message, may_have_run=True)
-            self._settle(future, None, unknown if maybe else error)
+            self._settle(future, None, unknown_outcome(error) if maybe else error)
         self._unsent.clear()
         self._refused = []
         self._settled.wake()
@@ -866,4 +877,4 @@ class Publisher:
                 self.outstanding,
                 reason,
             )
-        self._fail_all(UnknownOutcomeError(StatusCode.CANCELLED, reason, may_have_run=True))
+        self._fail_all(UnknownOutcomeError.of(Reason.CANCELLED, reason, may_have_run=True))

@@ -15,7 +15,7 @@ from collections.abc import Callable
 
 import anyio
 
-from liftbridge.client._connections.retries import RetryBudget
+from liftbridge.client._connections.retries import TRANSIENT, RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._publish.partitioners import Partitioner
 from liftbridge.client.errors import (
@@ -33,7 +33,6 @@ from liftbridge.client.errors import (
 )
 from liftbridge.client.values import Ack, AckPolicy, ack_of
 from liftbridge.proto import api_pb2
-from liftbridge.protocol.reasons import reason_in_text
 
 _SERVER_TIMEOUT_MARGIN = 0.2  # seconds reserved for the server to report why there is no ack
 
@@ -77,7 +76,7 @@ async def publish_one(
     pause: float,
     at_least_once: bool,
     fields: Callable[[float], bytes] | None = None,
-    sent: bool = False,
+    may_be_stored: bool = False,
     stream: str | None = None,
 ) -> Ack | None:
     """Publish a message and wait for its ack. Raises the errors of `Client.publish`.
@@ -90,13 +89,12 @@ async def publish_one(
         at_least_once: Resend an unacknowledged message even if that risks a duplicate.
         fields: Given the current time, returns the sequence number fields to append to the request. None if
             the servers do not support sequence numbers.
-        sent: Whether the message was sent before and may already be stored.
+        may_be_stored: Whether an earlier attempt may have stored the message.
     """
     began, left = router.tasks.now(), retry_timeout
     retries = RetryBudget(retry_timeout, pause, began)
     leader = None
     failure: RpcError | None = None
-    in_doubt = sent  # unlike `sent`, this is not set by an attempt that was refused
     if stream is not None and policy is AckPolicy.NONE:
         router.leaders.avoid(stream)
     elif stream is not None and fields is not None:
@@ -116,22 +114,24 @@ async def publish_one(
         except TlsError:
             raise
         except RpcError as error:
-            if connection is not None and error.may_have_run and error.reason != Reason.PUBLISH_AGAIN:
-                sent, in_doubt = True, in_doubt or leaves_doubt(error)
+            may_be_stored |= connection is not None and error.may_have_run and may_have_stored(error)
+            if stream is not None and error.code is StatusCode.NOT_FOUND:
+                router.forget(stream)
             failure = error
         except TimeoutError:
             # The last attempt may have almost no time, so the previous error is more informative.
             if failure is None:
-                failure = DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "no server answered in time")
-        retry = _may_resend(failure, sent=sent, at_least_once=at_least_once, numbered=fields is not None)
+                failure = DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, "no server answered in time")
+        retry = _may_resend(failure, may_be_stored, at_least_once=at_least_once, numbered=fields is not None)
         if leader is not None and retry:
             router.leader_failed(leader)
         elif connection is not None and retry:
             connection.on_failure()
         leader = None
         if not retry or not await retries.wait():
-            final = _publish_error(failure, sent=sent)
-            raise (after_doubt(final, numbered=fields is not None) if in_doubt else final) from failure
+            raise final_error(
+                _publish_error(failure, may_be_stored), may_be_stored, numbered=fields is not None
+            ) from failure
         began, left = anyio.current_time(), retries.left
 
 
@@ -139,15 +139,15 @@ def _acknowledged(response: api_pb2.PublishResponse, policy: AckPolicy, partitio
     if policy == AckPolicy.NONE:
         return None
     if not response.HasField("ack"):
-        raise UnknownOutcomeError(StatusCode.UNKNOWN, "the server took the message and sent no ack")
+        raise UnknownOutcomeError.of(Reason.OUTCOME_UNKNOWN, "the server took the message and sent no ack")
     return ack_of(response.ack, partition)
 
 
-def _may_resend(error: RpcError, *, sent: bool, at_least_once: bool, numbered: bool) -> bool:
+def _may_resend(error: RpcError, may_be_stored: bool, *, at_least_once: bool, numbered: bool) -> bool:
     if error.reason == Reason.PRODUCER_FORGOTTEN:
         return False
     if error.code is StatusCode.UNAVAILABLE or error.reason == Reason.PUBLISH_AGAIN:
-        return at_least_once or numbered or not sent
+        return at_least_once or numbered or not may_be_stored
     if numbered and (
         error.code is StatusCode.DEADLINE_EXCEEDED
         or is_outcome_unknown(error)
@@ -165,34 +165,34 @@ def _may_resend(error: RpcError, *, sent: bool, at_least_once: bool, numbered: b
     )
 
 
-def _publish_error(error: RpcError, *, sent: bool) -> RpcError:
-    """Convert the error of the last attempt into the exception that the caller of `publish` gets."""
+def _publish_error(error: RpcError, may_be_stored: bool) -> RpcError:
+    """Give the error of the last attempt the class that callers of `publish` expect."""
     if isinstance(error, UnknownOutcomeError):
         return error
-    if is_outcome_unknown(error) and error.code is not StatusCode.DEADLINE_EXCEEDED:
-        return UnknownOutcomeError(error.code, error.message, may_have_run=True, reason=error.reason)
-    if error.code is StatusCode.DEADLINE_EXCEEDED and sent:
-        return AckTimeoutError(error.code, f"no ack came in time: {error.message}", may_have_run=True)
-    if sent and (
-        error.code in (StatusCode.UNAVAILABLE, StatusCode.CANCELLED)
-        or error.reason == Reason.NATS_UNAVAILABLE
-    ):
+    if error.code is StatusCode.DEADLINE_EXCEEDED and may_be_stored:
+        return error.reworded(AckTimeoutError, f"no ack came in time: {error.message}", may_have_run=True)
+    if is_outcome_unknown(error):
+        return unknown_outcome(error)
+    if may_be_stored and (error.code in TRANSIENT or error.reason == Reason.NATS_UNAVAILABLE):
         return lost_ack(error)
     if error.code is StatusCode.FAILED_PRECONDITION:
-        return PartitionReadonlyError(error.code, error.message, reason=error.reason)
+        return error.reworded(PartitionReadonlyError)
     if error.reason == Reason.INCORRECT_OFFSET:
-        return IncorrectOffsetError(error.code, error.message, reason=error.reason)
+        return error.reworded(IncorrectOffsetError)
     if error.reason == Reason.MESSAGE_TOO_LARGE:
-        return MessageTooLargeError(error.code, error.message, reason=error.reason)
-    if error.code is StatusCode.UNKNOWN:
-        return PublishError(error.code, error.message, reason=error.reason)
-    return error
+        return error.reworded(MessageTooLargeError)
+    return error.reworded(PublishError) if error.code is StatusCode.UNKNOWN else error
+
+
+def unknown_outcome(error: RpcError, text: str = "") -> UnknownOutcomeError:
+    """Return the error for a message that may be stored. It keeps any reason that does not deny this."""
+    reason = error.reason if may_have_stored(error) else Reason.OUTCOME_UNKNOWN
+    return UnknownOutcomeError(error.code, text or error.message, may_have_run=True, reason=reason)
 
 
 def lost_ack(error: RpcError) -> UnknownOutcomeError:
     """Return the error for a message that was already sent when `error` ended its call."""
-    text = f"the message was sent, but its ack was lost: {error.message}"
-    return UnknownOutcomeError(error.code, text, may_have_run=True)
+    return unknown_outcome(error, f"the message was sent, but its ack was lost: {error.message}")
 
 
 def is_outcome_unknown(error: RpcError) -> bool:
@@ -200,38 +200,48 @@ def is_outcome_unknown(error: RpcError) -> bool:
     return error.reason in (Reason.OUTCOME_UNKNOWN, Reason.PRODUCER_FORGOTTEN)
 
 
-def leaves_doubt(error: RpcError) -> bool:
+def may_have_stored(error: RpcError) -> bool:
     """Return whether an attempt that was sent and failed with `error` may have stored its message."""
-    unanswered = error.code in (StatusCode.UNAVAILABLE, StatusCode.DEADLINE_EXCEEDED, StatusCode.CANCELLED)
-    return unanswered or is_outcome_unknown(error) or error.reason == Reason.NATS_UNAVAILABLE
+    is_unanswered = error.code in TRANSIENT and error.reason != Reason.PUBLISH_AGAIN
+    return is_unanswered or is_outcome_unknown(error) or error.reason == Reason.NATS_UNAVAILABLE
 
 
-def after_doubt(error: RpcError, *, numbered: bool) -> RpcError:
-    """Return the error for a message whose resend has failed, and which an earlier attempt may have stored.
+def final_error(error: RpcError, may_be_stored: bool, *, numbered: bool) -> RpcError:
+    """Return the error for a message whose last attempt has failed with `error`.
 
-    A refusal says nothing about that attempt, unless the message is too large for either, or the leader has
-    looked up its sequence number, as it does before it checks the expected offset.
+    A refusal says nothing about an earlier attempt, unless the message is too large for either, or the leader
+    has looked up its sequence number, as it does before it checks the expected offset.
     """
-    is_final = isinstance(error, MessageTooLargeError) or (
+    covers_all_attempts = isinstance(error, MessageTooLargeError) or (
         numbered and isinstance(error, IncorrectOffsetError)
     )
-    if is_final or not isinstance(error, PublishError | PartitionReadonlyError):
+    if (
+        not may_be_stored
+        or covers_all_attempts
+        or not isinstance(error, PublishError | PartitionReadonlyError)
+    ):
         return error
     text = f"an earlier attempt may have stored the message, and the last one was refused: {error.message}"
-    return UnknownOutcomeError(error.code, text, may_have_run=True, reason=Reason.OUTCOME_UNKNOWN)
+    return unknown_outcome(error, text)
 
 
 def refusal_of(ack: api_pb2.Ack) -> RpcError:
-    """Return the exception for a negative ack."""
+    """Return the exception for a negative ack of `PublishToSubject`."""
     if ack.ackError == api_pb2.Ack.INCORRECT_OFFSET:
-        return IncorrectOffsetError(StatusCode.UNKNOWN, "incorrect expected offset")
+        error = IncorrectOffsetError.of(
+            Reason.INCORRECT_OFFSET,
+            f"incorrect expected offset: stream {ack.stream!r} has optimistic_concurrency_control, and this "
+            "older server expects offset 0 of every message that is published to a subject",
+        )
+        error.advice = "publish to the stream by its name, or upgrade the server"
+        return error
     if ack.ackError == api_pb2.Ack.TOO_LARGE:
         text = "the message is larger than clustering.replication.max.bytes allows"
-        return MessageTooLargeError(StatusCode.INVALID_ARGUMENT, text)
+        return MessageTooLargeError(StatusCode.INVALID_ARGUMENT, text, reason=Reason.MESSAGE_TOO_LARGE)
     if ack.ackError == api_pb2.Ack.ENCRYPTION:
-        return PublishError(StatusCode.INTERNAL, "the value could not be encrypted")
-    reason = ack.reasonCode or reason_in_text("UNKNOWN", ack.reason)
-    if reason == Reason.READONLY:
-        return PartitionReadonlyError(StatusCode.FAILED_PRECONDITION, ack.reason, reason=reason)
+        return PublishError.of(Reason.INTERNAL, "the value could not be encrypted")
+    refusal = PublishError(StatusCode.UNKNOWN, ack.reason, reason=ack.reasonCode)
+    if refusal.reason == Reason.READONLY:
+        return PartitionReadonlyError.of(Reason.READONLY, ack.reason)
     text = f"stream {ack.stream!r} could not store the message"
-    return PublishError(StatusCode.UNKNOWN, f"{text}: {ack.reason}" if ack.reason else text, reason=reason)
+    return refusal.reworded(PublishError, f"{text}: {ack.reason}" if ack.reason else text)

@@ -130,7 +130,7 @@ class ReconnectingWorkerCall:
         holdings = self.holdings
         info = await self._router.stream(holdings.stream)
         if info.creation_timestamp != self._created:
-            raise StreamDeletedError(StatusCode.NOT_FOUND, f"stream {holdings.stream!r} was deleted")
+            raise StreamDeletedError.of(Reason.STREAM_DELETED, f"stream {holdings.stream!r} was deleted")
         connection = await self._router.leader(holdings.stream, holdings.partition, lasting=True)
         with await connection.call(f"{SERVICE}Work") as call:
             call.max_silence = self._options.timeout  # the leader may have to load the queue first
@@ -235,4 +235,4 @@ class ReconnectingWorkerCall:
 
 def no_queues(error: UnsupportedError) -> UnsupportedError:
     """Return the error for a server that does not implement work queues."""
-    return UnsupportedError(error.code, "this server has no work queues: it is of an earlier version")
+    return error.reworded(UnsupportedError, "this server has no work queues: it is of an earlier version")

@@ -36,7 +36,7 @@ from liftbridge.client.errors import (
     ClientClosedError,
     JobLostError,
     LiftbridgeError,
-    StatusCode,
+    Reason,
     UnavailableError,
 )
 from liftbridge.client.options import Options
@@ -373,7 +373,7 @@ class WorkerJobFetcher:
             if not any(call.live for call in calls):
                 text = f"no leader of stream {self.opening.stream!r} has answered the worker"
                 faults = (call.fault for call in calls if call.fault is not None)
-                raise next(faults, UnavailableError(StatusCode.UNAVAILABLE, text))
+                raise next(faults, UnavailableError.of(Reason.UNAVAILABLE, text))
 
     async def _leave(self) -> None:
         for call in self._calls.values():

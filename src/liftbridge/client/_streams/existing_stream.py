@@ -13,7 +13,7 @@ from datetime import timedelta
 from typing import Any
 
 from liftbridge.client._cluster.cluster import Cluster
-from liftbridge.client.errors import RpcError, StatusCode, StreamExistsError
+from liftbridge.client.errors import Reason, RpcError, StreamExistsError
 from liftbridge.client.values import StreamInfo
 
 logger = logging.getLogger("liftbridge.client")
@@ -37,7 +37,7 @@ async def check_existing_stream(
     recorded = " and ".join(map(repr, info.subjects))
     if missing := [subject for subject in subjects if subject not in info.subjects]:
         text = f"stream {info.name!r} exists and records the subject {recorded}, not {missing[0]!r}"
-        raise StreamExistsError(StatusCode.ALREADY_EXISTS, text)
+        raise StreamExistsError.of(Reason.ALREADY_EXISTS, text)
     found = list(_differences(info, partitions, replication_factor))
     if len(info.subjects) > len(subjects):
         found.append(f"it records {recorded}")

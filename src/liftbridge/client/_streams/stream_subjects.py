@@ -11,7 +11,7 @@ import logging
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
-from liftbridge.client.errors import InvalidArgumentError, Reason, StatusCode, UnsupportedError
+from liftbridge.client.errors import InvalidArgumentError, Reason, UnsupportedError
 from liftbridge.proto import api_pb2, cluster_pb2
 
 _ONLY_ONE = "this server knows only streams with one subject"
@@ -36,7 +36,7 @@ def several_subjects(request: api_pb2.CreateStreamRequest) -> Iterator[None]:
         yield
     except InvalidArgumentError as error:
         if request.moreSubjects and request.moreSubjects[0] and error.reason == Reason.SUBJECT_MISSING:
-            raise UnsupportedError(StatusCode.UNIMPLEMENTED, _ONLY_ONE) from error
+            raise UnsupportedError.of(Reason.UNIMPLEMENTED, _ONLY_ONE) from error
         raise
 
 
@@ -50,14 +50,14 @@ def edit_of_subjects(request: cluster_pb2.EditStreamRequest) -> Iterator[None]:
         yield
     except InvalidArgumentError as error:
         if (request.add_subjects or request.remove_subjects) and error.reason == Reason.NOTHING_TO_CHANGE:
-            raise UnsupportedError(StatusCode.UNIMPLEMENTED, _ONLY_ONE) from error
+            raise UnsupportedError.of(Reason.UNIMPLEMENTED, _ONLY_ONE) from error
         raise
 
 
 def check_edited(request: cluster_pb2.EditStreamRequest, response: cluster_pb2.EditStreamResponse) -> None:
     """Raise UnsupportedError if the server applied an edit's settings but ignored its subjects."""
     if (request.add_subjects or request.remove_subjects) and not response.subjects:
-        raise UnsupportedError(StatusCode.UNIMPLEMENTED, f"{_ONLY_ONE}; it has changed only the settings")
+        raise UnsupportedError.of(Reason.UNIMPLEMENTED, f"{_ONLY_ONE}; it has changed only the settings")
 
 
 def log_warnings(

@@ -7,7 +7,8 @@ Invariants:
 - A task queues its next batch only after the previous one was taken. A slow reader therefore delays all
   partitions, and at most a few batches per partition are in memory.
 - Entering the block waits until all partitions are subscribed, so `start="new"` misses nothing.
-- Partitions that are added later are read from their first message.
+- Partitions that are added later are read from their first message. A read-only partition is read
+  again once it is writable, unless all partitions have ended by then.
 - An error in one partition ends all of them, after the queued messages have been returned.
 """
 
@@ -23,7 +24,7 @@ import anyio.lowlevel
 
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.partition_watch import PartitionWatcher
-from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec, is_empty_range
+from liftbridge.client._subscribe.subscription import OnGap, Subscription, SubscriptionSpec
 from liftbridge.client._util.background import ScopedTask, protected
 from liftbridge.client._util.wakeups import ReusableEvent
 from liftbridge.client.errors import ClientClosedError, LiftbridgeError, PartitionReadonlyError
@@ -52,7 +53,7 @@ class AllPartitionsSubscription(Subscription):
         self._queue: deque[tuple[list[bytes], Progress, anyio.Event]] = deque()
         self._changed = ReusableEvent()
         self._read_only: PartitionReadonlyError | None = None
-        self._failure: LiftbridgeError | None = None
+        self._suspended: dict[int, SubscriptionSpec] = {}  # where each read-only partition continues
 
     async def __aenter__(self) -> AllPartitionsSubscription:
         self._router.forget(self._wanted.stream)
@@ -66,7 +67,7 @@ class AllPartitionsSubscription(Subscription):
         except BaseException:
             await self.__aexit__(None, None, None)
             raise
-        if self._wanted.stop is None and not self._wanted.reverse:
+        if self._wanted.is_endless:
             self._watch.begin(self._wanted.stream, self._add_partitions)
         return self
 
@@ -105,15 +106,16 @@ class AllPartitionsSubscription(Subscription):
         # Checkpoint before dequeuing a batch, because a cancellation afterwards would lose its messages.
         await anyio.lowlevel.checkpoint()
         while not self._queue:
+            if not self._entered and not self._ended:
+                raise ClientClosedError("a subscription must be read inside its `async with` block")
+            if self._failure is not None:
+                raise self._fail(self._failure)
             if self._ended:
                 return []
-            if not self._entered:
-                raise ClientClosedError("a subscription must be read inside its `async with` block")
-            if self._failure is not None or not self._reading:
-                failure = self._failure or self._read_only
+            if not self._reading:
                 self.close()
-                if failure is not None:
-                    raise failure
+                if self._read_only is not None:
+                    raise self._read_only
                 return []
             await self._changed.wait()
         messages, self._reached, taken = self._queue.popleft()
@@ -131,17 +133,24 @@ class AllPartitionsSubscription(Subscription):
                 for number in list(self._reading):
                     self._tasks.start_soon(protected(self._read), replace(self._wanted, partition=number))
         finally:
+            if self._reading and self._failure is None and not self._ended:
+                self._failure = ClientClosedError("the subscription was stopped before its end")
             self._reading.clear()
             self._changed.wake()
 
     def _add_partitions(self, info: StreamInfo) -> None:
-        """Start reading the partitions that were added to the stream."""
+        """Start reading the partitions that were added to the stream or have become writable."""
         if self._tasks is None or not self._reading:
             return
-        for number in sorted(info.partitions.keys() - self._known):
-            self._known.add(number)
+        for number, partition in sorted(info.partitions.items()):
+            if number not in self._known:
+                self._known.add(number)
+                wanted = replace(self._wanted, partition=number, start="earliest")
+            elif number in self._suspended and not partition.readonly:
+                wanted = self._suspended.pop(number)
+            else:
+                continue
             self._reading[number] = None
-            wanted = replace(self._wanted, partition=number, start="earliest")
             self._tasks.start_soon(protected(self._read), wanted)
 
     async def _read(self, wanted: SubscriptionSpec) -> None:
@@ -162,10 +171,9 @@ class AllPartitionsSubscription(Subscription):
                     self._changed.wake()
                     await taken.wait()
         except PartitionReadonlyError as error:
-            self._read_only = error
+            self._read_only, self._suspended[wanted.partition] = error, subscription._rest
         except LiftbridgeError as error:
-            if not is_empty_range(error, wanted.stop):
-                self._failure = self._failure or error
+            self._failure = self._failure or error
         del self._reading[wanted.partition]
         self._changed.wake()
 

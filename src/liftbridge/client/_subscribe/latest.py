@@ -18,7 +18,7 @@ import anyio
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import Subscription, SubscriptionSpec
 from liftbridge.client._util.background import protected
-from liftbridge.client.errors import DeadlineExceededError, LiftbridgeError, StatusCode
+from liftbridge.client.errors import DeadlineExceededError, LiftbridgeError, Reason
 from liftbridge.client.options import Options
 from liftbridge.client.values import Message
 
@@ -52,7 +52,7 @@ class LatestMessageSearch:
             raise self._failure
         if limit.cancelled_caught:
             text = f"stream {stream!r} was not searched within {timeout:g} s; allow more time"
-            raise DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, text)
+            raise DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text)
         return self._best
 
     async def _search_or_cancel(self, wanted: SubscriptionSpec, others: anyio.CancelScope) -> None:
@@ -74,7 +74,7 @@ class LatestMessageSearch:
                 if silence.cancelled_caught:
                     name = f"partition {wanted.partition} of stream {wanted.stream!r}"
                     text = f"the search of {name} has made no progress for {seconds:g} s"
-                    raise DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, text)
+                    raise DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text)
                 if progress is None:
                     return
                 best = self._best

@@ -95,7 +95,7 @@ class DefaultPartitionSubscription(Subscription):
         if stream in self._watch.warned:
             return
         self._warn(await self._router.stream(stream))  # usually cached by the leader lookup
-        if stream not in self._watch.warned and self._wanted.stop is None and not self._wanted.reverse:
+        if stream not in self._watch.warned and self._wanted.is_endless:
             self._watch.begin(stream, self._warn)
 
     def close(self) -> None:

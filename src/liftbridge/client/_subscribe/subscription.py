@@ -14,6 +14,7 @@ the confirmation on each call, because the servers of a cluster may run differen
 Invariants:
 - Messages are returned once each, in offset order.
 - Received messages are returned before an error is raised.
+- Iteration ends without an error only if the whole range was delivered or reported as a gap.
 - A failure that lasts longer than `Options.retry_timeout` raises an error.
 """
 
@@ -40,7 +41,6 @@ from liftbridge.client.errors import (
     ClientClosedError,
     ConsumerReplacedError,
     DeadlineExceededError,
-    InvalidArgumentError,
     LiftbridgeError,
     LogTruncatedError,
     NotFoundError,
@@ -83,6 +83,8 @@ RESUBSCRIBE_STATUSES = (
     StatusCode.FAILED_PRECONDITION,
     StatusCode.RESOURCE_EXHAUSTED,  # the server is temporarily at its limit of calls
 )
+END_REASONS = (Reason.STOP_REACHED, Reason.END_OF_READONLY, Reason.EMPTY_RANGE)
+"""The reasons with which a server says that a subscription has nothing more to deliver."""
 REPORT_GAPS = {"liftbridge-gaps": "1"}
 
 logger = logging.getLogger("liftbridge.client")
@@ -132,15 +134,28 @@ class SubscriptionSpec:
             if nanoseconds_of(self.stop) > nanoseconds_of(now):
                 raise ValueError("the stop time lies in the future, so the last message is not known yet")
 
+    @property
+    def is_endless(self) -> bool:
+        """Whether the subscription waits for new messages indefinitely."""
+        return self.stop is None and not self.reverse
+
+    @property
+    def is_inverted(self) -> bool:
+        """Whether the positions are two offsets in the wrong order."""
+        if not isinstance(self.start, int) or not isinstance(self.stop, int):
+            return False
+        return self.stop > self.start if self.reverse else self.stop < self.start
+
 
 class Subscription:
     """An iterator over the messages of a stream, created by `Client.subscribe`.
 
     Use it as `async with client.subscribe(...) as messages`, and iterate with `async for`. Entering the block
     waits until the subscription is established. Only one task may iterate at a time. Iteration ends at the
-    stop position or, in reverse, at the oldest message.
+    stop position or, in reverse, at the oldest message. A range without messages yields nothing.
 
     Raises:
+        InvalidArgumentError: `start` and `stop` are offsets in the wrong order.
         StreamDeletedError: The stream was deleted.
         PartitionPausedError: The partition was paused, and `resume` is False.
         PartitionReadonlyError: The partition is read-only and was read to its end.
@@ -187,6 +202,7 @@ class Subscription:
         self._live_since = 0.0
         self._check_truncation = False
         self._ended = False
+        self._failure: LiftbridgeError | None = None  # raised by every further read
         self.faults = 0
         """The number of times that the subscription had to reconnect."""
         self.missing = 0
@@ -208,6 +224,13 @@ class Subscription:
         if self._spans is not None:
             self._spans.finish(error)
         self.close()
+
+    @property
+    def _rest(self) -> SubscriptionSpec:
+        """The parameters of a forward subscription that continues where this one has ended."""
+        if self._last is not None:
+            return replace(self._wanted, start=self._last + 1)
+        return self._wanted if self.begin < 0 else replace(self._wanted, start=self.begin)
 
     @property
     def live(self) -> bool:
@@ -304,6 +327,8 @@ class Subscription:
             # Checkpoint first, because a cancellation after `receive` would lose its messages.
             await anyio.lowlevel.checkpoint()
             if self._ended:
+                if self._failure is not None:
+                    raise self._failure
                 return []
             if self._lost is not None:  # an earlier read was cancelled while resubscribing
                 await self._resubscribe(self._lost)
@@ -317,7 +342,7 @@ class Subscription:
                 if not raw:
                     self._on_clean_end()
             except RpcError as error:
-                await self._on_end(call, error)
+                await self._on_end(error)
                 continue
             if self._filter is not None:
                 raw = self._take_filtered(raw, self._filter)
@@ -398,8 +423,9 @@ class Subscription:
             self._check_truncation = False
             wanted = self._wanted
             if self._last is not None and not wanted.reverse and first.offset <= self._last:
-                self.close()
-                raise LogTruncatedError(wanted.stream, wanted.partition, self._last + 1, first.offset)
+                raise self._fail(
+                    LogTruncatedError(wanted.stream, wanted.partition, self._last + 1, first.offset)
+                )
         self._last = max(last.offset, self._gap_end - 1)
         self._retries = None
 
@@ -441,8 +467,6 @@ class Subscription:
         if info.paused:
             # A paused partition has no leader to ask, but it does not grow, so the metadata is accurate.
             return info.newest_offset if info.newest_offset >= 0 else None
-        if info.readonly and wanted.start == "new" and not (await self._router.stream(wanted.stream)).mirror:
-            return None  # servers reject a start offset beyond the end of a read-only partition
         return (
             await leader_info(self._router, wanted.stream, wanted.partition, options.timeout)
         ).newest_offset
@@ -485,6 +509,9 @@ class Subscription:
             except TlsError:
                 raise
             except RpcError as error:
+                if error.reason in END_REASONS and not self._wanted.is_inverted:
+                    self._finish(error)
+                    return
                 refused += error.code is StatusCode.FAILED_PRECONDITION
                 retry = error.code is StatusCode.UNAVAILABLE or refused
                 if not retry or refused >= _MAX_LEADER_ATTEMPTS or not await retries.wait():
@@ -511,7 +538,7 @@ class Subscription:
             self._router.forget_after(error, wanted.stream)
             if isinstance(error, TimeoutError) and not isinstance(error, RpcError):
                 text = f"{self._name} cannot be read: no answer in time"
-                raise DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, text) from None
+                raise DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, text) from None
             raise
         self._call = call
         self._lost = None
@@ -523,42 +550,30 @@ class Subscription:
 
     # Termination and failures.
 
+    def _fail(self, error: LiftbridgeError) -> LiftbridgeError:
+        """End the subscription with `error`, and return it."""
+        self.close()
+        self._failure = error
+        return error
+
     def _on_clean_end(self) -> None:
         if self._wanted.member is not None:
-            self.close()
-            raise ConsumerReplacedError(
-                f"another member of group {self._wanted.member.group!r} reads partition "
-                f"{self._wanted.partition} of stream {self._wanted.stream!r} now"
-            )
-        raise UnavailableError(StatusCode.UNAVAILABLE, "the server has ended the subscription")
+            text = f"another member of group {self._wanted.member.group!r} reads {self._name} now"
+            raise self._fail(ConsumerReplacedError(text))
+        raise UnavailableError.of(Reason.UNAVAILABLE, "the server has ended the subscription")
 
-    async def _on_end(self, call: GrpcClientCall, error: RpcError) -> None:
-        """Handle the end of the call: resubscribe, finish the iteration, or raise an error.
-
-        Servers signal the regular end of a subscription with RESOURCE_EXHAUSTED. A reset call can have the
-        same status, but has no trailers.
-        """
+    async def _on_end(self, error: RpcError) -> None:
+        """Handle the end of the call: resubscribe, finish the iteration, or raise an error."""
         wanted = self._wanted
-        if isinstance(error, ResponseTooLargeError):
-            self.close()
-            where = "at its beginning" if self._last is None else f"after offset {self._last}"
-            text = f"{self._name} {where}: {error.message}"
-            raise ResponseTooLargeError(error.code, text, may_have_run=True) from error
-        if error.code is StatusCode.RESOURCE_EXHAUSTED and call.trailing:
-            self.close()
-            if wanted.stop is None and not wanted.reverse:
-                text = f"{self._name} is read-only and was read to its end"
-                raise PartitionReadonlyError(error.code, text) from error
+        if error.reason in END_REASONS:
+            self._finish(error)
             return
-        if error.code is StatusCode.NOT_FOUND:
-            self.close()
-            raise StreamDeletedError(error.code, f"stream {wanted.stream!r} was deleted") from error
-        if _is_pause(error) and not wanted.resume:
-            self.close()
-            raise self._paused(error) from error
-        if error.code not in RESUBSCRIBE_STATUSES:
-            self.close()
-            raise error
+        if isinstance(error, ResponseTooLargeError):
+            where = "at its beginning" if self._last is None else f"after offset {self._last}"
+            error.message = f"{self._name} {where}: {error.message}"
+            raise self._fail(error)
+        if error.code not in RESUBSCRIBE_STATUSES or (_is_pause(error) and not wanted.resume):
+            raise self._fail(self._final_error(error))
         self.faults += 1
         self._router.forget_after(error, wanted.stream)
         self._call = None
@@ -568,9 +583,30 @@ class Subscription:
             self._retries = RetryBudget(self._options.retry_timeout, self._options.retry_pause)
         await self._resubscribe(error)
 
-    def _paused(self, error: RpcError) -> PartitionPausedError:
-        text = f"{self._name} is paused: publish to it, or subscribe with resume=True"
-        return PartitionPausedError(error.code, text)
+    def _finish(self, end: RpcError) -> None:
+        """End the subscription for one of the `END_REASONS`. Raises RpcError unless the read is complete."""
+        self.close()
+        request = self._request
+        if self._wanted.is_endless:
+            text = f"{self._name} is read-only and was read to its end"
+            raise PartitionReadonlyError.of(Reason.END_OF_READONLY, text) from end
+        if end.reason != Reason.EMPTY_RANGE or request.reverse or request.startPosition != api_pb2.OFFSET:
+            return
+        if request.stopPosition == api_pb2.STOP_OFFSET:
+            self._report_gap([], request.stopOffset + 1)  # the log may now begin after the range
+        elif end.code is StatusCode.INTERNAL and self._last is not None:
+            # The log now begins after the stop time, so an unknown number of messages is missing.
+            raise self._fail(end)
+
+    def _final_error(self, error: RpcError) -> RpcError:
+        """Return the exception for a failure after which an established subscription does not continue."""
+        if isinstance(error, NotFoundError):
+            text = f"stream {self._wanted.stream!r} was deleted"
+            return StreamDeletedError.of(Reason.STREAM_DELETED, text)
+        if _is_pause(error):
+            text = f"{self._name} is paused"
+            return PartitionPausedError.of(Reason.PARTITION_PAUSED, text)
+        return error
 
     async def _resubscribe(self, fault: RpcError) -> None:
         """Resubscribe after the last received offset. If this is cancelled, the next read continues it."""
@@ -578,23 +614,24 @@ class Subscription:
             self.close()
             return
         self._continue_at_last()
-        retries, reason = self._retries, fault
+        retries, cause = self._retries, fault
         assert retries is not None
         renewed_by = anyio.current_time() + TOKEN_RENEWAL_TIMEOUT
         skip_backoff, self._skip_backoff = self._skip_backoff, False
         # Back off if the last call failed without delivering anything.
         if not skip_backoff and not await retries.wait():
-            self.close()
-            raise self._paused(fault) if _is_pause(fault) else fault
+            raise self._fail(self._final_error(fault))
         while True:
             try:
                 await self._open(retries)
-            except TlsError:
-                self.close()
-                raise
+            except TlsError as error:
+                raise self._fail(error) from None
             except RpcError as error:
+                if error.reason in END_REASONS:
+                    self._finish(error)
+                    return
                 if not isinstance(error, DeadlineExceededError):
-                    reason = error  # more informative than a later timeout
+                    cause = error  # more informative than a later timeout
                 retry = error.code in RESUBSCRIBE_STATUSES or (
                     isinstance(error, UnauthenticatedError)
                     and self._router.renews_token
@@ -602,27 +639,10 @@ class Subscription:
                 )
                 if retry and await retries.wait():
                     continue
-                self.close()
-                await self._on_resubscribe_failed(reason)
-                return
+                # Here FAILED_PRECONDITION is a refusal to subscribe, and not a pause.
+                raise self._fail(cause if _is_pause(cause) else self._final_error(cause)) from None
             else:
                 return
-
-    async def _on_resubscribe_failed(self, error: RpcError) -> None:
-        """Raise the error for a failed resubscription, or return if nothing was left to read."""
-        wanted = self._wanted
-        if isinstance(error, NotFoundError):
-            raise StreamDeletedError(error.code, f"stream {wanted.stream!r} was deleted") from error
-        if isinstance(error, InvalidArgumentError):
-            # The server rejects a subscription whose range is empty, which here means that nothing is left to
-            # read.
-            if self._request.stopPosition == api_pb2.STOP_TIMESTAMP:
-                return
-            info = await self._router.partition(wanted.stream, wanted.partition)
-            if info.readonly:
-                text = f"{self._name} is read-only and was read to its end"
-                raise PartitionReadonlyError(error.code, text) from error
-        raise error
 
     def _done(self) -> bool:
         """Return whether the last requested message has arrived, so that resubscribing is unnecessary."""
@@ -642,23 +662,15 @@ class Subscription:
 def _is_pause(error: RpcError) -> bool:
     """Return whether a subscription ended because its partition was paused.
 
-    Some older servers also return FAILED_PRECONDITION after a leader change, so the reason is checked too.
+    The original server sends only the code FAILED_PRECONDITION.
     """
-    return error.code is StatusCode.FAILED_PRECONDITION and error.reason != Reason.NOT_LEADER
+    return error.reason in (Reason.PARTITION_PAUSED, Reason.FAILED_PRECONDITION)
 
 
 def _check_handshake(first: list[bytes]) -> None:
     """Check that the subscription starts with the empty message that confirms it."""
     if not first or first[0]:
-        raise RpcError(StatusCode.INTERNAL, "the subscription does not begin with an empty message")
-
-
-def is_empty_range(error: LiftbridgeError, stop: StopPosition) -> bool:
-    """Return whether the server rejected a subscription because no message precedes its stop position."""
-    refused = isinstance(error, InvalidArgumentError) or (
-        isinstance(error, RpcError) and error.reason == Reason.EMPTY_RANGE
-    )
-    return refused and (stop == "latest" or isinstance(stop, (datetime, Timestamp)))
+        raise RpcError.of(Reason.INTERNAL, "the subscription does not begin with an empty message")
 
 
 async def leader_info(router: RpcRouter, stream: str, partition: int, timeout: float) -> PartitionInfo:

@@ -9,7 +9,7 @@ from typing import Literal, TypeVar
 
 from liftbridge.client._subscribe.subscription import OnGap
 from liftbridge.client._tables.columns import TableColumnSpec, of_schema
-from liftbridge.client.errors import NotFoundError, StatusCode
+from liftbridge.client.errors import NotFoundError, Reason
 from liftbridge.client.values import StopPosition, Timestamp, nanoseconds_of
 from liftbridge.protocol.filters import SubscriptionFilter
 
@@ -92,7 +92,9 @@ class TableQuery:
         """Return the partitions to read. Raises NotFoundError if one is not in `existing`."""
         for number in self.partitions or ():
             if number not in existing:
-                raise NotFoundError(StatusCode.NOT_FOUND, f"stream {self.stream!r} has no partition {number}")
+                raise NotFoundError.of(
+                    Reason.PARTITION_NOT_FOUND, f"stream {self.stream!r} has no partition {number}"
+                )
         return sorted(existing if self.partitions is None else self.partitions)
 
 

@@ -29,6 +29,7 @@ from liftbridge.client._connections.connection import GrpcClientCall
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client._subscribe.subscription import (
+    END_REASONS,
     REPORT_GAPS,
     RESUBSCRIBE_STATUSES,
     Subscription,
@@ -48,7 +49,6 @@ from liftbridge.client.errors import (
     PartitionPausedError,
     Reason,
     RpcError,
-    StatusCode,
     StreamDeletedError,
     TlsError,
     UnavailableError,
@@ -160,10 +160,10 @@ class _ServerTableSource:
         with suppress(NotFoundError):
             info = await router.stream(name)
         if info is None or info.creation_timestamp != self.created:
-            raise StreamDeletedError(StatusCode.NOT_FOUND, f"stream {name!r} was deleted")
+            raise StreamDeletedError.of(Reason.STREAM_DELETED, f"stream {name!r} was deleted")
         if number is not None and info.partitions[number].paused and not self.resume:
-            text = f"partition {number} of stream {name!r} is paused: publish to it, or give resume=True"
-            raise PartitionPausedError(StatusCode.FAILED_PRECONDITION, text)
+            text = f"partition {number} of stream {name!r} is paused"
+            raise PartitionPausedError.of(Reason.PARTITION_PAUSED, text)
         return info
 
     def read(self, enough: Container[int] | None = None) -> Generator[MessageChunk | Gap, None, None]:
@@ -336,10 +336,10 @@ class _PartitionReader:
             while len(received) < len(confirmation):
                 received += await _receive(call)
             if not received.startswith(confirmation):
-                raise RpcError(StatusCode.INTERNAL, "the subscription does not begin with an empty message")
+                raise RpcError.of(Reason.INTERNAL, "the subscription does not begin with an empty message")
             self.span.restart()
             return received[len(confirmation) :]
-        raise DeadlineExceededError(StatusCode.DEADLINE_EXCEEDED, "the leader does not answer in time")
+        raise DeadlineExceededError.of(Reason.DEADLINE_EXCEEDED, "the leader does not answer in time")
 
     async def _take_all(self, call: GrpcClientCall, received: bytearray) -> None:
         span = self.span
@@ -362,9 +362,7 @@ class _PartitionReader:
                 # quickly, wait for a large chunk.
                 received += await _receive(call, _CHUNK_BYTES if used >= _CHUNK_BYTES // 8 else 1)
             except RpcError as error:
-                # Servers end a subscription normally with RESOURCE_EXHAUSTED. An HTTP/2 stream reset can
-                # produce the same status, but has no trailers.
-                if error.code is not StatusCode.RESOURCE_EXHAUSTED or not call.trailing:
+                if error.reason not in END_REASONS:
                     raise
                 span.skip_to(span.last + 1)  # the last messages have expired, or compaction has removed them
                 return
@@ -373,4 +371,4 @@ class _PartitionReader:
 async def _receive(call: GrpcClientCall, least: int = 1) -> bytearray:
     if received := await call.receive_bytes(least):
         return received
-    raise UnavailableError(StatusCode.UNAVAILABLE, "the server has ended the subscription")
+    raise UnavailableError.of(Reason.UNAVAILABLE, "the server has ended the subscription")

@@ -1,0 +1,58 @@
+"""Expected offsets on streams with and without optimistic concurrency control."""
+
+import pytest
+from calls import fresh
+from harness import Server
+
+import liftbridge.client as lc
+from liftbridge.client import sync
+from liftbridge.client._publish.single import refusal_of
+from liftbridge.proto import api_pb2
+
+SETTING = "optimistic_concurrency_control"
+
+
+@pytest.fixture(scope="module")
+def server(tmp_path_factory):
+    with Server(tmp_path_factory.mktemp("server")) as running:
+        yield running
+
+
+@pytest.fixture
+def client(server):
+    with sync.connect(server.address) as connected:
+        yield connected
+
+
+def publish_alone(client, name, offset):
+    return client.publish(name, b"", expected_offset=offset)
+
+
+def publish_in_flight(client, name, offset):
+    with client.publisher(name) as publisher:
+        return publisher.send(b"", expected_offset=offset).result()
+
+
+@pytest.mark.parametrize("publish", [publish_alone, publish_in_flight])
+def test_stream_that_ignores_the_expected_offset_gets_one_warning(client, publish, caplog):
+    client.create_stream(checking := fresh(), optimistic_concurrency_control=True)
+    client.create_stream(ignoring := fresh())
+    publish(client, checking, 0)
+    publish(client, ignoring, -1)
+    assert not caplog.messages
+    assert [publish(client, ignoring, 1).offset for _ in range(2)] == [1, 2]
+    (warning,) = caplog.messages
+    assert ignoring in warning
+    assert SETTING in warning
+
+
+def test_messages_to_a_subject_have_no_condition(client):
+    client.create_stream(name := fresh(), f"{name}.*", optimistic_concurrency_control=True)
+    assert [client.publish_to_subject(f"{name}.{each}", b"").offset for each in "ab"] == [0, 1]
+
+
+def test_refusal_of_an_older_server_names_the_setting():
+    error = refusal_of(api_pb2.Ack(stream="s", ackError=api_pb2.Ack.INCORRECT_OFFSET))
+    assert isinstance(error, lc.IncorrectOffsetError)
+    assert SETTING in str(error)
+    assert "somebody else" not in str(error)
