@@ -111,7 +111,7 @@ async def test_wrong_number_of_stored_messages_is_detected(count):
     ],
 )
 def test_expected_errors_have_a_reason(error, reason):
-    assert main._reason(error) == (reason, 1)
+    assert main._explain(error) == (reason, 1)
 
 
 @pytest.mark.parametrize(

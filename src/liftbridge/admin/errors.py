@@ -10,14 +10,11 @@ from __future__ import annotations
 import enum
 import errno
 import functools
-import sys
 
 from liftbridge.admin.deferred import lc
 from liftbridge.backup.reporting import BackupError
 from liftbridge.protocol.reasons import Reason
-
-if sys.version_info < (3, 11):
-    from exceptiongroup import BaseExceptionGroup
+from liftbridge.util.exception_groups import leaves
 
 
 class ExitStatus(enum.IntEnum):
@@ -133,9 +130,11 @@ _ADVICE_BY_REASON: dict[str, str] = {
 
 def explain(error: BaseException) -> tuple[ExitStatus, str] | None:
     """Return the exit status and message for an expected error, or None for a bug that needs a traceback."""
-    if isinstance(error, BaseExceptionGroup):
-        found = [explain(inner) for inner in error.exceptions]
-        return None if None in found else found[0]
+    found = [_explain_one(each) for each in leaves(error)]
+    return None if None in found else found[0]
+
+
+def _explain_one(error: BaseException) -> tuple[ExitStatus, str] | None:
     if isinstance(error, CommandError):
         return error.status, str(error)
     if isinstance(error, BackupError):
@@ -158,6 +157,4 @@ def explain(error: BaseException) -> tuple[ExitStatus, str] | None:
 
 def contains_exception(error: BaseException, kind: type[BaseException]) -> bool:
     """Return whether `error` is an instance of `kind`, or an exception group that contains one."""
-    if isinstance(error, BaseExceptionGroup):
-        return any(contains_exception(inner, kind) for inner in error.exceptions)
-    return isinstance(error, kind)
+    return any(isinstance(each, kind) for each in leaves(error))

@@ -17,6 +17,7 @@ from liftbridge.admin.deferred import anyio, lc
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.reading.activity import events
 from liftbridge.admin.streams.contents import MAX_CONCURRENT_REQUESTS
+from liftbridge.util.exception_groups import leaves
 from liftbridge.util.words import ACTIVITY_STREAM, RESERVED_NAMES
 
 if TYPE_CHECKING:
@@ -142,7 +143,7 @@ async def _positions(
                     for number, partition in info.partitions.items():
                         tasks.start_soon(ask, info.name, number, partition.high_watermark)
     except BaseException as error:
-        first = getattr(error, "exceptions", (error,))[0]
+        first = leaves(error)[0]
         if not isinstance(first, (lc.NotFoundError, lc.PermissionDeniedError)):
             raise
         warnings.append(f"positions are not known: {first}")

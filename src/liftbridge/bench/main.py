@@ -30,6 +30,7 @@ from liftbridge.bench import (
     subscribe,
 )
 from liftbridge.bench.errors import BenchError
+from liftbridge.util.exception_groups import leaves
 
 if sys.version_info < (3, 11):
     from exceptiongroup import BaseExceptionGroup
@@ -75,7 +76,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         results = trio.run(stop.run, partial(options.workload, options))
         output.write(options, described, results)
     except (Exception, BaseExceptionGroup, KeyboardInterrupt) as error:
-        reason, status = _reason(error)
+        reason, status = _explain(error)
         if reason is None:
             raise
         print(f"liftbridge-bench: {reason}", file=sys.stderr)
@@ -127,20 +128,16 @@ def _verdict(results: Sequence[report.WorkloadResult]) -> int:
     return 1 if lost else 0
 
 
-def _reason(error: BaseException) -> tuple[str | None, int]:
+def _explain(error: BaseException) -> tuple[str | None, int]:
     """Return the message and exit status for an expected exception; None for a defect of this program."""
-    if isinstance(error, BaseExceptionGroup):
-        found = [_reason(inner) for inner in error.exceptions]
-        if (STOPPED, 130) in found:
-            return STOPPED, 130
-        # Prefer a BenchError, such as the exit of the server, because it explains why the calls failed.
-        known = [reason for reason in found if reason[0] is not None]
-        ends = [
-            reason
-            for reason, inner in zip(found, error.exceptions, strict=True)
-            if isinstance(inner, BenchError)
-        ]
-        return (ends or known or found)[0]
+    # Prefer a BenchError, such as the exit of the server, because it explains why the calls failed.
+    found = [_reason(each) for each in sorted(leaves(error), key=lambda e: not isinstance(e, BenchError))]
+    if (STOPPED, 130) in found:
+        return STOPPED, 130
+    return next((each for each in found if each[0] is not None), found[0])
+
+
+def _reason(error: BaseException) -> tuple[str | None, int]:
     if isinstance(error, KeyboardInterrupt):
         return STOPPED, 130
     if isinstance(error, BenchError):

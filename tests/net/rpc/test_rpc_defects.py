@@ -16,8 +16,8 @@ from hyperframe.frame import DataFrame, PingFrame, RstStreamFrame, WindowUpdateF
 from rounds import soak
 from rpc_support import LARGE, Api, RawClient, length_prefixed, serve, serve_plain, uses_purerpc
 
-from liftbridge.net.rpc.errors import leaves
 from liftbridge.proto import api_grpc, api_pb2
+from liftbridge.util.exception_groups import leaves
 
 MIB = 1 << 20
 BOUND = 0.5  # seconds the plain server is given to show that it does not do what it should

@@ -32,6 +32,7 @@ from liftbridge.broker.obs import logs, notify
 from liftbridge.broker.obs.endpoint import MonitoringEndpoint
 from liftbridge.broker.services import ServerStartError, ServiceRegistry, background
 from liftbridge.net.nats.embedded import EmbeddedNatsConfigError, EmbeddedNatsError
+from liftbridge.util.exception_groups import leaves
 from liftbridge.util.launcher import ServerReadyNotification
 from liftbridge.util.printable import hide_users, printable
 
@@ -116,9 +117,10 @@ def status_of(run: Callable[[], None]) -> int:
     try:
         run()
     except (*START_ERRORS, BaseExceptionGroup) as error:
-        reason = _start_error(error)
-        if reason is None:
-            _log_crashes(error)
+        reason = (errors := leaves(error))[0]
+        if not all(isinstance(each, START_ERRORS) for each in errors):
+            for each in errors:  # separately, since Python truncates deeply nested groups
+                logging.getLogger("liftbridge").critical("the server has failed", exc_info=each)
             if logs.is_json():
                 return ExitStatus.FAILED  # Python's own traceback would break the JSON log
             raise
@@ -143,20 +145,3 @@ def _is_permanent(error: BaseException) -> bool:
     if isinstance(cause, OSError) and not isinstance(error, ConfigError):
         return cause.errno in _PERMANENT_ERRNOS
     return isinstance(error, _PERMANENT_ERRORS) or isinstance(cause, ConfigError)
-
-
-def _log_crashes(error: BaseException) -> None:
-    """Log each exception of a group separately, since Python truncates deeply nested groups."""
-    if isinstance(error, BaseExceptionGroup):
-        for inner in error.exceptions:
-            _log_crashes(inner)
-    else:
-        logging.getLogger("liftbridge").critical("the server has failed", exc_info=error)
-
-
-def _start_error(error: BaseException) -> BaseException | None:
-    """Return the startup error in an exception or group, or None if it contains any other error."""
-    if isinstance(error, BaseExceptionGroup):
-        found = [_start_error(inner) for inner in error.exceptions]
-        return None if None in found else found[0]
-    return error if isinstance(error, START_ERRORS) else None

@@ -12,6 +12,7 @@ import socket
 import ssl
 
 from liftbridge.client.errors import Reason, TlsError, UnavailableError
+from liftbridge.util.exception_groups import leaves
 
 # Explanations of the OpenSSL reason codes that are not self-explanatory.
 _OPENSSL_REASONS = {
@@ -72,6 +73,6 @@ def words(error: BaseException) -> str:
                 found = errno.errorcode.get(cause.errno, str(cause))
         elif str(cause):
             found = str(cause)
-        inner = getattr(cause, "exceptions", None)
-        cause = inner[0] if inner else cause.__cause__
+        first = leaves(cause)[0]
+        cause = cause.__cause__ if first is cause else first
     return found

@@ -7,14 +7,11 @@ counted would be redelivered forever.
 from __future__ import annotations
 
 import logging
-import sys
 
 from liftbridge.client._queues.holdings import JobDelivery
 from liftbridge.client._util.background import cancels_current_task
 from liftbridge.client.errors import JobLostError
-
-if sys.version_info < (3, 11):
-    from exceptiongroup import BaseExceptionGroup  # a dependency of anyio
+from liftbridge.util.exception_groups import leaves
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -23,21 +20,14 @@ CLEANUP_SECONDS = 3.0
 30 seconds after which Kubernetes kills a process."""
 
 
-def leaves_of(error: BaseException) -> list[BaseException]:
-    """Flatten nested exception groups into a list of exceptions."""
-    if isinstance(error, BaseExceptionGroup):
-        return [leaf for each in error.exceptions for leaf in leaves_of(each)]
-    return [error]
-
-
 def is_shutdown(error: BaseException) -> bool:
     """Return whether an exception is Ctrl-C or a cancellation. Call this in the task that caught it."""
-    return all(isinstance(each, KeyboardInterrupt) or cancels_current_task(each) for each in leaves_of(error))
+    return all(isinstance(each, KeyboardInterrupt) or cancels_current_task(each) for each in leaves(error))
 
 
 def reason_of(error: BaseException) -> str:
     """Format an exception as the failure reason that the queue stores."""
-    return "; ".join(f"{type(each).__name__}: {_text_of(each)}" for each in leaves_of(error))
+    return "; ".join(f"{type(each).__name__}: {_text_of(each)}" for each in leaves(error))
 
 
 def _text_of(error: BaseException) -> str:

@@ -21,10 +21,11 @@ from liftbridge.client._queues.holdings import JobDelivery
 from liftbridge.client._queues.intake import WorkerJobFetcher
 from liftbridge.client._queues.interruption import JobHandlerInterrupter
 from liftbridge.client._queues.jobs import Job
-from liftbridge.client._queues.outcomes import leaves_of, log_failure
+from liftbridge.client._queues.outcomes import log_failure
 from liftbridge.client._queues.sigterm import SIGTERM
 from liftbridge.client._sync.loop import BackgroundEventLoop
 from liftbridge.client._util.background import DetachedTask, threadsafe_callback
+from liftbridge.util.exception_groups import leaves
 
 Handler = Callable[[Job], Awaitable[object]]
 """A function that processes a job. Returning acknowledges the job, and an exception fails it."""
@@ -59,14 +60,14 @@ class JobHandlerRunner(ABC):
         Return whether this runner may take another job.
         """
         self.job = None
-        leaves = [] if error is None else leaves_of(error)
-        if any(isinstance(each, (SystemExit, KeyboardInterrupt)) for each in leaves):
+        errors = [] if error is None else leaves(error)
+        if any(isinstance(each, (SystemExit, KeyboardInterrupt)) for each in errors):
             self.failure = error
         if self._interrupted:
             self.interruption = error
             return False
         if error is not None:
-            if gets_ctrl_c and any(isinstance(each, KeyboardInterrupt) for each in leaves):
+            if gets_ctrl_c and any(isinstance(each, KeyboardInterrupt) for each in errors):
                 return False
             log_failure(job, error)
         self._intake.finish(job, error)

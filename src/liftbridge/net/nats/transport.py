@@ -25,7 +25,6 @@ import ipaddress
 import os
 import socket
 import ssl
-import sys
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -40,9 +39,7 @@ from nats.aio.transport import Transport
 from liftbridge.net.nats import asyncio_bridge
 from liftbridge.net.nats.credentials import read_credentials
 from liftbridge.net.sockets import ReadCycle, SocketConnection
-
-if sys.version_info < (3, 11):
-    from exceptiongroup import BaseExceptionGroup
+from liftbridge.util.exception_groups import leaves
 
 MAX_INFO_BYTES = 1 << 20
 MAX_ERROR_BYTES = 500
@@ -303,8 +300,8 @@ async def open_connection(
 
 def _describe_error(error: BaseException, timeout: float) -> str:
     """Describe why a connection could not be made. `timeout` is in seconds."""
-    if isinstance(error.__cause__, BaseExceptionGroup):  # Trio has tried each address of the host
-        return ", ".join(dict.fromkeys(_describe_error(each, timeout) for each in error.__cause__.exceptions))
+    if (cause := error.__cause__) and (attempts := leaves(cause)) != [cause]:  # one for each address
+        return ", ".join(dict.fromkeys(_describe_error(each, timeout) for each in attempts))
     if isinstance(error, socket.gaierror):
         return f"unknown host: {error.strerror}"
     if isinstance(error, ssl.SSLError):

@@ -8,14 +8,13 @@ Every status other than OK has a machine-readable reason (`liftbridge.protocol.r
 trailer.
 """
 
-from collections.abc import Iterator
-
 import trio
 from purerpc import RpcFailedError, Status, StatusCode
 
 from liftbridge.protocol.error_texts import reason_in_text
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
+from liftbridge.util.exception_groups import leaves
 
 __all__ = ["ErrorStatus", "RpcFailedError", "Status", "StatusCode", "rpc_error", "status_of"]
 
@@ -79,14 +78,3 @@ def failure_in(error: BaseException) -> "Exception | None":
         return error
     rest = error.split(trio.Cancelled)[1] if hasattr(error, "split") else None
     return rest if isinstance(rest, Exception) else None
-
-
-def leaves(error: BaseException) -> Iterator[BaseException]:
-    """Yield the exceptions that make up an exception group, or the exception itself."""
-    # On Python 3.10, exception groups come from a backport and are recognized by their attribute.
-    inner = getattr(error, "exceptions", None)
-    if isinstance(inner, tuple):
-        for exception in inner:
-            yield from leaves(exception)
-    else:
-        yield error
