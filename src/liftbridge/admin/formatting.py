@@ -6,9 +6,9 @@ import json
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING
 
+from liftbridge.protocol.names import ADDED_HEADERS
 from liftbridge.util.formatting import time_as_text as time_as_text
 from liftbridge.util.printable import printable
-from liftbridge.util.words import ADDED_HEADERS
 
 if TYPE_CHECKING:
     from liftbridge.client import Message

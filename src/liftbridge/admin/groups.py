@@ -17,14 +17,13 @@ from liftbridge.admin.deferred import anyio, lc
 from liftbridge.admin.errors import CommandError
 from liftbridge.admin.reading.activity import events
 from liftbridge.admin.streams.contents import MAX_CONCURRENT_REQUESTS
+from liftbridge.protocol.names import ACTIVITY_STREAM, GROUP_CURSORS, RESERVED_NAMES
 from liftbridge.util.exception_groups import leaves
-from liftbridge.util.words import ACTIVITY_STREAM, RESERVED_NAMES
 
 if TYPE_CHECKING:
     from liftbridge.client import ConsumerGroup, ConsumerPosition, GroupInfo, StreamInfo
 
 _MAX_GROUPS_PER_REQUEST = 1000  # so that the ids fit into one request
-_GROUP_CURSOR_PREFIX = "__group:"
 
 Members = Mapping[str, Sequence[str]]
 """The subscribed streams of each group member, keyed by consumer id."""
@@ -130,7 +129,7 @@ async def _positions(
 
     async def ask(stream: str, number: int, end: int) -> None:
         async with limit:
-            handled = await client.fetch_cursor(_GROUP_CURSOR_PREFIX + group, stream, number)
+            handled = await client.fetch_cursor(GROUP_CURSORS + group, stream, number)
         if handled >= 0:
             found.append(lc.ConsumerPosition(stream, number, handled, end, max(0, end - handled)))
         elif stream in wanted:
@@ -175,7 +174,5 @@ async def delete_group(client: lc.Client, name: str) -> int:
         raise lc.RpcError.of(lc.Reason.FAILED_PRECONDITION, text)
     stored = [each for each in group.positions if each.position is not None]
     for each in stored:
-        await client.set_cursor(
-            _GROUP_CURSOR_PREFIX + name, each.stream, each.partition, -1
-        )  # -1 means no position
+        await client.set_cursor(GROUP_CURSORS + name, each.stream, each.partition, -1)  # -1 means no position
     return len(stored)

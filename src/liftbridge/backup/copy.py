@@ -15,7 +15,7 @@ from liftbridge.backup.plan import RestoreOptions
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.backup.restore import StreamRestorer
 from liftbridge.proto import backup_pb2
-from liftbridge.util.words import RESERVED_NAMES
+from liftbridge.protocol.names import RESERVED_NAMES
 
 _WAITING_BLOCKS = 2
 

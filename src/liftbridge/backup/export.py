@@ -28,7 +28,7 @@ from liftbridge.broker.stream_state.description import has_server_subject
 from liftbridge.broker.stream_state.messages import stored_form
 from liftbridge.broker.stream_state.state import export_stream, state_blocks
 from liftbridge.proto import backup_pb2
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 
 BLOCK_BYTES = 1 << 20
 # After this long without a message, the export checks that the stream was not deleted and recreated.

@@ -36,8 +36,8 @@ from liftbridge.core.metadata.stream_subjects import check_subjects
 from liftbridge.core.metadata.validation import check_create_stream
 from liftbridge.proto import api_pb2, backup_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.stream_settings import FIELDS
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 NextBlock = Callable[[], Awaitable[backup_pb2.Block]]
 

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from liftbridge.broker.stream_state.messages import expiry_of
 from liftbridge.proto import api_pb2
-from liftbridge.util.words import DEAD_LETTER_HEADER
+from liftbridge.protocol.names import DEAD_LETTER_HEADER
 
 
 class RestoreMessageFilter:

@@ -15,6 +15,7 @@ from liftbridge.bench.errors import BenchError
 from liftbridge.proto import api_pb2
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.names import API_SERVICE
 
 STAMP_BYTES = 16
 POLICIES = {"leader": api_pb2.LEADER, "all": api_pb2.ALL, "none": api_pb2.NONE}
@@ -89,7 +90,7 @@ def headers(authority: str, method: str, seconds: int | None = None) -> bytes:
     fields = {
         ":method": "POST",
         ":scheme": "http",
-        ":path": f"/proto.API/{method}",
+        ":path": API_SERVICE + method,
         ":authority": authority,
         "te": "trailers",
         "content-type": "application/grpc+proto",

@@ -21,7 +21,6 @@ from liftbridge.client._cluster.streams import requested
 from liftbridge.client._connections.connection import NO_METADATA
 from liftbridge.client._connections.credentials import AuthTokenProvider, Token
 from liftbridge.client._connections.routing import RpcRouter, open_router
-from liftbridge.client._connections.stream_cache import CURSORS
 from liftbridge.client._groups.consumer import Consumer
 from liftbridge.client._publish.ignored_arguments import IgnoredArgumentWarner
 from liftbridge.client._publish.partitioners import Partitioner
@@ -68,6 +67,7 @@ from liftbridge.client.values import (
 )
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
+from liftbridge.protocol.names import CURSORS_STREAM, STREAM_CREATED_HEADER
 from liftbridge.protocol.stream_settings import SETTINGS
 
 if TYPE_CHECKING:
@@ -78,9 +78,6 @@ if TYPE_CHECKING:
         PublishArguments,
         PublishToSubjectArguments,
     )
-
-# gRPC metadata of `SetCursor`: the creation timestamp of the stream that the offset belongs to.
-_STREAM_CREATED_HEADER = "liftbridge-stream-created"
 
 
 class Client(ClientTableMixin, ClientWorkQueueMixin):
@@ -731,7 +728,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         request = api_pb2.SetCursorRequest(
             stream=stream, partition=partition, cursorId=cursor_id, offset=offset, instance=instance
         )
-        metadata = NO_METADATA if created is None else {_STREAM_CREATED_HEADER: str(created)}
+        metadata = NO_METADATA if created is None else {STREAM_CREATED_HEADER: str(created)}
         await self._call_for_cursor("SetCursor", request, timeout, metadata)
 
     async def fetch_cursor(
@@ -753,7 +750,9 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         timeout = timeout or self._options.timeout
         try:
             # The number of its partitions never changes, so an expired entry is as good as a new one.
-            cursors = self._router.streams.peek(CURSORS) or await self._router.stream(CURSORS, timeout)
+            cursors = self._router.streams.peek(CURSORS_STREAM) or await self._router.stream(
+                CURSORS_STREAM, timeout
+            )
         except NotFoundError as error:
             text = (
                 "this cluster stores no cursors, which consumer groups need: set cursors.stream.partitions "
@@ -764,7 +763,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         cursors_partition = zlib.crc32(key.encode()) % len(cursors.partitions)
         try:
             return await self._router.call_leader(
-                method, request.SerializeToString(), CURSORS, cursors_partition, timeout, metadata
+                method, request.SerializeToString(), CURSORS_STREAM, cursors_partition, timeout, metadata
             )
         except NotFoundError as error:
             if not metadata:

@@ -11,7 +11,7 @@ from typing import TypedDict
 from liftbridge.client import Message
 from liftbridge.console.responses import ApiError
 from liftbridge.protocol.filters import SubscriptionFilter
-from liftbridge.util.words import ADDED_HEADERS
+from liftbridge.protocol.names import ADDED_HEADERS
 
 PREVIEW_BYTES = 600
 """The maximum number of bytes of a value, key or header that a message list shows."""

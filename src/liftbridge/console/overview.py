@@ -11,10 +11,9 @@ from liftbridge.console.poller import ClusterPoller
 from liftbridge.console.responses import milliseconds
 from liftbridge.console.snapshot import ClusterSnapshot
 from liftbridge.console.streams import row_document
+from liftbridge.protocol.names import SILENT_CAUSE
 
 _BUSIEST_STREAMS = 6
-SILENT = "silent"
-"""The value of a problem's `cause` when a server has stopped reporting its state to the controller."""
 
 
 def finding_document(finding: HealthFinding, connection: Sequence[str]) -> dict[str, object]:
@@ -119,7 +118,7 @@ def servers_of(snapshot: ClusterSnapshot) -> list[dict[str, object]]:
 
 def _is_silent(broker: BrokerStatus) -> bool:
     """Return whether a server has stopped responding but has not been fenced yet."""
-    return broker.state is BrokerState.ACTIVE and any(each.cause == SILENT for each in broker.problems)
+    return broker.state is BrokerState.ACTIVE and any(each.cause == SILENT_CAUSE for each in broker.problems)
 
 
 def _server_document(broker: BrokerStatus) -> dict[str, object]:

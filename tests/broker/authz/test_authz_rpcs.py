@@ -13,9 +13,10 @@ from secured import MODEL
 
 import liftbridge.client
 from liftbridge.broker.authz import AuditLog, RpcAuthorizer, identity_of
-from liftbridge.broker.authz.rpcs import ACTIONS, API_RPCS, CLUSTER, CLUSTER_RPCS, RECORD_SUBJECT, RPCS
+from liftbridge.broker.authz.rpcs import ACTIONS, API_RPCS, CLUSTER_RPCS, RECORD_SUBJECT, RPCS
 from liftbridge.net.rpc import CallContext, RpcFailedError, StatusCode
 from liftbridge.proto import api_pb2, cluster_pb2, queue_pb2
+from liftbridge.protocol.names import CLUSTER_SERVICE
 
 SERVICE = api_pb2.DESCRIPTOR.services_by_name["API"]
 QUEUES = queue_pb2.DESCRIPTOR.services_by_name["Queue"]
@@ -178,7 +179,7 @@ async def test_method_missing_in_the_authorization_table_is_denied(tmp_path):
 
 @pytest.mark.parametrize("rpc", CLUSTER_RPCS)
 async def test_operators_need_the_action_of_the_same_name(tmp_path, rpc):
-    context = call(CLUSTER + rpc)
+    context = call(CLUSTER_SERVICE + rpc)
     # Policies from before these two steps of a restore have no rules for them.
     method = {"PlanRestore": "BeginRestore", "RestoreState": "RestoreMessages"}.get(rpc, rpc)
     message = SimpleNamespace(

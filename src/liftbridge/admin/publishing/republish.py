@@ -20,16 +20,13 @@ from typing import TYPE_CHECKING, NamedTuple
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.values import MAX_OFFSET
-from liftbridge.util.words import ADDED_HEADERS
+from liftbridge.protocol.names import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX, MESSAGE_ID_HEADER
 
 if TYPE_CHECKING:
     from liftbridge.client import Ack, Message, StreamInfo
 
 _TTL_HEADER = "nats-ttl"  # servers match this header name case-insensitively
-_ID_HEADER = "Nats-Msg-Id"
-# The dead-letter headers are dropped too, so that the copy does not count as a second dead letter.
-_DEAD_LETTER_PREFIX = "Liftbridge-Dead-"
-_DROPPED_HEADER_PREFIXES = ("Nats-Expected-", _DEAD_LETTER_PREFIX)
+_DROPPED_HEADER_PREFIXES = ("Nats-Expected-", DEAD_LETTER_HEADER)
 
 
 class DeadJobRef(NamedTuple):
@@ -73,7 +70,7 @@ async def prepare(
     left_out = sorted(
         name
         for name in own
-        if name == _ID_HEADER
+        if name == MESSAGE_ID_HEADER
         or name.startswith(_DROPPED_HEADER_PREFIXES)
         or (no_ttl and name.lower() == _TTL_HEADER)
     )
@@ -96,9 +93,9 @@ def _job_of(message: Message, stream: str) -> DeadJobRef | None:
     """
     try:
         group, partition, offset = (
-            message.headers[_DEAD_LETTER_PREFIX + name] for name in ("Group", "Partition", "Offset")
+            message.headers[DEAD_LETTER_HEADER + name] for name in ("Group", "Partition", "Offset")
         )
-        job = DeadJobRef(stream.removesuffix(".dead"), group.decode(), int(partition), int(offset))
+        job = DeadJobRef(stream.removesuffix(DEAD_LETTER_SUFFIX), group.decode(), int(partition), int(offset))
     except (KeyError, ValueError):
         return None
     is_valid = 0 <= job.partition < 2**31 and 0 <= job.offset <= MAX_OFFSET

@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, NamedTuple
 from liftbridge.admin.deferred import lc
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.reading.subscriptions import batches
-from liftbridge.util.words import ACTIVITY_STREAM
+from liftbridge.protocol.names import ACTIVITY_STREAM
 
 if TYPE_CHECKING:
     from liftbridge.client import StartPosition, StopPosition

@@ -15,7 +15,7 @@ from functools import cache
 from typing import TYPE_CHECKING, TypeAlias
 
 from liftbridge.admin.deferred import anyio, lc
-from liftbridge.util.words import DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
+from liftbridge.protocol.names import DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
 if TYPE_CHECKING:
     from liftbridge.client import PartitionContents, PartitionInfo, Problem, StreamDescription, StreamInfo

@@ -34,8 +34,8 @@ from liftbridge.backup.objects.store import ObjectMissingError, ObjectStore, Obj
 from liftbridge.backup.reporting import BackupError, BackupFailureKind
 from liftbridge.broker.stream_state.messages import checksum_of, offset_of
 from liftbridge.proto import api_pb2, backup_pb2
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.formatting import time_as_text
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 PREFETCHED_OBJECTS = 3
 _LIST = "`liftbridge restore {} --list` shows the backups"

@@ -29,8 +29,8 @@ from liftbridge.backup.objects.pruning import prune
 from liftbridge.backup.objects.store import ObjectExistsError, ObjectMissingError, ObjectStore, StorageAddress
 from liftbridge.backup.reporting import BackupError, BackupFailureKind, BackupReporter
 from liftbridge.proto import backup_pb2
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.formatting import counted
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 LEASE_POLL_INTERVAL = 1.0
 

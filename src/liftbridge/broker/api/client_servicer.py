@@ -35,7 +35,6 @@ from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaStat
 from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import (
-    GAPS,
     confirm_leader,
     deliver,
     ended,
@@ -57,6 +56,7 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import GAPS_HEADER
 from liftbridge.protocol.reasons import Reason
 
 # How long CreateStream waits for the partition leaders to subscribe to NATS.
@@ -275,7 +275,7 @@ class ApiServicer(PublishServicer):
                 )
             if consumer.groupId:
                 self._groups.fences.check(partition, consumer)
-            report_gaps = any(name == GAPS for name, _ in request.context.metadata)
+            report_gaps = any(name == GAPS_HEADER for name, _ in request.context.metadata)
             wanted = await resolve(partition, input_message, report_gaps=report_gaps)
             heartbeats = SubscriptionHeartbeats(request, self._tasks)
             if confirmed := heartbeats.confirmation + (

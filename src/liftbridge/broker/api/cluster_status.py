@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 
 import trio
 
-from liftbridge.broker.api.server_health import MAX_LISTED, SILENT, ClusterHealthCollector, write_problem
+from liftbridge.broker.api.server_health import MAX_LISTED, ClusterHealthCollector, write_problem
 from liftbridge.broker.cluster.upgrade import UpgradeManager
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partition_health import metadata_problem
@@ -29,6 +29,7 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.error_texts import peer_in_text
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import SILENT_CAUSE
 
 # How long `Status` waits to catch up with the controller.
 REFRESH_TIMEOUT = 1.0
@@ -111,7 +112,7 @@ async def describe_cluster(
             entry.quotas.extend(health[broker.id].quotas)
         elif broker.id in silent and broker.alive:
             entry.problems.add(
-                cause=SILENT,
+                cause=SILENT_CAUSE,
                 reason=f"no answer to {controller.broker}: {silent[broker.id]}",
                 advice=f"start {broker.id}. If it runs, check the network between the two, and its log",
                 broker=controller.broker,

@@ -33,9 +33,9 @@ from liftbridge.log.layout import LogFormatError, parse_batch_header
 from liftbridge.proto import api_pb2, cluster_pb2, internal_pb2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.names import ADDED_HEADERS
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.quantities import INT64_MAX
-from liftbridge.util.words import ADDED_HEADERS
 
 _Response = cluster_pb2.ExplainMessageResponse
 EXPLAIN = PeerRequest("replicas.explain", internal_pb2.ExplainQuestion, _Response)

@@ -24,8 +24,8 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM, RESERVED_NAMES, shown
 from liftbridge.proto import cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.words import FROM_OLDEST, GROUP_CURSORS
 
 
 class GroupAdmin:

@@ -29,7 +29,7 @@ from liftbridge.broker.time_slices import in_slices
 from liftbridge.core.metadata.model import PartitionRecord
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
-from liftbridge.util.words import FROM_OLDEST, GROUP_CURSORS
+from liftbridge.protocol.names import FROM_OLDEST, GROUP_CURSORS
 
 REFRESH_INTERVAL = 10.0
 

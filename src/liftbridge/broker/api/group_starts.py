@@ -39,7 +39,7 @@ from liftbridge.core.metadata.state import ClusterState, Outcome
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.util.words import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
+from liftbridge.protocol.names import BEGUN_CURSORS, FROM_OLDEST, GROUP_CURSORS
 
 _OLDEST = api_pb2.GroupStart(position=api_pb2.EARLIEST)
 

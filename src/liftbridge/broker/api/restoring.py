@@ -69,8 +69,8 @@ from liftbridge.log import LogError
 from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import api_pb2, backup_pb2, cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 # How long the creation of a stream waits for the leaders.
 LEADER_TIMEOUT = 10.0

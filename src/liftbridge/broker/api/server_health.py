@@ -30,13 +30,12 @@ from liftbridge.broker.requests import NOTHING, Answer, NoResponse, PeerRequest,
 from liftbridge.broker.services import ServiceRegistry
 from liftbridge.broker.time_slices import in_slices
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.names import SILENT_CAUSE
 
 HEALTH = PeerRequest("server.health", NOTHING, cluster_pb2.BrokerHealth)
 DESCRIBE = PeerRequest(
     "streams.describe", cluster_pb2.DescribeStreamsRequest, cluster_pb2.DescribeStreamsResponse
 )
-# The cause that is reported for a server that does not respond.
-SILENT = "silent"
 # The maximum number of partition problems in a response.
 MAX_LISTED = 1000
 # How long other servers may take to respond.
@@ -58,7 +57,7 @@ def _add_unknown_offsets(
 ) -> None:
     """Report that the offsets of a partition are unknown."""
     if len(response.problems) < MAX_LISTED:
-        problem = cluster_pb2.Problem(cause=SILENT, reason=reason, broker=broker)
+        problem = cluster_pb2.Problem(cause=SILENT_CAUSE, reason=reason, broker=broker)
         response.problems.add(stream=stream, partition=partition_id, problem=problem)
 
 

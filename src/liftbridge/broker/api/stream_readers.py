@@ -33,7 +33,7 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
-from liftbridge.util.words import BEGUN_CURSORS, GROUP_CURSORS
+from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
 
 # The maximum number of group positions in a response. The same limit applies separately to other cursors.
 MAX_POSITIONS = 20_000

@@ -34,7 +34,6 @@ from liftbridge.broker.authz.audit import AuditLog
 from liftbridge.broker.authz.files import AuthzFileError
 from liftbridge.broker.authz.policy import AuthorizationPolicy, load_policy
 from liftbridge.broker.authz.rpcs import (
-    API,
     CREATE_STREAM,
     PUBLISH,
     PUBLISH_TO_SUBJECT,
@@ -54,6 +53,7 @@ from liftbridge.net.rpc import (
     rpc_error,
 )
 from liftbridge.protocol.credentials import HEADER
+from liftbridge.protocol.names import API_SERVICE
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.token_file import NEVER, TokenFileError
 
@@ -61,7 +61,7 @@ logger = logging.getLogger("liftbridge.authz")
 
 End = Callable[[Status], None]
 _MAX_WARNINGS = 20
-(_MAY_PUBLISH,) = RPCS[API + "Publish"].checks
+(_MAY_PUBLISH,) = RPCS[API_SERVICE + "Publish"].checks
 HEALTH = "/grpc.health.v1.Health/"
 # How often token expiry is checked, and thus how long a call may outlive its token.
 EXPIRY_POLL_INTERVAL = 1.0

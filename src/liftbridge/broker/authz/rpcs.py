@@ -20,11 +20,7 @@ from operator import attrgetter
 from typing import Any
 
 from liftbridge.core.metadata.validation import MAX_SUBJECTS
-
-API = "/proto.API/"
-CLUSTER = "/liftbridge.cluster.Cluster/"
-QUEUE = "/liftbridge.queue.Queue/"
-
+from liftbridge.protocol.names import API_SERVICE, CLUSTER_SERVICE, QUEUE_SERVICE
 
 # Cache the `attrgetter` of each request field, since every call reads such a field.
 _reader = lru_cache(attrgetter)
@@ -229,7 +225,11 @@ QUEUE_RPCS = {
 
 RPCS = {
     service + method: rpc
-    for service, rpcs in ((API, API_RPCS), (CLUSTER, CLUSTER_RPCS), (QUEUE, QUEUE_RPCS))
+    for service, rpcs in (
+        (API_SERVICE, API_RPCS),
+        (CLUSTER_SERVICE, CLUSTER_RPCS),
+        (QUEUE_SERVICE, QUEUE_RPCS),
+    )
     for method, rpc in rpcs.items()
 }
 

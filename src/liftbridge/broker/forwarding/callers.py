@@ -24,6 +24,7 @@ from liftbridge.broker.requests import NOTHING, TEXT, PeerRequest
 from liftbridge.net.rpc import CallContext
 from liftbridge.net.rpc.call import Guard
 from liftbridge.protocol.credentials import HEADER as AUTHORIZATION
+from liftbridge.protocol.names import PYTHON_CLIENT
 
 FORWARDED = "liftbridge-forwarded"
 GET_KEY = PeerRequest("forwarding.key", NOTHING, TEXT)
@@ -48,7 +49,7 @@ def is_go_program(context: CallContext) -> bool:
 
 def is_python_client(context: CallContext) -> bool:
     """Return whether the client is any release of `liftbridge.client`."""
-    return (metadata_value(context, USER_AGENT) or "").startswith("liftbridge-python")
+    return (metadata_value(context, USER_AGENT) or "").startswith(PYTHON_CLIENT)
 
 
 def forwarded_metadata(context: CallContext, key: str) -> dict[str, str]:

@@ -38,6 +38,7 @@ from liftbridge.client._connections.connection import (
 from liftbridge.client.errors import RpcError, StatusCode, UnavailableError
 from liftbridge.client.options import Options
 from liftbridge.net.rpc import CallContext
+from liftbridge.protocol.names import API_SERVICE
 
 # Servers at this feature level or later accept the identity of a forwarded client. Earlier ones see a
 # forwarded call as a call from this server with the client's token.
@@ -105,7 +106,7 @@ class UpstreamConnectionPool:
         while (upstream := self._with_room(server)) is None:
             await self._connecting.setdefault(server, CoalescedCall(partial(self._connect, server))).ask()
         timeout = context.deadline - trio.current_time() if context.has_deadline else None
-        method = context.method.removeprefix("/proto.API/")
+        method = context.method.removeprefix(API_SERVICE)
         metadata = forwarded_metadata(context, upstream.key)
         upstream.open += 1
         try:

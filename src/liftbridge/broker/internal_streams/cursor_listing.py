@@ -21,7 +21,7 @@ from liftbridge.core.metadata.state import ClusterState
 from liftbridge.core.metadata.validation import CURSORS_STREAM
 from liftbridge.net.rpc import RpcFailedError
 from liftbridge.proto import internal_pb2
-from liftbridge.util.words import GROUP_CURSORS
+from liftbridge.protocol.names import GROUP_CURSORS
 
 LIST = PeerRequest("cursors.list", internal_pb2.CursorQuery, internal_pb2.CursorPage)
 # The maximum number of cursors in one page.

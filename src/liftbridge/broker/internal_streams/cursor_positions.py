@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from liftbridge.core.metadata.state import ClusterState
 from liftbridge.proto import internal_pb2
-from liftbridge.util.words import GROUP_CURSORS
+from liftbridge.protocol.names import GROUP_CURSORS
 
 
 class CursorKey(NamedTuple):

@@ -56,8 +56,8 @@ from liftbridge.core.metadata.validation import CURSORS_STREAM, shown
 from liftbridge.log import LogClosedError, LogError
 from liftbridge.net.rpc import Metadata, RpcFailedError, rpc_error
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import GROUP_CURSORS, STREAM_CREATED_HEADER
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.words import GROUP_CURSORS
 
 # The timeout of a call without a deadline.
 DEFAULT_TIMEOUT = 5.0
@@ -75,9 +75,6 @@ NO_POSITION = -1
 ENABLE_CURSORS_ADVICE = (
     "set cursors.stream.partitions to 1 or more in the configuration of a server, and restart it"
 )
-# The gRPC metadata key with which a `SetCursor` client sends the `creationTimestamp` of the stream that it
-# was reading. Without it, the position applies to whichever stream has that name when the call arrives.
-CREATED = "liftbridge-stream-created"
 
 T = TypeVar("T")
 
@@ -137,7 +134,7 @@ class CursorStore:
             stream, partition: the partition to which the position refers. It need not exist.
             offset: the position, any int64.
             deadline: whether the client has set a deadline, which then replaces the server's timeout.
-            metadata: the call metadata, in which `CREATED` may identify the stream.
+            metadata: the call metadata, in which `STREAM_CREATED_HEADER` may identify the stream.
             instance: for a group position, the member's instance id from `JoinConsumerGroup`.
         """
         key = cursor_key(stream, partition, cursor_id)
@@ -218,7 +215,7 @@ class CursorStore:
 
     async def _check_stream(self, name: str, metadata: Metadata) -> None:
         """Raise NOT_FOUND if the client's position refers to an earlier, deleted stream of the same name."""
-        created = next((value for key, value in metadata if key == CREATED), None)
+        created = next((value for key, value in metadata if key == STREAM_CREATED_HEADER), None)
         if created is not None and created == self._created(name):
             return
         await self._refresh_metadata()

@@ -38,7 +38,6 @@ from liftbridge.broker.mirrors.sources import (
 )
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter, report
 from liftbridge.broker.partition_health import PartitionProblemCause
-from liftbridge.broker.partitions.subscriptions import GAPS
 from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
 from liftbridge.client.errors import DeadlineExceededError, RpcError, StatusCode, UnavailableError
 from liftbridge.core.metadata.model import MirrorDivergenceResult
@@ -46,6 +45,7 @@ from liftbridge.log import LogError
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import GAPS_HEADER
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.backoff import ExponentialBackoff
 
@@ -176,7 +176,7 @@ class MirrorMessageCopier:
         stop = there.highWatermark if there.highWatermark >= following and not self._caught_up else None
         self._caught_up = False
         anchor = await target.last_message()
-        call = await connection.call("Subscribe", metadata={GAPS: "1"})
+        call = await connection.call("Subscribe", metadata={GAPS_HEADER: "1"})
         try:
             first = await self._subscribe(call, source.name, start_of(anchor, following), stop)
             metadata = await source.metadata(connection, self._number, trio.current_time())

@@ -55,8 +55,8 @@ from liftbridge.core.metadata.validation import (
 )
 from liftbridge.proto import backup_pb2, cluster_pb2
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 OLDER_SOURCE = (
     "the source runs a version before 0.4, which exports no work queues and no erasures: after a promotion, "

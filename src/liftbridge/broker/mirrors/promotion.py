@@ -43,8 +43,8 @@ from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.validation import dead_letter_namespace
 from liftbridge.proto import cluster_pb2, internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 COPY_STATE = PeerRequest("mirrors.copy-state", BYTES, internal_pb2.MirrorStateResult)
 # How long each step waits for the leaders, and how often it polls them.

@@ -19,7 +19,7 @@ from liftbridge.log import BatchBuilder, Log, LogError
 from liftbridge.native._wire import ttl_of
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.metadata_errors import invalid
-from liftbridge.util.words import ADDED_HEADERS
+from liftbridge.protocol.names import ADDED_HEADERS
 
 BATCH_BYTES = 256 << 10
 # The largest gap allowed between the offsets of two consecutive messages.

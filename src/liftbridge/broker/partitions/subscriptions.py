@@ -47,8 +47,6 @@ from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.reasons import DAMAGED_OFFSETS_TRAILER, Reason
 
-# The request metadata key with which a client asks to be notified of messages that it has missed.
-GAPS = "liftbridge-gaps"
 # An empty message, as a gRPC frame. It tells the client that the subscription is active.
 HANDSHAKE = EncodedGrpcMessages(EMPTY_MESSAGE)
 READ_BYTES = 262144

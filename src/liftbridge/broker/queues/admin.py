@@ -36,8 +36,8 @@ from liftbridge.net.rpc.errors import reason_of, relayed_error
 from liftbridge.proto import queue_pb2 as pb
 from liftbridge.proto.queue_state_pb2 import Changed, Name, PartitionRequest
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 Answer = TypeVar("Answer", bound=Message)
 

@@ -32,8 +32,8 @@ from liftbridge.net.rpc.errors import status_of
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 # The delay before retrying after dead letters could not be stored or read.
 RETRY_DELAY = 1.0

@@ -40,8 +40,8 @@ from liftbridge.log import BatchBuilder
 from liftbridge.net.rpc import rpc_error
 from liftbridge.proto import api_pb2, queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
+from liftbridge.protocol.names import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
-from liftbridge.util.words import ADDED_HEADERS, DEAD_LETTER_HEADER, DEAD_LETTER_SUFFIX
 
 LETTERS = PeerRequest("queues.letters", pb.LettersRequest, or_status(pb.LettersAnswer))
 # The size limit for the dead letters in one request or response. A single dead letter may exceed it.

@@ -18,8 +18,8 @@ from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.queues.description import longest_delay
 from liftbridge.broker.queues.running import RunningQueue
 from liftbridge.broker.services import ServerProblem
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.prometheus import MetricFamilies
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 BLOCKED, LOST = "queue_blocked", "jobs_lost"
 # The maximum number of reported problems per cause. The metrics count all of them.

@@ -43,9 +43,9 @@ from liftbridge.net.rpc import RpcFailedError, rpc_error
 from liftbridge.proto import queue_pb2
 from liftbridge.proto import queue_state_pb2 as pb
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.protocol.reasons import Reason
 from liftbridge.util.prometheus import MetricFamilies
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 REFRESH_INTERVAL = 10.0
 # How long a stopping server waits for the last state writes.

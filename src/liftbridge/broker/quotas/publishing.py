@@ -30,10 +30,9 @@ from liftbridge.native._wire import QuotaMeter
 from liftbridge.net.rpc import CallContext, RpcFailedError, RpcRequest, rpc_error
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.names import DELAYS_HEADER
 from liftbridge.protocol.reasons import Reason
 
-# The request metadata key with which a PublishAsync client asks to be notified of throttling.
-DELAYS = "liftbridge-delays"
 # The interval between such notifications.
 NOTICE_INTERVAL = 0.25
 # A unary call waits for at most this fraction of its timeout, which leaves time for the ack or the error.
@@ -139,7 +138,7 @@ class PublishThrottle:
 
     def __init__(self, request: RpcRequest) -> None:
         self._request = request
-        asked = any(name == DELAYS for name, _ in request.context.metadata)
+        asked = any(name == DELAYS_HEADER for name, _ in request.context.metadata)
         self._notice_at = -math.inf if asked else math.inf
 
     async def take(self, charge: Charge, correlation_id: str) -> None:

@@ -23,7 +23,7 @@ from typing import TYPE_CHECKING, NamedTuple, Protocol
 from liftbridge.core.queues import transfer
 from liftbridge.proto import backup_pb2, internal_pb2, queue_state_pb2
 from liftbridge.proto.backup_pb2 import State
-from liftbridge.util.words import (
+from liftbridge.protocol.names import (
     BEGUN_CURSORS,
     CURSORS_STREAM,
     DEAD_LETTER_SUFFIX,

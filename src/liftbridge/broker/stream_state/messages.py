@@ -11,7 +11,7 @@ from collections.abc import Iterable
 
 from liftbridge.native._wire import ttl_of
 from liftbridge.proto import api_pb2
-from liftbridge.util.words import ADDED_HEADERS
+from liftbridge.protocol.names import ADDED_HEADERS
 
 # Searching the encoded message for the TTL header avoids decoding most messages.
 _may_expire = re.compile(rb"-[Tt][Tt][Ll]").search

@@ -15,8 +15,8 @@ from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.admin.formatting import as_json, bytes_as_text, message_document, plain
 from liftbridge.admin.values import raw_bytes
 from liftbridge.cli.common.parsing import argument
+from liftbridge.protocol.names import ADDED_HEADERS
 from liftbridge.util.formatting import time_as_text
-from liftbridge.util.words import ADDED_HEADERS
 
 if TYPE_CHECKING:
     from liftbridge.client import Message

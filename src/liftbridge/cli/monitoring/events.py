@@ -17,8 +17,8 @@ from liftbridge.cli.common.parsing import CommandParser
 from liftbridge.cli.common.session import add_connection, run
 from liftbridge.cli.messages.positions import add_positions, check_positions
 from liftbridge.cli.messages.subscribe import reporting_outages
+from liftbridge.protocol.names import ACTIVITY_STREAM
 from liftbridge.util.formatting import time_as_text
-from liftbridge.util.words import ACTIVITY_STREAM
 
 if TYPE_CHECKING:
     from liftbridge.client import StartPosition

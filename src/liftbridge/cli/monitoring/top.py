@@ -27,8 +27,8 @@ from liftbridge.admin.values import seconds
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import add_connection, run
+from liftbridge.protocol.names import RESERVED_NAMES
 from liftbridge.util.formatting import time_as_text
-from liftbridge.util.words import RESERVED_NAMES
 
 _ENTER_ALTERNATE_SCREEN, _LEAVE_ALTERNATE_SCREEN = "\x1b[?1049h\x1b[?25l", "\x1b[?25h\x1b[?1049l"
 _CURSOR_HOME, _CLEAR_LINE, _CLEAR_BELOW = "\x1b[H", "\x1b[K", "\x1b[J"

@@ -14,8 +14,8 @@ from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument
 from liftbridge.cli.common.session import add_yes, run_confirmed
 from liftbridge.cli.streams.settings import EDITABLE, add_settings, settings_document, shown_settings
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.formatting import duration_text
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 _NAMES = [name.replace("_", "-") for name in EDITABLE]
 

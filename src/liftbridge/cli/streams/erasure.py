@@ -16,8 +16,8 @@ from liftbridge.admin.streams.contents import find_dead_letters
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import integer
 from liftbridge.cli.common.session import add_connection, add_yes, run_confirmed
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
 from liftbridge.util.quantities import INT64_MAX
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
 
 _MAX_NAMED = 10
 

@@ -42,8 +42,8 @@ from liftbridge.cli.streams.info import show
 from liftbridge.cli.streams.publish_again import add_publish_again
 from liftbridge.cli.streams.readers import show_readers
 from liftbridge.cli.streams.settings import CREATABLE, add_settings
+from liftbridge.protocol.names import RESERVED_NAMES
 from liftbridge.util.formatting import time_as_text
-from liftbridge.util.words import RESERVED_NAMES
 
 
 def parser() -> argparse.ArgumentParser:

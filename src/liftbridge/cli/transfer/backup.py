@@ -20,8 +20,8 @@ from liftbridge.backup.reporting import BackupError
 from liftbridge.cli.common.output import CommandOutput, TerminalReporter
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
 from liftbridge.cli.common.session import add_connection, completes, run
+from liftbridge.protocol.names import RESERVED_NAMES
 from liftbridge.util.formatting import counted
-from liftbridge.util.words import RESERVED_NAMES
 
 if TYPE_CHECKING:
     from liftbridge.backup.file_format import BinaryDestination

@@ -10,10 +10,11 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
-from liftbridge.client._cluster.calls import SERVICE, ClusterMixinBase, dataclass_of
+from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._cluster.streams import requested
 from liftbridge.client._streams.stream_subjects import log_warnings
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.names import CLUSTER_SERVICE
 
 
 @dataclass(frozen=True, slots=True)
@@ -196,7 +197,7 @@ class ClusterBackupMixin(ClusterMixinBase):
             created=created,
         )
         raw = await self._router.call_leader(
-            f"{SERVICE}RestoreMessages",
+            f"{CLUSTER_SERVICE}RestoreMessages",
             request.SerializeToString(),
             stream,
             partition,

@@ -9,10 +9,9 @@ from typing import Any, TypeVar
 from liftbridge.client._connections.routing import RpcRouter
 from liftbridge.client.options import Options
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.names import CLUSTER_SERVICE
 
 T = TypeVar("T")
-
-SERVICE = "/liftbridge.cluster.Cluster/"
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,5 +59,5 @@ class ClusterMixinBase:
     async def _call(self, method: str, request: Any, timeout: float | None) -> Any:
         """Send a request to any server, and decode the response."""
         payload = request.SerializeToString()
-        raw = await self._router.call(SERVICE + method, payload, timeout or self._options.timeout)
+        raw = await self._router.call(CLUSTER_SERVICE + method, payload, timeout or self._options.timeout)
         return getattr(cluster_pb2, f"{method}Response").FromString(raw)

@@ -15,8 +15,6 @@ from liftbridge.client._cluster.calls import ClusterMixinBase
 from liftbridge.client.values import Timestamp, nanoseconds_of
 from liftbridge.proto import cluster_pb2
 
-GROUP_CURSORS = "__group:"
-"""The prefix of the cursor id under which a group's positions are stored."""
 ResetTarget = Literal["earliest", "latest"] | int | datetime | Timestamp
 """The message that a group reads next: the oldest one ("earliest"), the next one to be published ("latest"),
 the one at an offset, or the first one at or after a time."""

@@ -12,9 +12,10 @@ from typing import Any, Literal
 
 from liftbridge.client._cluster.calls import ClusterMixinBase, dataclass_of
 from liftbridge.client._cluster.groups import ResetTarget, set_target
-from liftbridge.client._queues.calls import SERVICE, no_queues
+from liftbridge.client._queues.calls import no_queues
 from liftbridge.client.errors import UnsupportedError
 from liftbridge.proto import queue_pb2
+from liftbridge.protocol.names import QUEUE_SERVICE
 
 _DEAD_JOBS_PAGE_SIZE = 1000
 _ORIGINAL_QUEUE_METHODS = ("DescribeQueues", "RetryDeadJobs", "PurgeQueue")
@@ -292,7 +293,7 @@ class ClusterQueueAdminMixin(ClusterMixinBase):
     async def _call_for_queues(self, method: str, request: Any, timeout: float | None) -> Any:
         payload = request.SerializeToString()
         try:
-            raw = await self._router.call(SERVICE + method, payload, timeout or self._options.timeout)
+            raw = await self._router.call(QUEUE_SERVICE + method, payload, timeout or self._options.timeout)
         except UnsupportedError as error:
             if method in _ORIGINAL_QUEUE_METHODS:
                 raise no_queues(error) from None

@@ -14,7 +14,6 @@ from dataclasses import dataclass, field, replace
 
 from liftbridge.client._cluster.calls import dataclass_of
 from liftbridge.client._cluster.groups import (
-    GROUP_CURSORS,
     ClusterConsumerGroupMixin,
     ConsumerGroup,
     ConsumerMember,
@@ -24,10 +23,11 @@ from liftbridge.client._cluster.groups import (
 )
 from liftbridge.client.errors import NotFoundError, PermissionDeniedError, RpcError, UnsupportedError
 from liftbridge.proto import cluster_pb2
+from liftbridge.protocol.names import BEGUN_CURSORS, GROUP_CURSORS
 
 # Prefixes of the cursor ids that consumer groups use internally: one for their positions, and one for the
 # number of partitions that have a stored start position.
-_GROUP_CURSOR_PREFIXES = (GROUP_CURSORS, "__group-begun:")
+_GROUP_CURSOR_PREFIXES = (GROUP_CURSORS, BEGUN_CURSORS)
 
 
 @dataclass(frozen=True, slots=True)

@@ -72,6 +72,7 @@ from liftbridge.protocol.credentials import HEADER, is_loopback
 from liftbridge.protocol.grpc_messages import PREFIX, PREFIX_SIZE, message_frame
 from liftbridge.protocol.heartbeats import HEARTBEAT, HEARTBEAT_HEADER, heartbeat_header, heartbeat_interval
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
+from liftbridge.protocol.names import QUEUE_SERVICE
 
 NO_METADATA: Mapping[str, str] = MappingProxyType({})
 
@@ -82,7 +83,7 @@ _CONNECTION_WINDOW = http2.MAX_WINDOW
 _MAX_HEADER_BLOCK = 64 * 1024
 _MAX_CALL_ID = http2.MAX_STREAM_ID - 2
 # Long-lived calls, which stay open until the client ends them.
-_LONG_LIVED_METHODS = ("Subscribe", "PublishAsync", "/liftbridge.queue.Queue/Work")
+_LONG_LIVED_METHODS = ("Subscribe", "PublishAsync", QUEUE_SERVICE + "Work")
 _SEND_CHUNK_BYTES = 256 * 1024  # bytes that one call writes at a time, so that calls share the connection
 _RECEIVE_BATCH_BYTES = 64 * 1024  # bytes of messages that `GrpcClientCall.receive` returns at a time
 # If more than this is buffered, the messages are left for `receive` instead of passed to `on_messages`.

@@ -19,13 +19,14 @@ from liftbridge.client.errors import Reason, RpcError, StatusCode, from_status
 from liftbridge.protocol import http2, reasons
 from liftbridge.protocol.error_texts import damaged_offsets_in_text
 from liftbridge.protocol.http2 import Http2ConnectionFailure, Http2ErrorCode
+from liftbridge.protocol.names import API_SERVICE, PYTHON_CLIENT
 
 _MAX_CACHED_BLOCKS = 16
 
 _REGULAR_HEADERS = (
     http2.literal("te", "trailers")
     + http2.literal("content-type", "application/grpc")
-    + http2.literal("user-agent", f"liftbridge-python {__version__}")
+    + http2.literal("user-agent", f"{PYTHON_CLIENT} {__version__}")
 )
 
 NO_TABLE = b"\x20"
@@ -64,7 +65,7 @@ class HeaderBlockDecoder:
 @lru_cache(maxsize=64)
 def method_headers(method: str, timeout: float | None) -> bytes:
     """Encode the path and timeout of a call, followed by the headers that every call has."""
-    block = http2.literal(":path", method if method.startswith("/") else f"/proto.API/{method}")
+    block = http2.literal(":path", method if method.startswith("/") else API_SERVICE + method)
     if timeout is not None:
         block += http2.literal("grpc-timeout", _timeout(timeout))
     return block + _REGULAR_HEADERS

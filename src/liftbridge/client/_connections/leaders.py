@@ -21,11 +21,12 @@ import anyio
 
 from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.pool import ConnectionPool
-from liftbridge.client._connections.stream_cache import CURSORS, StreamMetadataCache
+from liftbridge.client._connections.stream_cache import StreamMetadataCache
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.options import Options
 from liftbridge.client.values import StreamInfo, metadata_of
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.names import CURSORS_STREAM
 from liftbridge.util.backoff import ExponentialBackoff
 
 _REFRESH_INTERVAL = 2.0  # seconds after which the leaders of a stream are refreshed
@@ -73,7 +74,7 @@ class LeaderConnectionCache:
         Raises ClientClosedError.
         """
         if len(self.addresses) < 2:
-            self._streams.peek(CURSORS, _SINGLE_SERVER_INTERVAL)
+            self._streams.peek(CURSORS_STREAM, _SINGLE_SERVER_INTERVAL)
             return None
         info, now = self._streams.peek(stream, _REFRESH_INTERVAL), self._pool.tasks.now()
         if info is None or partition not in info.partitions or now < self._avoided_until.get(stream, now):

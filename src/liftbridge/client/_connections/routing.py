@@ -31,7 +31,7 @@ from liftbridge.client._connections.pool import ConnectionPool
 from liftbridge.client._connections.relays import RelayConnectionManager
 from liftbridge.client._connections.retries import RetryBudget
 from liftbridge.client._connections.silence import SilentCallError
-from liftbridge.client._connections.stream_cache import CURSORS, StreamMetadataCache
+from liftbridge.client._connections.stream_cache import StreamMetadataCache
 from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import (
     DeadlineExceededError,
@@ -47,6 +47,7 @@ from liftbridge.client.errors import (
 from liftbridge.client.options import Options
 from liftbridge.client.values import Broker, Metadata, PartitionInfo, StreamInfo, metadata_of, names_of
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.names import CURSORS_STREAM
 from liftbridge.util.user_text import composition_hint
 
 _T = TypeVar("_T")
@@ -226,7 +227,7 @@ class RpcRouter:
         """Fetch the list of servers. Raises RpcError if none responds."""
         # A request that names no stream would list all of them. Name `__cursors`, because consumer groups
         # need its metadata anyway.
-        await self.metadata([CURSORS])
+        await self.metadata([CURSORS_STREAM])
 
     async def metadata(
         self, streams: Sequence[str] = (), groups: Sequence[str] = (), timeout: float | None = None

@@ -26,9 +26,6 @@ from liftbridge.client._util.background import BackgroundTaskGroup
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.client.values import StreamInfo
 
-CURSORS = "__cursors"
-"""The stream that stores the cursors. A request that must not list all streams names this one."""
-
 _MAX_WAIT = 1.0
 _MAX_ENTRIES = 10_000
 

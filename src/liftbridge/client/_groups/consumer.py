@@ -61,6 +61,7 @@ from liftbridge.client.options import Options
 from liftbridge.client.values import Gap, Message, StartPosition, Timestamp, names_of, nanoseconds_of
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import SubscriptionFilter
+from liftbridge.protocol.names import GROUP_CURSORS
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -184,7 +185,7 @@ class Consumer:
         self._set_cursor = set_cursor
         self._on_gap = on_gap
         self._filter = only
-        self._cursor_id = f"__group:{group}"
+        self._cursor_id = GROUP_CURSORS + group
         self._membership = GroupMembershipClient(
             router, options.timeout, group, consumer, list(names_of(streams)), start=_encoded(self._start)
         )

@@ -13,9 +13,9 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._connections.stream_cache import CURSORS
 from liftbridge.client.errors import AlreadyMemberError, ConsumerFencedError, RpcError, StatusCode
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.names import CURSORS_STREAM
 
 
 class GroupMemberStatus(enum.Enum):
@@ -125,7 +125,7 @@ class GroupMembershipClient:
     async def standing(self, error: RpcError) -> GroupMemberStatus:
         """Determine why a heartbeat failed. Raises RpcError if no server responds."""
         # A request without stream names would list all streams, so name one.
-        known = await self.router.metadata([CURSORS], groups=[self.group])
+        known = await self.router.metadata([CURSORS_STREAM], groups=[self.group])
         group = known.groups.get(self.group)
         if group is None:
             return GroupMemberStatus.GONE

@@ -17,8 +17,9 @@ import anyio
 
 from liftbridge.client._publish.future import PublishFuture
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.names import DELAYS_HEADER
 
-REPORT_DELAYS = {"liftbridge-delays": "1"}
+REPORT_DELAYS = {DELAYS_HEADER: "1"}
 _WARNING_QUIET_PERIOD = 60.0  # a quota delay is logged only after this many seconds without any
 
 logger = logging.getLogger("liftbridge.client")

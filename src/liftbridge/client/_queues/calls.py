@@ -37,10 +37,10 @@ from liftbridge.client.options import Options
 from liftbridge.client.values import StreamInfo
 from liftbridge.proto import queue_pb2
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.names import QUEUE_SERVICE
 
 logger = logging.getLogger("liftbridge.client")
 
-SERVICE = "/liftbridge.queue.Queue/"
 _RETRYABLE_STATUSES = (*TRANSIENT, StatusCode.INTERNAL, StatusCode.ABORTED)
 _STABLE_UPTIME = 1.0  # a call that stayed open for this many seconds is reopened without backoff
 _OUTAGE_WARNING_DELAY = 10.0  # seconds without an open call before a warning; longer than an election
@@ -132,7 +132,7 @@ class ReconnectingWorkerCall:
         if info.creation_timestamp != self._created:
             raise StreamDeletedError.of(Reason.STREAM_DELETED, f"stream {holdings.stream!r} was deleted")
         connection = await self._router.leader(holdings.stream, holdings.partition, lasting=True)
-        with await connection.call(f"{SERVICE}Work") as call:
+        with await connection.call(f"{QUEUE_SERVICE}Work") as call:
             call.max_silence = self._options.timeout  # the leader may have to load the queue first
             if connection.maybe_proxied:  # the proxy may have chosen a dead server
                 call.max_silence = min(call.max_silence, (retries + 1) * response_limit(self._options, 0))

@@ -21,10 +21,11 @@ from time import monotonic
 import anyio
 
 from liftbridge.client._connections.routing import RpcRouter
-from liftbridge.client._queues.calls import SERVICE, ReconnectingWorkerCall
+from liftbridge.client._queues.calls import ReconnectingWorkerCall
 from liftbridge.client._queues.outcomes import CLEANUP_SECONDS
 from liftbridge.client.errors import LiftbridgeError
 from liftbridge.proto import queue_pb2
+from liftbridge.protocol.names import QUEUE_SERVICE
 
 logger = logging.getLogger("liftbridge.client")
 
@@ -107,7 +108,7 @@ class LeaseRenewalThread:
             )
             try:
                 await router.call_leader(
-                    f"{SERVICE}Extend",
+                    f"{QUEUE_SERVICE}Extend",
                     request.SerializeToString(),
                     opening.stream,
                     opening.partition,

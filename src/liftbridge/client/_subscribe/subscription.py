@@ -71,6 +71,7 @@ from liftbridge.client.values import (
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.filters import FILTER_CONFIRMED_HEADER, SubscriptionFilter
 from liftbridge.protocol.grpc_messages import message_frame
+from liftbridge.protocol.names import GAPS_HEADER
 
 if TYPE_CHECKING:
     from liftbridge.client._tracing.spans import SubscriberSpanTracker
@@ -85,7 +86,7 @@ RESUBSCRIBE_STATUSES = (
 )
 END_REASONS = (Reason.STOP_REACHED, Reason.END_OF_READONLY, Reason.EMPTY_RANGE)
 """The reasons with which a server says that a subscription has nothing more to deliver."""
-REPORT_GAPS = {"liftbridge-gaps": "1"}
+REPORT_GAPS = {GAPS_HEADER: "1"}
 
 logger = logging.getLogger("liftbridge.client")
 

@@ -29,6 +29,7 @@ from typing import Any, Protocol
 from opentelemetry import context, propagate, trace
 
 from liftbridge.client.values import Ack, Message
+from liftbridge.protocol.names import MESSAGE_ID_HEADER
 
 # The SDK's default limit of links per span.
 MAX_LINKS = 128
@@ -278,7 +279,7 @@ def _attributes(operation: str, destination: str, headers: Headers) -> Attribute
         "messaging.operation.type": operation,
         "messaging.destination.name": destination,
     }
-    if isinstance(given := headers.get("Nats-Msg-Id"), bytes):
+    if isinstance(given := headers.get(MESSAGE_ID_HEADER), bytes):
         found["messaging.message.id"] = given.decode(errors="backslashreplace")
     return found
 

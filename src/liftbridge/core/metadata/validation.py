@@ -20,12 +20,12 @@ from collections.abc import Collection, Sequence
 
 from liftbridge.core.metadata.model import StreamRecord, StreamSettings
 from liftbridge.protocol.metadata_errors import MetadataError, invalid
+from liftbridge.protocol.names import ACTIVITY_STREAM as ACTIVITY_STREAM
+from liftbridge.protocol.names import CURSORS_STREAM as CURSORS_STREAM
+from liftbridge.protocol.names import DEAD_LETTER_SUFFIX
+from liftbridge.protocol.names import RESERVED_NAMES as RESERVED_NAMES
 from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
-from liftbridge.util.words import ACTIVITY_STREAM as ACTIVITY_STREAM
-from liftbridge.util.words import CURSORS_STREAM as CURSORS_STREAM
-from liftbridge.util.words import DEAD_LETTER_SUFFIX
-from liftbridge.util.words import RESERVED_NAMES as RESERVED_NAMES
 
 MAX_NAME_LENGTH = 249
 MAX_PARTITIONS = 100_000

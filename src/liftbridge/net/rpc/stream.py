@@ -22,6 +22,7 @@ from liftbridge.net.sockets import ReadCycle
 from liftbridge.protocol import http2
 from liftbridge.protocol.grpc_messages import PREFIX_SIZE
 from liftbridge.protocol.http2 import Http2ErrorCode, Http2StreamFailure
+from liftbridge.protocol.names import PYTHON_CLIENT
 from liftbridge.protocol.reasons import Reason
 
 from . import headers
@@ -34,7 +35,7 @@ logger = logging.getLogger("liftbridge.rpc")
 _OK = Status(StatusCode.OK)
 # Before 0.4.0, the Python client sent no version, and did not close calls that the server had ended. Unless
 # they are reset, such calls count towards a proxy's limit on concurrent calls.
-_EARLY_PYTHON_CLIENT = ("user-agent", "liftbridge-python")
+_EARLY_PYTHON_CLIENT = ("user-agent", PYTHON_CLIENT)
 
 
 class Http2ConnectionProtocol(Protocol):

@@ -1,9 +1,26 @@
-"""Names of the server's own streams, cursors and headers, in a module that is cheap to import.
+"""The names that client and server share: services, internal streams, cursors and headers.
 
 Tests: tests/core/metadata/test_metadata_validation.py.
 """
 
 from __future__ import annotations
+
+# The prefixes of the paths of gRPC methods.
+API_SERVICE = "/proto.API/"
+CLUSTER_SERVICE = "/liftbridge.cluster.Cluster/"
+QUEUE_SERVICE = "/liftbridge.queue.Queue/"
+
+# The user agent of the Python client. Since 0.4.0, a space and the version follow.
+PYTHON_CLIENT = "liftbridge-python"
+# The request headers with which a subscriber asks to be told of messages that it has missed, and a
+# `PublishAsync` client of delays by quotas.
+GAPS_HEADER = "liftbridge-gaps"
+DELAYS_HEADER = "liftbridge-delays"
+# The request header of `SetCursor` with the creation time, in ns, of the stream that the client was reading.
+# Without it, the position applies to whichever stream has that name when the call arrives.
+STREAM_CREATED_HEADER = "liftbridge-stream-created"
+# The cause of the problem that is reported for a server that does not respond.
+SILENT_CAUSE = "silent"
 
 ACTIVITY_STREAM = "__activity"
 CURSORS_STREAM = "__cursors"
@@ -23,5 +40,7 @@ FROM_OLDEST = -2
 # group has a stored start position.
 BEGUN_CURSORS = "__group-begun:"
 
+# The header of a message by which a stream recognizes duplicates.
+MESSAGE_ID_HEADER = "Nats-Msg-Id"
 # The headers that the server adds to each delivered message. They repeat the fields of the same names.
 ADDED_HEADERS = ("subject", "reply")
