@@ -31,6 +31,7 @@ from virtual_cluster.sockets import HOST, VirtualSocket
 from virtual_cluster.world import CURRENT, Machine, WorldLogHandler, world
 
 UPTIME = 1000.0  # the monotonic clock at virtual time 0
+PROCESS_ID = 5_000_000  # above the limit of Linux, so a signal for it reaches no process
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
@@ -40,6 +41,7 @@ def install() -> None:
     event_loop.install()
     _replace_clocks()
     os.urandom = random._urandom = lambda count: world.entropy.randbytes(count)  # also for uuid and secrets
+    os.getpid, socket.gethostname = lambda: PROCESS_ID, lambda: "virtual"  # they are in the names of workers
     _replace_threads()
     _replace_network()
     _replace_disk()
