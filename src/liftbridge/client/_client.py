@@ -497,7 +497,7 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             self._options,
             policy=ack_policy,
             partitioner=partitioner,
-            warnings=self._warnings,
+            key_warnings=self._warnings,
             max_in_flight=max_in_flight,
             max_bytes=max_bytes,
             ack_timeout=ack_timeout or self._options.ack_timeout,

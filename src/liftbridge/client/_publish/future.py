@@ -29,7 +29,6 @@ class PublishFuture:
         "bytes",
         "correlation_id",
         "deadline",
-        "first_sent_at",
         "frame",
         "give_up",
         "may_be_stored",
@@ -37,6 +36,7 @@ class PublishFuture:
         "partition",
         "refused",
         "seen",
+        "sent",
     )
 
     def __init__(self, correlation_id: str, frame: bytes, partition: int) -> None:
@@ -47,7 +47,7 @@ class PublishFuture:
         self.deadline = math.inf
         self.give_up = math.inf
         self.number = -1  # sequence number, or -1 until it is assigned
-        self.first_sent_at = -1.0  # when the message was first sent with a sequence number
+        self.sent = -1.0  # when the message was first sent with a sequence number
         self.refused = False  # the server rejected the message, and it will be resent
         self.may_be_stored = False  # an earlier attempt may have stored the message
         self.seen = False

@@ -128,9 +128,9 @@ class PartitionSendQueue:
         self._last = future
         if future.number < 0:
             future.number = self._producer.next
-            future.first_sent_at = now
+            future.sent = now
             self._producer.next += 1
-        return self._producer.fields(future.number, future.number - self._acked, now - future.first_sent_at)
+        return self._producer.fields(future.number, future.number - self._acked, now - future.sent)
 
     def settle(self, future: PublishFuture) -> None:
         """Record that a message has its result and will not be resent."""

@@ -119,7 +119,7 @@ class Publisher:
         at_least_once: bool,
         retry_timeout: float = Options.retry_timeout,
         numbered: bool = False,
-        warnings: IgnoredArgumentWarner | None = None,
+        key_warnings: IgnoredArgumentWarner | None = None,
     ) -> None:
         if max_in_flight < 1 or max_bytes < 1 or not ack_timeout > 0:
             raise ValueError("max_in_flight, max_bytes and ack_timeout must be positive")
@@ -128,7 +128,7 @@ class Publisher:
         self._options = options
         self._policy = policy
         self._partitioner = partitioner
-        self._warnings = warnings or IgnoredArgumentWarner(router, options)
+        self._warnings = key_warnings or IgnoredArgumentWarner(router, options)
         self._has_checked_offsets = False
         self._partitions = 0  # looked up again after each batch, so that a message costs no lookup
         self._max_in_flight = max_in_flight
