@@ -9,20 +9,22 @@ import argparse
 import os
 import subprocess
 import sys
+from pathlib import Path
 
-from planted_bug import ROOT, Bug
+from planted_bug import ROOT, Bug, built
+from repeated_messages import REPEATED_MESSAGES
 from reverted_fixes import REVERTED_FIXES
 
-BUGS = {bug.name: bug for bug in REVERTED_FIXES}
+BUGS = {bug.name: bug for bug in (*REPEATED_MESSAGES, *REVERTED_FIXES)}
 FOUND = 1  # the exit status of both pytest and the search
 
 
-def hunt(bug: Bug, search_options: list[str]) -> bool:
+def hunt(bug: Bug, build: Path, search_options: list[str]) -> bool:
     if bug.tests:
         command = ["-m", "pytest", "--exitfirst", "--tb=line", *bug.tests]
     else:
         command = ["tests/virtual/search.py", "all", "--failures", "1", "--quiet", *search_options]
-    with bug.planted() as environment:
+    with bug.planted(build) as environment:
         before = _cpu_seconds()
         status = subprocess.run([sys.executable, *command], cwd=ROOT, env=environment).returncode
         seconds = _cpu_seconds() - before
@@ -45,7 +47,9 @@ def main() -> int:
     if unknown := set(options.bugs) - set(BUGS):
         parser.error(f"there is no bug named {', '.join(sorted(unknown))}; --help lists them")
     search_options = ["--minutes", options.minutes, "--workers", options.workers]
-    missed = [name for name in options.bugs or BUGS if not hunt(BUGS[name], search_options)]
+    bugs = [BUGS[name] for name in options.bugs or BUGS]
+    with built(bugs) as build:
+        missed = [bug.name for bug in bugs if not hunt(bug, build, search_options)]
     print(f"not found: {', '.join(missed)}" if missed else "every bug was found")
     return int(bool(missed))
 

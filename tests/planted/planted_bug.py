@@ -1,5 +1,8 @@
 """A bug that is planted in a temporary copy of the source, to show that a test finds it.
 
+Compiling takes long, so all bugs in Cython share one build. Their new text has to depend on the word
+`PLANTED`, which becomes an expression that is true only while that bug is hunted.
+
 Invariant: the checkout itself never changes.
 """
 
@@ -10,7 +13,7 @@ import shutil
 import subprocess
 import sys
 import tempfile
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -55,27 +58,48 @@ class Bug:
     edits: Sequence[Edit]
     tests: Sequence[str] = ()
 
+    @property
+    def _switch(self) -> str:
+        """The environment variable that turns on the edits in Cython."""
+        return f"PLANTED_{self.name.replace('-', '_')}"
+
     @contextmanager
-    def planted(self) -> Iterator[dict[str, str]]:
-        """Yield an environment in which Python imports liftbridge with this bug."""
-        with tempfile.TemporaryDirectory(prefix="liftbridge-planted-") as directory:
-            copy = Path(directory)
-            shutil.copytree(ROOT / PACKAGE, copy / PACKAGE)
+    def planted(self, build: Path) -> Iterator[dict[str, str]]:
+        """Yield an environment in which Python imports liftbridge with this bug. See `built` for `build`."""
+        with _copy_of(build) as copy:
             for edit in self.edits:
-                file = copy / PACKAGE / edit.path
-                file.write_text(edit.applied_to(file.read_text()))
-            for extension in {edit.extension for edit in self.edits} - {None}:
-                _compile(copy, extension)
-            yield os.environ | {"PYTHONPATH": str(copy / "src")}
+                if edit.extension is None:
+                    file = copy / PACKAGE / edit.path
+                    file.write_text(edit.applied_to(file.read_text()))
+            yield os.environ | {"PYTHONPATH": str(copy / "src"), self._switch: "1"}
 
 
-def _compile(copy: Path, extension: str) -> None:
-    """Build an extension in an environment with Cython, as an editable installation does."""
-    for name in ("setup.py", "pyproject.toml", "README.md"):
-        shutil.copy(ROOT / name, copy)
-    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet"]
-    subprocess.run(
-        [*pip, "--no-deps", "--ignore-installed", "--prefix", copy / "unused", "--editable", copy],
-        env=os.environ | {"LIFTBRIDGE_QUICK_BUILD": extension},
-        check=True,
-    )
+@contextmanager
+def built(bugs: Iterable[Bug]) -> Iterator[Path]:
+    """Yield a copy of the source whose extensions contain these bugs, all turned off."""
+    with _copy_of(ROOT) as copy:
+        extensions = set()
+        for bug in bugs:
+            for edit in bug.edits:
+                if edit.extension is not None:
+                    file, switch = copy / PACKAGE / edit.path, f'(getenv("{bug._switch}") != NULL)'
+                    text = edit._replace(new=edit.new.replace("PLANTED", switch)).applied_to(file.read_text())
+                    file.write_text(f"from libc.stdlib cimport getenv\n{text}")
+                    extensions.add(edit.extension)
+        for name in ("setup.py", "pyproject.toml", "README.md"):
+            shutil.copy(ROOT / name, copy)
+        for extension in extensions:
+            subprocess.run(
+                [sys.executable, "setup.py", "--quiet", "build_ext", "--inplace"],
+                cwd=copy,
+                env=os.environ | {"LIFTBRIDGE_QUICK_BUILD": extension, "CFLAGS": "-w"},
+                check=True,
+            )
+        yield copy
+
+
+@contextmanager
+def _copy_of(root: Path) -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="liftbridge-planted-") as directory:
+        shutil.copytree(root / PACKAGE, directory / PACKAGE)
+        yield Path(directory)

@@ -13,5 +13,8 @@ def test_bug_can_be_planted(name):
         changed = edit.applied_to((ROOT / PACKAGE / edit.path).read_text())
         if edit.extension is None:
             ast.parse(changed)
+        else:
+            assert "PLANTED" in edit.new, "the edit would also apply while other bugs are hunted"
     for test in BUGS[name].tests:
-        assert (ROOT / test.partition("::")[0]).exists()
+        file, _, function = test.partition("::")
+        assert f"def {function}" in (ROOT / file).read_text()

@@ -1,0 +1,113 @@
+"""Bugs in deduplication, producer numbers and the direct path, which `liftbridge sim` does not simulate."""
+
+from planted_bug import Bug, Edit
+
+IDS = "tests/native/test_wire_message_ids.py"
+NUMBERS = "tests/native/test_wire_producer_numbers.py"
+RESENDING = "tests/virtual/test_virtual_producer_numbers.py"
+NEW_SINK = "            log.known.purge(self.model.purged)\n"
+
+REPEATED_MESSAGES = (
+    Bug(
+        "new-leader-forgets-ids",
+        [
+            Edit(
+                "broker/partitions/replica_log.py", NEW_SINK, "            log.known.purge(log.next_offset)\n"
+            )
+        ],
+        ["tests/virtual/test_virtual_replicas.py::test_new_leader_knows_the_ids_of_messages"],
+    ),
+    Bug(
+        "new-leader-forgets-numbers",
+        [
+            Edit(
+                "broker/partitions/replica_log.py",
+                NEW_SINK,
+                f"{NEW_SINK}            log.known.complete_since = 1 << 62  # drops all producers\n"
+                "            log.known.complete_since = 0\n",
+            )
+        ],
+        [f"{RESENDING}::test_new_leader_knows_the_numbers_of_messages"],
+    ),
+    Bug(
+        "copy-stored-by-the-next-leader",
+        [
+            Edit(
+                "broker/partitions/replica_log.py",
+                "copy_mark(self.stream.stream_id.bytes, self.model.id)",
+                "copy_mark(self.stream.stream_id.bytes, self.model.id | self.model.leader_epoch << 16)",
+            )
+        ],
+        [
+            "tests/system/clustering/test_direct_publishing.py::test_next_leader_drops_the_copies_of_the_last_one"
+        ],
+    ),
+    Bug(
+        "ids-stay-after-a-truncation",
+        [
+            Edit(
+                "native/log/known.pxi",
+                "ids_truncate(<known_ids*> self.ids, offset)",
+                "if not PLANTED: ids_truncate(<known_ids*> self.ids, offset)",
+            )
+        ],
+        [f"{IDS}::test_table_agrees_with_a_list_through_truncations_and_restarts"],
+    ),
+    Bug(
+        "numbers-stay-after-a-truncation",
+        [
+            Edit(
+                "native/log/known.pxi",
+                "producers_truncate(<known_producers*> self.producers, offset)",
+                "if not PLANTED: producers_truncate(<known_producers*> self.producers, offset)",
+            )
+        ],
+        [f"{NUMBERS}::test_table_agrees_with_a_list_through_truncations_and_restarts"],
+    ),
+    Bug(
+        "duplicate-acked-before-the-commit",
+        [
+            Edit(
+                "native/wire/partition.pxi",
+                "        self.counts.duplicate()\n",
+                "        self.counts.duplicate()\n"
+                "        if PLANTED and envelope.inbox_length:\n"
+                "            self.push_ack(self.leader_acks, envelope, subject, subject_length, first, now,"
+                " by_id)\n"
+                "            return 0\n",
+            )
+        ],
+        [f"{IDS}::test_ack_of_a_repetition_waits_for_the_commit_of_the_first_message"],
+    ),
+    Bug(
+        "gap-accepted",
+        [
+            Edit(
+                "native/wire/partition.pxi", "or numbered.unacked == 0", "or numbered.unacked == 0 or PLANTED"
+            )
+        ],
+        [f"{NUMBERS}::test_message_behind_a_gap_is_refused_until_the_gap_is_closed"],
+    ),
+    Bug(
+        "publisher-renumbers-after-a-gap",  # -1 in `_early` tells the queue about the refusal
+        [
+            Edit(
+                "client/_publish/publisher.py",
+                "            leader = self._queues[future.partition].leader\n",
+                "            leader = self._queues[future.partition].leader\n"
+                "            if refusal.reason == Reason.EARLIER_MESSAGES_MISSING:\n"
+                "                self._queues[future.partition]._early.add(-1)\n",
+            ),
+            Edit(
+                "client/_publish/producers.py",
+                "        for future in unsettled:\n",
+                "        if -1 in self._early:\n"
+                "            self._producer, self._acked, self._early = ProducerSequenceCounter(), 0, set()\n"
+                "            for future in unsettled:\n"
+                "                future.number = -1\n"
+                "        for future in unsettled:\n",
+            ),
+        ],
+        [f"{RESENDING}::test_resend_after_a_gap_repeats_no_uncommitted_message"],
+    ),
+)
