@@ -133,6 +133,13 @@ def test_only_messages_damaged_on_all_replicas_are_lost(servers):
         offset = found[-1] + 1
         if ended.value.code() == grpc.StatusCode.DATA_LOSS:
             assert offset == min(lost)
+            for server in servers:  # two of them forward the call
+                with pytest.raises(grpc.RpcError) as damaged:
+                    list(server.api().Subscribe(request, timeout=TIMEOUT))
+                assert (
+                    "liftbridge-damaged-offsets",
+                    f"{offset}-{max(lost)}",
+                ) in damaged.value.trailing_metadata()
             offset = max(lost) + 1
     assert found == [offset for offset in range(COUNT) if offset not in lost]
     operator = Operator(servers[0])

@@ -195,7 +195,9 @@ class RpcForwarder:
         text = error.message
         if error.code.name == Reason.UNAVAILABLE:
             text = f"{text} (server {self._broker} forwards this call to server {server})"
-        return relayed_error(error.code, text, error.reason)
+        failure = relayed_error(error.code, text, error.reason)
+        failure.status.damaged_offsets = error.damaged_offsets
+        return failure
 
     def add_metrics(self, found: MetricFamilies) -> None:
         text = "Calls of clients that were forwarded to another server."

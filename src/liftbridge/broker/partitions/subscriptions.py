@@ -45,7 +45,7 @@ from liftbridge.net.rpc import (
 )
 from liftbridge.proto import api_pb2
 from liftbridge.protocol.grpc_messages import EMPTY_MESSAGE, PREFIX, PREFIX_SIZE, message_frame
-from liftbridge.protocol.reasons import DAMAGED_OFFSETS_TRAILER, Reason
+from liftbridge.protocol.reasons import Reason
 
 # An empty message, as a gRPC frame. It tells the client that the subscription is active.
 HANDSHAKE = EncodedGrpcMessages(EMPTY_MESSAGE)
@@ -514,7 +514,7 @@ def _unreadable(partition: PartitionReplica, where: str, error: Exception) -> Rp
     if isinstance(error, CorruptBatchError):
         failure = rpc_error(Reason.DATA_LOSS, f"the log is damaged {where}: {error}")
         if error.first_offset >= 0:
-            failure.status.details[DAMAGED_OFFSETS_TRAILER] = f"{error.first_offset}-{error.next_offset - 1}"
+            failure.status.damaged_offsets = error.first_offset, error.next_offset - 1
         return failure
     return rpc_error(Reason.INTERNAL, f"reading {where} failed: {error}")
 

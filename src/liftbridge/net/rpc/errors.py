@@ -20,12 +20,15 @@ __all__ = ["ErrorStatus", "RpcFailedError", "Status", "StatusCode", "rpc_error",
 
 
 class ErrorStatus(Status):  # type: ignore[misc]  # purerpc is untyped
-    """A status other than OK. The arguments are those of `rpc_error`, and `details` are further trailers."""
+    """A status other than OK. The arguments are those of `rpc_error`.
+
+    With DATA_LOSS, `damaged_offsets` are the first and the last unreadable offset, if they are known.
+    """
 
     def __init__(self, reason: Reason, message: str, code: Reason | None = None) -> None:
         super().__init__(StatusCode[code or reason.code], message)
         self.reason: str = reason
-        self.details: dict[str, str] = {}
+        self.damaged_offsets: tuple[int, int] | None = None
 
 
 def reason_of(status: Status) -> str:

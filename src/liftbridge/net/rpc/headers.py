@@ -23,7 +23,7 @@ from hpack.huffman_table import decode_huffman
 from hpack.table import HeaderTable
 
 from liftbridge.protocol.http2 import NOT_RUN, Http2ConnectionFailure, Http2ErrorCode, header_text, literal
-from liftbridge.protocol.reasons import TRAILER, Reason
+from liftbridge.protocol.reasons import DAMAGED_OFFSETS_TRAILER, TRAILER, Reason
 
 from .context import Metadata
 from .errors import ErrorStatus, Status, StatusCode, reason_of
@@ -404,8 +404,8 @@ def trailers(status: Status, *, refused: bool = False) -> bytes:
         block += literal("grpc-message", percent_encode(status.status_message))
     if status.status_code is not StatusCode.OK:
         block += literal(TRAILER, reason_of(status))
-    if isinstance(status, ErrorStatus):
-        block += b"".join(literal(*detail) for detail in status.details.items())
+    if isinstance(status, ErrorStatus) and status.damaged_offsets:
+        block += literal(DAMAGED_OFFSETS_TRAILER, "-".join(map(str, status.damaged_offsets)))
     if refused:
         block += literal(NOT_RUN, "1")
     return block
