@@ -6,7 +6,8 @@ import pytest
 from liftbridge.client._connections.header_blocks import status_error
 from liftbridge.net.rpc import headers
 from liftbridge.net.rpc.errors import StatusCode, relayed_error
-from liftbridge.protocol.reasons import Reason, reason_in_text
+from liftbridge.protocol.error_texts import reason_in_text
+from liftbridge.protocol.reasons import Reason
 
 TEXTS = [
     ("NOT_FOUND", "No such stream: {name}", "STREAM_NOT_FOUND"),

@@ -56,6 +56,7 @@ class Observer:
             await attempt
         except RpcError as error:
             outcome = f"{type(error).__name__} {error.code.name} {error.reason} {error.may_have_run}"
+            assert error.reason in (*self.received, "OUTCOME_UNKNOWN"), outcome  # the latter after a timeout
         except CallEndedError as error:  # this has the server's own text
             outcome = error.code.name
             derived = reason_in_text(outcome, str(error).removeprefix(f"{outcome}: "))

@@ -1,28 +1,18 @@
-"""The machine-readable reasons of errors, and the table that derives a reason from an error's text.
+"""The machine-readable reasons of errors.
 
 A gRPC status code is too coarse to act on: FAILED_PRECONDITION may mean that another server leads the
 partition or that it is paused. Every failed call therefore has a reason in the trailer `liftbridge-reason`,
-and every negative ack has one in its field `reasonCode`. An error without a more specific reason uses the
-name of its code.
+and every negative ack has one in its field `reasonCode`. Whoever raises an error names its reason, and the
+reason travels with the error between servers. The text is only for people.
 
-The original Go server and releases up to 0.3.0 send only a code and a text, and so do errors that one server
-relays from another. For such errors, `reason_in_text` derives the reason from the text. The client chooses
-exception classes and retries from the code and the reason alone. The command line does read error texts as
-well, to choose its advice and to extract the offsets from DATA_LOSS errors.
+Invariant: a reason is never renamed or given another meaning.
 
-Invariants:
-- A reason is never renamed or given another meaning.
-- Servers keep sending the phrases in the table, because released clients match them.
-- Names and other user input cannot affect the derived reason.
-
-docs/reference/errors.md describes the reasons for users.
+docs/generate.py makes the tables in docs/reference/errors.md from the comments and docstrings of `Reason`.
 """
 
 from __future__ import annotations
 
 import enum
-import re
-from functools import lru_cache
 
 TRAILER = "liftbridge-reason"
 DAMAGED_OFFSETS_TRAILER = "liftbridge-damaged-offsets"
@@ -151,78 +141,3 @@ class Reason(str, enum.Enum):
 
     def __str__(self) -> str:
         return self.name
-
-
-# The names of the gRPC and PublishAsyncError codes for which a phrase applies.
-_NOT_FOUND = ("NOT_FOUND",)
-_PRECONDITION = ("FAILED_PRECONDITION",)
-_EXHAUSTED = ("RESOURCE_EXHAUSTED",)
-_INVALID = ("INVALID_ARGUMENT", "BAD_REQUEST")
-_FAILED = ("UNKNOWN", "INTERNAL", "UNAVAILABLE", "DEADLINE_EXCEEDED", "RESOURCE_EXHAUSTED")
-
-# The first matching row wins. Each phrase contains a space, so a stream name or subject cannot imitate it
-# even where a server does not quote names.
-_PHRASES: tuple[tuple[Reason, tuple[str, ...], str], ...] = (
-    (Reason.STREAM_DELETED, _NOT_FOUND, r"^(no such stream: |stream )'' was deleted"),
-    (Reason.STREAM_NOT_FOUND, _NOT_FOUND, r"^no such stream|^(no such partition: )?there is no stream"),
-    (Reason.PARTITION_NOT_FOUND, _NOT_FOUND, r"^no such partition"),
-    (Reason.GROUP_NOT_FOUND, _NOT_FOUND, r"^there is no consumer group"),
-    (Reason.QUEUE_NOT_FOUND, _NOT_FOUND, r"^stream '' has no queue"),
-    (Reason.SERVER_NOT_FOUND, _NOT_FOUND, r"^no such broker"),
-    (Reason.NOT_LEADER, _PRECONDITION, r"^server not partition leader"),
-    (Reason.PARTITION_PAUSED, _PRECONDITION, r"^partition \d+ of stream '' is paused"),
-    (Reason.NO_CONTROLLER, _FAILED, r"^no known metadata leader"),
-    (Reason.SUBJECT_MISSING, _INVALID, r"^the stream needs a NATS subject$"),
-    (Reason.NOTHING_TO_CHANGE, _INVALID, r" is to be changed$"),
-    (Reason.STOP_REACHED, _EXHAUSTED, r"^the stop position is reached|^stop offset reached"),
-    (Reason.STOP_REACHED, _EXHAUSTED, r"^(the partition|stream) is empty|^there is nothing to deliver"),
-    (Reason.STOP_REACHED, _EXHAUSTED, r"^beginning of partition"),
-    (Reason.END_OF_READONLY, _EXHAUSTED, r"^end of readonly partition"),
-    (Reason.EMPTY_RANGE, _INVALID, r"^(the|a reverse) subscription would stop at |^stop offset is before"),
-    (Reason.EMPTY_RANGE, ("INTERNAL",), r"^the stop timestamp is before the first message"),
-    (
-        Reason.READONLY,
-        (*_PRECONDITION, "UNKNOWN"),
-        r"^(the partition|(partition \d+ of )?stream '') is readonly",
-    ),
-    (Reason.INCORRECT_OFFSET, ("UNKNOWN",), r"^incorrect expected offset$"),
-    (Reason.PRODUCER_FORGOTTEN, _FAILED, r"(^|: )its producer is not known any more"),
-    (Reason.EARLIER_MESSAGES_MISSING, _FAILED, r"(^|: )earlier messages of its producer are missing"),
-    (Reason.OUTCOME_UNKNOWN, _FAILED, r" may have been stored or not$"),
-    (Reason.PUBLISH_AGAIN, _FAILED, r"\bpublish again$"),
-    (Reason.MESSAGE_TOO_LARGE, _EXHAUSTED, r"^a request message of \d+ bytes|message larger than max"),
-    (
-        Reason.MESSAGE_TOO_LARGE,
-        (*_INVALID, *_FAILED),
-        r"(^|: )(the message (is larger than|takes \d+ bytes with its envelope)|maximum payload exceeded)",
-    ),
-    (Reason.NATS_UNAVAILABLE, _FAILED, r"\b(connection|connected) to NATS\b"),
-)
-_PATTERNS = tuple((reason, codes, re.compile(phrase, re.IGNORECASE)) for reason, codes, phrase in _PHRASES)
-
-# Servers quote user input as `repr` does. An apostrophe inside a word does not start a quotation. The closing
-# quote may be missing, because long texts are truncated.
-_QUOTATION = re.compile(r"""(?<!\w)(?:'(?:[^'\\]|\\.?)*(?:'|$)|"(?:[^"\\]|\\.?)*(?:"|$))""", re.DOTALL)
-_MAX_TEXT_LENGTH = 4096
-
-
-def without_quotations(text: str) -> str:
-    """Return a server's text with `''` in place of each name or value that it quotes."""
-    return _QUOTATION.sub("''", text)
-
-
-def reason_in_text(code: str, text: str) -> str:
-    """Derive the reason of an error from its code and text, falling back to `code` itself.
-
-    `code` is the name of a gRPC status code or of a `PublishAsyncError.Code`.
-    """
-    return _look_up(code, text[:_MAX_TEXT_LENGTH])
-
-
-@lru_cache(maxsize=256)  # a full disk rejects many messages with the same text
-def _look_up(code: str, text: str) -> str:
-    words = without_quotations(text)
-    for reason, codes, pattern in _PATTERNS:
-        if code in codes and pattern.search(words):
-            return reason.name
-    return code

@@ -35,10 +35,11 @@ from liftbridge.client._connections.connection import (
     open_connection,
     split_address,
 )
-from liftbridge.client.errors import RpcError, StatusCode, UnavailableError
+from liftbridge.client.errors import RpcError, UnavailableError
 from liftbridge.client.options import Options
 from liftbridge.net.rpc import CallContext
 from liftbridge.protocol.names import API_SERVICE
+from liftbridge.protocol.reasons import Reason
 
 # Servers at this feature level or later accept the identity of a forwarded client. Earlier ones see a
 # forwarded call as a call from this server with the client's token.
@@ -156,7 +157,7 @@ class UpstreamConnectionPool:
                     await failed.wait()
         if len(problems) == len(addresses):
             reason = problems[addresses[0]] if addresses else "its address is not known"
-            raise UnavailableError(StatusCode.UNAVAILABLE, reason)
+            raise UnavailableError.of(Reason.UNAVAILABLE, reason)
 
     def _addresses(self, server: str) -> list[str]:
         """Return the addresses to try for a server.

@@ -39,7 +39,7 @@ from liftbridge.broker.mirrors.sources import (
 from liftbridge.broker.mirrors.target import CopyingStoppedError, MirrorWriter, report
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.client._connections.connection import GrpcClientCall, GrpcClientConnection
-from liftbridge.client.errors import DeadlineExceededError, RpcError, StatusCode, UnavailableError
+from liftbridge.client.errors import DeadlineExceededError, RpcError, UnavailableError
 from liftbridge.core.metadata.model import MirrorDivergenceResult
 from liftbridge.log import LogError
 from liftbridge.proto import api_pb2
@@ -219,8 +219,8 @@ class MirrorMessageCopier:
                 if stop is not None and error.reason == Reason.EMPTY_RANGE:
                     return None
                 raise
-        raise DeadlineExceededError(
-            StatusCode.DEADLINE_EXCEEDED, "the server timed out: it does not answer a subscription"
+        raise DeadlineExceededError.of(
+            Reason.DEADLINE_EXCEEDED, "the server timed out: it does not answer a subscription"
         )
 
     async def _read(self, reading: _SourceSubscription, arrived: list[bytes] | None) -> None:
@@ -259,8 +259,8 @@ class MirrorMessageCopier:
                 await self._target.wait_for_room()
                 if arrived := await reading.call.receive():
                     return arrived
-                raise UnavailableError(
-                    StatusCode.UNAVAILABLE, "the server reported no error, but it has ended the subscription"
+                raise UnavailableError.of(
+                    Reason.UNAVAILABLE, "the server reported no error, but it has ended the subscription"
                 )
         except RpcError as error:
             if error.reason == Reason.STOP_REACHED:

@@ -10,7 +10,6 @@ Tests: tests/system/server/test_server_mirror_state.py.
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator
-from contextlib import suppress
 
 from liftbridge import client as lc
 from liftbridge.broker.stream_state.messages import offset_of
@@ -32,13 +31,12 @@ async def absent_ranges(
     subscription = client.subscribe(
         stream, partition, start=0, stop=end - 1, resume=True, keep_paused=True, on_gap=removed.append
     )
-    with suppress(lc.InvalidArgumentError):  # the source has removed the whole range
-        async with subscription as messages:
-            while batch := await messages.encoded_batch():
-                is_dense = offset_of(batch[-1]) - expected == len(batch) - 1
-                for offset in map(offset_of, batch[-1:] if is_dense else batch):
-                    if not is_dense and (absent := absent_before(offset)):
-                        yield absent
-                    expected = offset + 1
-        if absent := absent_before(end):
-            yield absent
+    async with subscription as messages:
+        while batch := await messages.encoded_batch():
+            is_dense = offset_of(batch[-1]) - expected == len(batch) - 1
+            for offset in map(offset_of, batch[-1:] if is_dense else batch):
+                if not is_dense and (absent := absent_before(offset)):
+                    yield absent
+                expected = offset + 1
+    if absent := absent_before(end):
+        yield absent

@@ -34,11 +34,12 @@ from liftbridge.client._connections.connection import GrpcClientConnection
 from liftbridge.client._connections.credentials import AuthTokenProvider
 from liftbridge.client._connections.routing import RpcRouter, open_router
 from liftbridge.client._connections.tls import tls_context
-from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError, StatusCode
+from liftbridge.client.errors import LiftbridgeError, NotFoundError, RpcError
 from liftbridge.client.options import Options
 from liftbridge.core.metadata.model import MirrorRecord
 from liftbridge.core.metadata.validation import shown
 from liftbridge.proto import api_pb2
+from liftbridge.protocol.reasons import Reason
 from liftbridge.util.file_watch import FileState, state_of
 
 # How often a mirror polls the source for its end offset.
@@ -254,7 +255,7 @@ class MirrorSourceStreamClient:
                 raw = await self._ask_leader(connection, number)
                 streams = api_pb2.FetchMetadataResponse.FromString(raw).streamMetadata
                 if not streams or streams[0].error != api_pb2.StreamMetadata.OK:
-                    raise NotFoundError(StatusCode.NOT_FOUND, self.name)
+                    raise NotFoundError.of(Reason.STREAM_NOT_FOUND, self.name)
                 self._cached = {key: kept for key, kept in self._cached.items() if key[0].lost is None}
                 leader = streams[0].partitions.get(number, api_pb2.PartitionMetadata()).leader
                 metadata = self._cached[connection, leader] = SourceStreamMetadata(

@@ -9,10 +9,11 @@ from contextlib import ExitStack
 import trio
 
 from liftbridge.client._connections.connection import GrpcClientConnection, scheme_of
-from liftbridge.client._connections.socket_errors import is_tls, words
-from liftbridge.client.errors import StatusCode, TlsError, UnavailableError
+from liftbridge.client._connections.socket_errors import connect_error, words
+from liftbridge.client.errors import TlsError, UnavailableError
 from liftbridge.client.options import Options
 from liftbridge.net.sockets import ReadCycle, SocketConnection
+from liftbridge.protocol.reasons import Reason
 
 
 class _SocketTransport:
@@ -56,12 +57,11 @@ async def connect(
                 session = await connection.start_tls(tls, host)
                 if session.selected_alpn_protocol() not in ("h2", None):
                     text = f"cannot connect to {address}: it does not offer HTTP/2 over TLS"
-                    raise TlsError(StatusCode.UNAVAILABLE, text)
+                    raise TlsError.of(Reason.UNAVAILABLE, text)
             on_failure.pop_all()
     except trio.TooSlowError:
         text = f"cannot connect to {address}: no answer in {options.connect_timeout:g} s"
-        raise UnavailableError(StatusCode.UNAVAILABLE, text) from None
+        raise UnavailableError.of(Reason.CONNECT_FAILED, text) from None
     except (OSError, ValueError) as error:  # ValueError: an invalid host name
-        kind = TlsError if is_tls(error) else UnavailableError
-        raise kind(StatusCode.UNAVAILABLE, f"cannot connect to {address}: {words(error)}") from error
+        raise connect_error(f"cannot connect to {address}: {words(error)}", error) from error
     return GrpcClientConnection(_SocketTransport(connection), address, scheme_of(tls), options)
