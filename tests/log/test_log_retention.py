@@ -183,8 +183,10 @@ def test_append_read_sync_and_retain_work_concurrently(tmp_path):
         assert found == list(range(found[0], found[0] - len(found), -1)) if found else True
 
     def search():
-        offset = log.reader.offset_at_or_after(1000 * (log.next_offset - 1))
-        assert offset >= 0
+        for back in 1, 300:  # the second one is about to be removed
+            wanted = max(log.next_offset - back, 0)
+            found = log.reader.offset_at_or_after(1000 * wanted)
+            assert found == wanted or wanted < found <= log.start_offset
 
     def sync():
         before = log.next_offset

@@ -413,7 +413,11 @@ def test_append_read_search_retain_and_compact_work_concurrently(tmp_path):
         check(read_all_reverse(log, log.next_offset - 1)[::-1])
 
     def search():
-        assert log.reader.offset_at_or_after(1000 * max(log.next_offset - 100, 0)) >= 0
+        wanted = max(log.next_offset - 100, 0) // 5 * 5  # the first record of a batch
+        found = log.reader.offset_at_or_after(1000 * (wanted + 1))
+        assert found >= wanted
+        # Compaction and retention only remove records, so one that the search has passed cannot remain.
+        assert not [m.offset for m in read_all(log) if wanted <= m.offset < found]
 
     def clean():
         log.writer.sync()
