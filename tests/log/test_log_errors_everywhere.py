@@ -74,6 +74,13 @@ def test_log_survives_an_error_at_every_call(machine, scratch, failure):
         assert calls > soak(13, 40) and surfaced > calls / 3
 
 
+def test_search_after_a_failed_truncation_is_exact_or_fails(machine, scratch):
+    script = [("open", 0), *[("append", 3)] * 8, ("sync", 0), ("truncate", 7)]
+    script += [("search", part) for part in range(40, 101, 10)]
+    _, surfaced = fail_at_every_call(machine, scratch, script, "full, once")
+    assert surfaced
+
+
 @pytest.mark.parametrize(
     ("mutant", "failure"), [("errors swallowed", "full, once"), ("failures forgotten", "broken, once")]
 )

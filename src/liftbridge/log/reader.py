@@ -273,9 +273,11 @@ class LogReader:
         """Return the first offset whose timestamp is at least `timestamp_ns`, or else the log's next offset.
 
         If the answer could lie in a damaged range, `strict` raises CorruptBatchError; without `strict`, the
-        first readable offset is returned. Blocks. Raises CorruptBatchError, OSError, LogClosedError.
+        first readable offset is returned. Blocks. Raises CorruptBatchError, OSError, LogClosedError, and
+        LogFailedError, because the files of a failed log may lack records that it still lists.
         """
         while True:
+            self._state.check_usable()
             segments = self._state.segments
             at = bisect_left(
                 segments.sealed, timestamp_ns, key=lambda segment: segment.summary.last_timestamp

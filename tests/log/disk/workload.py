@@ -238,8 +238,7 @@ def search(work: Workload, part: int) -> None:
         return
     with work.may_fail("search", log):
         offset = log.start_offset + (log.next_offset - 1 - log.start_offset) * part // 100
-        found = log.reader.offset_at_or_after(1000 * offset)
-        assert _only_erasable(offset, found) or (log is work.half_cut and found > offset)
+        assert _only_erasable(offset, log.reader.offset_at_or_after(1000 * offset))
 
 
 OPERATIONS: dict[str, Callable[[Workload, int], None]] = {
