@@ -3,9 +3,10 @@
 import shutil
 
 import trio
+from virtual_cluster import calls
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import restart
-from virtual_cluster.steps import numbers, prepare, read_replica, wait_healthy
+from virtual_cluster.servers import choose_leader, restart, wait_log
+from virtual_cluster.steps import STREAM, numbers, prepare, read_all, read_replica, wait_healthy
 
 
 @scenario
@@ -24,3 +25,18 @@ async def test_empty_disk_is_not_mistaken_for_an_outdated_copy(cluster):
     cluster.resume("s2")
     await wait_healthy(cluster)
     assert await read_replica("s3") == numbers(1, 10)
+
+
+@scenario
+async def test_leader_that_returns_drops_what_it_held_beside_its_successor(cluster):
+    """The successor gets no response from the old leader, so both receive every message for a while."""
+    await cluster.form()
+    await prepare(cluster, "s2")
+    cluster.network.cut("s2", "s3")
+    await calls.rpc("s1", "ElectLeaders", stream=STREAM, leader="s3")
+    await wait_log("s3", f"{STREAM}/0 leads at")
+    cluster.network.heal()
+    await calls.send_all("s1", [b"%d" % number for number in numbers(11, 20)])
+    await choose_leader(cluster, "s2")
+    await calls.send("s2", b"21")
+    assert await read_all(cluster) == numbers(1, 21)

@@ -107,7 +107,7 @@ async def test_each_message_reaches_one_of_two_leaders(tmp_path):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(publish, over)
             await old.connection.flush()
-            old.succession.hold(KEY, "orders/0", sink, [sid], "g")
+            old.succession.hold(KEY, "orders/0", sink, [sid], "g", epoch=1)
             assert await new.succession.join("old", KEY) == "g"
             successor, _ = await new.subscribe("orders", "g")
             left = numbers(await new.succession.take("old", KEY))
@@ -126,7 +126,7 @@ async def test_many_held_messages_are_sent_in_several_answers(tmp_path, monkeypa
         keys = [(uuid.UUID(int=number), 0) for number in range(4)]
         for number, key in enumerate(keys):
             sink, sid = await old.subscribe(f"s{number}", "g")
-            old.succession.hold(key, f"s{number}/0", sink, [sid], "g")
+            old.succession.hold(key, f"s{number}/0", sink, [sid], "g", epoch=1)
             await new.connection.send(b"PUB s%d 2\r\n1%d\r\n" % (number, number))
         await new.connection.flush()
         found = {}
@@ -143,7 +143,7 @@ async def test_many_held_messages_are_sent_in_several_answers(tmp_path, monkeypa
 async def test_stop_waits_until_the_messages_are_taken(tmp_path):
     async with two(tmp_path) as (old, new), trio.open_nursery() as nursery:
         sink, sid = await old.subscribe("orders", "g")
-        old.succession.hold(KEY, "orders/0", sink, [sid], "g")
+        old.succession.hold(KEY, "orders/0", sink, [sid], "g", epoch=1)
         nursery.start_soon(old.succession.wait_all_taken)
         await trio.testing.wait_all_tasks_blocked()
         assert nursery.child_tasks
@@ -159,7 +159,7 @@ async def test_unrequested_messages_are_dropped(tmp_path, caplog):
         await new.connection.send(b"PUB orders 1\r\n7\r\n")
         await new.connection.flush()
         await old.connection.flush()
-        old.succession.hold(KEY, "orders/0", sink, [sid], "g")
+        old.succession.hold(KEY, "orders/0", sink, [sid], "g", epoch=1)
         await old.succession.taken([KEY])
         assert old.succession.dropped
         assert "has not asked for" in caplog.text
@@ -169,13 +169,13 @@ async def test_unrequested_messages_are_dropped(tmp_path, caplog):
 async def test_broker_that_leads_again_has_its_held_messages(tmp_path):
     async with two(tmp_path) as (old, new):
         sink, sid = await old.subscribe("orders", "g")
-        old.succession.hold(KEY, "orders/0", sink, [sid], "g")
+        old.succession.hold(KEY, "orders/0", sink, [sid], "g", epoch=1)
         await new.connection.send(b"PUB orders 1\r\n7\r\n")
         await new.connection.flush()
         await old.succession.finish(KEY)
         old.succession.add(KEY, b"MSG orders 1 1\r\n6\r\n")
-        assert numbers(old.succession.take_own(KEY)) == [6, 7]
-        assert old.succession.take_own(KEY) == b""
+        assert numbers(old.succession.take_own(KEY, "g", newest_epoch=1)) == [6, 7]
+        assert old.succession.take_own(KEY, "g", newest_epoch=1) == b""
 
 
 @pytest.mark.parametrize("garbage", [b"\xff", b"\x0a\x02\x0a\x00"])

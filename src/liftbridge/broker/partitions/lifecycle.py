@@ -153,12 +153,13 @@ class ReplicaLifecycle:
     async def _take_over(self, partition: PartitionReplica, role: LeaderRole) -> None:
         """Subscribe to NATS, and store the messages that previous leaders buffered (`held_messages.py`)."""
         role.commit_stored()
-        key, held = key_of(partition), b""
+        key, held, log = key_of(partition), b"", partition.data.log
+        newest_epoch = max((epoch for epoch, start in log.epochs if start < log.next_offset), default=0)
         try:
             if partition.records:
-                held = self._held_messages.take_own(key)
                 predecessor, partition.predecessor = partition.predecessor, ""
                 group = await self._held_messages.join(predecessor, key) if predecessor else ""
+                held = self._held_messages.take_own(key, group, newest_epoch)
                 await role.receive(group or partition.queue_group)
                 if group and not role.ended:
                     with trio.CancelScope(shield=True):  # cancelling would lose the buffered messages

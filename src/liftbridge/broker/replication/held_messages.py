@@ -12,7 +12,8 @@ each message to only one member. The transfer has these steps:
    for messages in flight, and sends everything. The new leader stores these messages first and then its own.
 
 A leader that was declared dead holds nothing, and its successor uses a new queue group. Otherwise NATS would
-still give messages to a broker that does not respond.
+still give messages to a broker that does not respond. The successor does the same if step 2 gets no response.
+Both then receive every message, so the old leader must not store its copies if it leads again.
 
 Invariants:
 - A message that NATS delivers to either leader is stored once, as long as both are alive and connected.
@@ -57,6 +58,7 @@ class _HeldPartitionMessages:
 
     Attributes:
         sids, group: the NATS subscriptions and their queue group. `sids` is empty after unsubscribing.
+        epoch: the leader epoch in which this broker led.
         messages: the messages that arrived before unsubscribing.
         until: the deadline at which they are dropped.
         taken: set when they were taken or dropped.
@@ -66,6 +68,7 @@ class _HeldPartitionMessages:
     sink: PartitionSink
     sids: Sequence[int]
     group: str
+    epoch: int
     until: float
     messages: bytes = b""
     taken: trio.Event = field(default_factory=trio.Event)
@@ -143,13 +146,13 @@ class LeaderHandoverBuffer:
     # -- on the old leader
 
     def hold(
-        self, key: PartitionKey, name: str, sink: PartitionSink, sids: Sequence[int], group: str
+        self, key: PartitionKey, name: str, sink: PartitionSink, sids: Sequence[int], group: str, epoch: int
     ) -> None:
         """Hold new messages of a partition until its new leader asks for them."""
         assert key not in self._held, f"{name} still has held messages from an earlier handover"
         sink.holding = True
         expiry = trio.current_time() + self.timeouts.handover_expiry
-        self._held[key] = _HeldPartitionMessages(name, sink, sids, group, expiry)
+        self._held[key] = _HeldPartitionMessages(name, sink, sids, group, epoch, expiry)
         self._wakeup.set()
 
     async def taken(self, keys: Iterable[PartitionKey]) -> None:
@@ -167,10 +170,17 @@ class LeaderHandoverBuffer:
         if key in self._held:
             await self._finish([self._held[key]])
 
-    def take_own(self, key: PartitionKey) -> bytes:
-        """Return the held messages of a partition that this broker leads again. Call `finish` first."""
+    def take_own(self, key: PartitionKey, group: str, newest_epoch: int) -> bytes:
+        """Return the held messages of a partition that this broker leads again. Call `finish` first.
+
+        They are dropped if another leader has gone on without them, because it may have received them too.
+        `group` is the result of `join`, and `newest_epoch` the leader epoch of the newest message in the log.
+        """
         held = self._held.pop(key, None)
         if held is None:
+            return b""
+        if group not in ("", held.group) or newest_epoch > held.epoch:
+            self._expire(held)
             return b""
         held.taken.set()
         return held.messages
