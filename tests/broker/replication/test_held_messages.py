@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 import trio.testing
+from google.protobuf.message import DecodeError
 from harness import Nats
 
 from liftbridge._log import BatchBuilder
@@ -17,6 +18,7 @@ from liftbridge.broker.datadir.identity import DataDirectory
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.replication import held_messages as succession
 from liftbridge.broker.replication.held_messages import JOIN, TAKE, LeaderHandoverBuffer
+from liftbridge.broker.requests import RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.operation_format import OperationError
 from liftbridge.native._wire import PartitionSink
@@ -32,14 +34,14 @@ class Broker:
 
     def __init__(self, controller, connection):
         self.connection = connection
+        self.requests = RequestRouter("own", self._send, lambda: ["old", "new"], None)
         self.succession = LeaderHandoverBuffer(
-            controller, connection, connection, self._ask, lambda _: True, FailureDetectionTimeouts(60)
+            controller, connection, connection, self.requests, FailureDetectionTimeouts(60)
         )
         self.other = None
 
-    async def _ask(self, broker, kind, payload):
-        other = self.other.succession
-        return await {JOIN: other.answer_join, TAKE: other.answer_take}[kind](payload)
+    async def _send(self, broker, name, payload):
+        return await self.other.requests.dispatch(name, payload)
 
     async def subscribe(self, subject, group):
         """Subscribe in a queue group, and store the messages."""
@@ -181,6 +183,6 @@ async def test_broker_that_leads_again_has_its_held_messages(tmp_path):
 @pytest.mark.parametrize("garbage", [b"\xff", b"\x0a\x02\x0a\x00"])
 async def test_malformed_requests_are_refused(tmp_path, garbage):
     async with two(tmp_path) as (old, _):
-        for answer in (old.succession.answer_join, old.succession.answer_take):
-            with pytest.raises(OperationError):
-                await answer(garbage)
+        for kind in (JOIN, TAKE):
+            with pytest.raises((DecodeError, OperationError)):
+                await old.requests.dispatch(kind.name, garbage)
