@@ -1,10 +1,9 @@
 """Random settings, and overlapping faults at delicate moments. `make virtual-random` tries many seeds.
 
-A run has one or two episodes. In each, a first fault hits a healthy cluster during an operation. More faults
+A run has two episodes. In each, a first fault hits a healthy cluster during an operation. More faults
 follow while the cluster reacts, or just after it has recovered, and then all end in a random order.
 """
 
-import pytest
 import trio
 from chaos.progress import CLIENT_SECONDS
 from virtual_cluster import faults, moments
@@ -34,6 +33,7 @@ FAMILIES = (
     (faults.FILE_FAULTS, 1),
     (faults.OTHER_FAULTS, 1),
 )
+EPISODES = 2
 MOMENTS = ("calm", "election", "transfer", "drain", "reassignment", "snapshot", "administration")
 
 
@@ -86,9 +86,8 @@ class Episode:
             await trio.sleep(world.choices.uniform(0.2, 2))
 
 
-@pytest.mark.parametrize("episodes", ["1"])
 @scenario
-async def test_random_faults(cluster, episodes="2"):
+async def test_random_faults(cluster):
     settings = {key: world.choices.choice(values) for key, values in SETTINGS.items()}
     size, upgrading, mirror = (
         world.choices.choice((3, 3, 3, 3, 4, 5)),
@@ -105,7 +104,7 @@ async def test_random_faults(cluster, episodes="2"):
         await workload.prepare(world.choices.choice(("controller", "other")))
         faults.copy_disks(cluster)
         await workload.start(mirror=mirror)
-        for number in range(int(episodes)):
+        for number in range(EPISODES):
             if number:
                 await workload.expect_recovery()
             roles = [await leader_of(client, STREAM)] * 2 + [await controller_of(client)]
