@@ -42,13 +42,6 @@ class Operator:
         """Wait until no replica moves."""
         until(lambda: not self.Status().moving, alive=self._server.alive)
 
-    def restore_preferred_leaders(self, stream: str = "") -> None:
-        """Move leaderships back to their preferred servers, and wait for that. In tests nothing else does."""
-        until(
-            lambda: not any(each.refusal for each in self.ElectLeaders(stream=stream).partitions),
-            alive=self._server.alive,
-        )
-
     def clean(self, stream: str) -> None:
         """Run retention and compaction of a stream now, and wait until they have removed something.
 

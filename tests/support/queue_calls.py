@@ -70,13 +70,10 @@ def problems(api: Any, cause: str) -> str:
 
 
 class Worker:
-    """A `Work` call. It sends heartbeats unless it is `silent`, and does nothing else by itself."""
+    """A `Work` call. It sends heartbeats, and does nothing else by itself."""
 
-    def __init__(
-        self, api: Any, stream: str, credit: int = 10, *, silent: bool = False, **asked: Any
-    ) -> None:
+    def __init__(self, api: Any, stream: str, credit: int = 10, **asked: Any) -> None:
         self.open = pb.Open(**{"stream": stream, "group": "g", "worker": fresh("w"), **asked})
-        self.silent = silent
         self.lost: list[int] = []
         self.limits: list[str] = []
         self.deliveries: dict[int, int] = {}
@@ -124,8 +121,7 @@ class Worker:
 
     def _beat(self) -> None:
         while not self._ended.wait(0.1):
-            if not self.silent:
-                self.send(extend=True)
+            self.send(extend=True)
 
     def send(self, **fields: Any) -> int:
         """Send a request, and return its sequence."""

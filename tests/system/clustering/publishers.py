@@ -36,16 +36,13 @@ class Publishers:
         sent: values, in the order of each publisher; all are different.
         acked: how many positive acks came for each value.
         errors: whatever else was answered.
-        slowest: the longest time that one message took, in seconds.
     """
 
     def __init__(self, api: Any, nats_url: str, stream: str) -> None:
         self.sent: dict[str, list[bytes]] = {"unary": [], "async": [], "nats": []}
         self.acked: Counter[bytes] = Counter()
         self.errors: list[str] = []
-        self.slowest = 0.0
         self._api, self._stream = api, stream
-        self._began: dict[bytes, float] = {}
         self._over = threading.Event()
         self._nats_done = threading.Event()
         self._lock = threading.Lock()
@@ -90,7 +87,6 @@ class Publishers:
                 return
             value = b"%s %d" % (kind.encode(), number)
             self.sent[kind].append(value)
-            self._began[value] = time.monotonic()
             yield value
 
     def _ack(self, value: bytes, ack: Any) -> None:
@@ -99,7 +95,6 @@ class Publishers:
                 self.errors.append(f"{value!r} was refused: {ack.ackError} {ack.reason}")
             else:
                 self.acked[value] += 1
-            self.slowest = max(self.slowest, time.monotonic() - self._began[value])
 
     def _unary(self) -> None:
         for number, value in enumerate(self._values("unary")):

@@ -16,7 +16,7 @@ from liftbridge.proto import api_pb2, cluster_pb2
 def reused(servers: Servers) -> Iterator[Servers]:
     """The body of a fixture: yield the servers running, active, linked, without streams and with empty logs.
 
-    Any of them may be the controller. A test that removes a server deletes its data directory.
+    Any of them may be the controller.
     """
     servers.start_together(*(server for server in servers.all if server.process is None))
     api, operator = servers.any_api(), Operator(servers[0])
