@@ -24,6 +24,8 @@ from waiting import until
 ROOT = Path(__file__).parents[2]
 RELEASES = {"0.1.0": "b2ea1f6", "0.2.0": "820495f", "0.3.0": "d92c7d8"}
 COMMIT = RELEASES["0.1.0"]
+# Release 0.4.0 has the current feature level, so an upgrade from it has nothing to finish or to roll back.
+LATEST = "6590698"
 # Read at import, because `prebuild.py` has threads and `sysconfig` returns None while another one loads it.
 _ABI = sysconfig.get_config_var("SOABI")
 
