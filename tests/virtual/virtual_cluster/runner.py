@@ -34,14 +34,18 @@ from virtual_cluster.world import CURRENT, Process, describe, world
 
 VIRTUAL_LIMIT = 900
 CPU_LIMIT = 100
+ADDR_NO_RANDOMIZE = 0x40000
 # Each run would otherwise import these again.
 IMPORTED_LATE = ("anyio._backends._trio", "trio_asyncio")
 
 
 def prepare_process() -> None:
     """Replace the outside world and import the product. The process may restart itself first."""
-    if not hasattr(ctypes.CDLL(None), "set_wall_clock"):
-        os.execve(sys.executable, sys.orig_argv, run_environment())
+    is_preloaded = hasattr(ctypes.CDLL(None), "set_wall_clock")
+    if _stop_randomizing_addresses() or not is_preloaded:
+        os.execve(sys.executable, sys.orig_argv, os.environ if is_preloaded else run_environment())
+    # The order of protobuf's maps depends on the address of its library, so load that before anything varies.
+    importlib.import_module("google.protobuf.internal.api_implementation")
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))  # ends the current run and removes its files
     if file := os.environ.get(line_counts.VARIABLE):
         line_counts.record_in(Path(file))
@@ -52,6 +56,13 @@ def prepare_process() -> None:
             importlib.import_module(name)
     gc.collect()
     gc.freeze()
+
+
+def _stop_randomizing_addresses() -> bool:
+    """Act like `setarch -R`, and return whether that has changed anything. Some containers forbid it."""
+    personality = ctypes.CDLL(None).personality
+    before = personality(ctypes.c_ulong(0xFFFFFFFF))
+    return not before & ADDR_NO_RANDOMIZE and personality(before | ADDR_NO_RANDOMIZE) != -1
 
 
 def execute(run: Run) -> Result:
