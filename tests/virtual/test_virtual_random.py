@@ -10,6 +10,7 @@ from virtual_cluster import faults, moments
 from virtual_cluster.faults import FAULTS, let_time_pass
 from virtual_cluster.moments import OTHER, Moments, sleep_briefly
 from virtual_cluster.scenarios import scenario
+from virtual_cluster.servers import SEED
 from virtual_cluster.steps import STREAM, controller_of, leader_of, wait_line
 from virtual_cluster.workload import SERVER_SETTINGS, Workload
 from virtual_cluster.world import world
@@ -23,6 +24,7 @@ SETTINGS = {
     "streams.compression": ("none", "lz4", "zstd"),
     "streams.scrub.interval": ("5s", "24h"),
     "cursors.stream.partitions": (1, 1, 2),
+    "clustering.secret": ("", "a secret of the whole cluster"),
     "activity.stream.enabled": (False, False, True),
 }
 # Most failures of a cluster involve a restart, so faults of processes are drawn more often.
@@ -97,6 +99,8 @@ async def test_random_faults(cluster):
     world.log(f"{size} servers with {settings}")
     if upgrading:
         moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
+    elif world.choices.random() < 0.3:
+        settings |= SEED
     await cluster.form(SERVER_SETTINGS | settings, size=size)
     workload = Workload(cluster)
     async with cluster.client() as client:

@@ -21,6 +21,8 @@ from virtual_cluster.world import world
 Action = Callable[[Cluster, str], None]
 FAILOVER_SECONDS = 10.0
 LAG_SECONDS = 20.0  # a follower may lag for 15 s before it leaves the in-sync replicas
+# A server exits if it learns too late that its directory is outdated, or cannot copy its damaged metadata.
+REASONS_TO_EXIT = ("outdated copy. Restart this server", "ControllerStartError")
 
 
 @dataclass(frozen=True)
@@ -106,18 +108,21 @@ def _damage(pattern: str) -> Action:
 
 
 def _restart_supervised(cluster: Cluster, name: str) -> None:
-    """A server that learns only later that its directory is outdated exits, and asks for a restart."""
+    """Start a server again whenever it exits for one of the documented reasons, as systemd would."""
 
-    async def restart_if_asked() -> None:
+    async def supervise() -> None:
         began = len(world.lines)
         error = await cluster.wait_exit(name)
-        if any(f" {name} " in line and "Restart this server" in line for line in world.lines[began:]):
-            _restart_supervised(cluster, name)
+        logged = "".join(line for line in world.lines[began:] if name in line)
+        if any(reason in logged for reason in REASONS_TO_EXIT):
+            await trio.sleep(1)
+            if not cluster.is_alive(name):
+                _restart_supervised(cluster, name)
         elif error is not None and not cluster.disks[name].fails:
             raise error
 
     _restart(cluster, name)
-    cluster.tasks.start_soon(restart_if_asked)
+    cluster.tasks.start_soon(supervise)
 
 
 # Syncs.
@@ -194,9 +199,10 @@ PROCESS_FAULTS = {
     "power-loss": Fault(_lose_power, _restore_power),
 }
 FILE_FAULTS = {
-    "lost-disk": Fault(_lose_disk, _restart_supervised, loses_data=True),
+    "lost-disk": Fault(_lose_disk, _restart, loses_data=True),
     "old-copy": Fault(_restore_old_copy, _restart_supervised, loses_data=True),
     "damaged-log": Fault(_damage("streams/*/*/*.log"), _restart, loses_data=True),
+    "damaged-metadata": Fault(_damage("metadata/*"), _restart_supervised, loses_data=True),
 }
 DISK_FAULTS = {
     "slow-syncs": _slow(0.2, FAILOVER_SECONDS),

@@ -150,6 +150,7 @@ class Probes:
     async def _ask_health(self, name: str) -> None:
         if self._cluster.is_serving(name):
             began, ready = world.now(), self._cluster.readiness(name).ready
+            self._cluster.metrics(name)  # must not fail in any state
             health = await self._cluster.health(name)
             unchanged = world.now() < began + 0.1 and self._cluster.readiness(name).ready == ready
             if unchanged and (health == "SERVING") != ready:

@@ -126,7 +126,7 @@ async def _simulate(
 
     async def give_up() -> None:
         await trio.sleep(2 * VIRTUAL_LIMIT)
-        finish("the scenario has failed or timed out, and one of its tasks cannot be cancelled")
+        finish("the scenario does not end, because one of its tasks cannot be cancelled")
 
     event_loop.start(seed)
     async with trio.open_nursery() as background:
@@ -135,7 +135,10 @@ async def _simulate(
         try:
             with trio.fail_after(VIRTUAL_LIMIT):
                 async with trio.open_nursery() as tasks:
-                    await scenario(Cluster(background, tasks))
+                    try:
+                        await scenario(Cluster(background, tasks))
+                    except Exception as error:
+                        finish(describe(error))
                     finish()
-        except Exception as error:
+        except Exception as error:  # of a background task, or the time limit
             finish(describe(error))

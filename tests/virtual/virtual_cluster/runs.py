@@ -58,10 +58,12 @@ class Result:
         return "\n".join([*self.log, "", self.failure, f"To repeat this run: {run.command}"])
 
     def compared_with(self, again: Result) -> Result:
-        """Return the result of executing a run twice, which has failed if and only if the two differ."""
+        """Return the result of executing a run twice, which has also failed if the two differ."""
         pairs = zip_longest([*self.log, self.traffic], [*again.log, again.traffic])
         difference = next((f"{one}\n{other}\nthe runs differ" for one, other in pairs if one != other), "")
-        return replace(self, failure=difference, cpu_seconds=self.cpu_seconds + again.cpu_seconds)
+        return replace(
+            self, failure=difference or self.failure, cpu_seconds=self.cpu_seconds + again.cpu_seconds
+        )
 
     @property
     def verdict(self) -> str:

@@ -183,9 +183,8 @@ async def run_sync(
         await finished.wait()
     else:
         # Work that is given a coroutine function runs an event loop, which calls back into Trio.
-        deliver(
-            await _perform(lambda: function(*args), may_block=any(map(inspect.iscoroutinefunction, args)))
-        )
+        calls_back = any(map(inspect.iscoroutinefunction, args))
+        deliver(await _perform(lambda: function(*args), may_block=calls_back))
     return results.pop().unwrap()
 
 
