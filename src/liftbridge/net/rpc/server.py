@@ -75,7 +75,7 @@ class RpcServer:
         self.ssl_context = ssl_context
         if ssl_context is not None:
             ssl_context.set_alpn_protocols(["h2"])
-        self._connections: set[GrpcServerConnection] = set()
+        self._connections: dict[GrpcServerConnection, None] = {}  # ordered, so a shutdown is repeatable
         self.connections = 0
         self._of_address: Counter[str] = Counter()
         self._reserve: Counter[str] = Counter()  # connections above the client limits, counted by address
@@ -257,12 +257,12 @@ class RpcServer:
         )
         if self._shutting_down:
             return
-        self._connections.add(connection)
+        self._connections[connection] = None
         try:
             await connection.serve()
         finally:
             connection.release()
-            self._connections.discard(connection)
+            del self._connections[connection]
 
 
 class _LogFilter:
