@@ -12,9 +12,9 @@ from controllers import controllers_of
 from metadata_cases import create
 
 from liftbridge.broker.metadata import controller as controller_module
-from liftbridge.broker.metadata.controller import LEADER_UNKNOWN_TEXT, OUTCOME_UNKNOWN_TEXT
+from liftbridge.broker.metadata.controller import LEADER_UNKNOWN_TEXT
 from liftbridge.broker.metadata.controller_client import _index
-from liftbridge.broker.metadata.forwarding import PROPOSE
+from liftbridge.broker.metadata.forwarding import OUTCOME_UNKNOWN_TEXT, PROPOSE
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.core.metadata.model import StreamSettings
 from liftbridge.core.metadata.operations import (

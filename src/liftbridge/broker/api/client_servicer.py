@@ -32,7 +32,6 @@ from liftbridge.broker.internal_streams.cursors import CursorStore
 from liftbridge.broker.partitions.consumer_groups import ConsumerGroupManager
 from liftbridge.broker.partitions.frame_cache import EncodedMessageCache
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import (
     confirm_leader,
@@ -301,8 +300,10 @@ class ApiServicer(PublishServicer):
     async def _resume_to_read(self, stream: str, partition_id: int) -> None:
         try:
             await self._pausing.resumed(stream, partition_id)
-        except PartitionLimitError as error:
-            raise rpc_error(Reason.INTERNAL, str(error)) from error
+        except MetadataError as error:
+            if error.code is not Reason.RESOURCE_EXHAUSTED:
+                raise
+            raise rpc_error(Reason.INTERNAL, error.text) from error  # older clients would see a normal end
 
     async def _learn_partition(self, stream: str, partition_id: int) -> PartitionRecord | None:
         """Return the metadata of a partition, or None if it does not exist.

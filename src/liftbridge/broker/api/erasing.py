@@ -20,7 +20,7 @@ from collections.abc import Sequence
 
 import trio
 
-from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, leader_unavailable, resume
+from liftbridge.broker.api.stream_admin import LEADER_TIMEOUT, leader_unavailable
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.authz.audit import log_erasure
 from liftbridge.broker.cluster.service import MetadataService
@@ -148,7 +148,7 @@ class EraseHandler:
             current = self._resolve(request)[1]
             # Such a paused partition has closed its log, so resume it before asking about its offsets.
             if current.paused and len(current.replicas) == 1 and not current.erasures.offsets:
-                await resume(self._pausing, stream.name, model.id)
+                await self._pausing.resumed(stream.name, model.id)
             question.applied = state.applied_index
 
         question = self._question(stream, model, offsets, 0)

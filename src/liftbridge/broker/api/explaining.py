@@ -19,7 +19,6 @@ from collections.abc import Mapping
 import trio
 
 from liftbridge.broker.api.server_health import ClusterHealthCollector
-from liftbridge.broker.api.stream_admin import resume
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
@@ -59,7 +58,7 @@ class ExplainHandler:
             await self._controller.refresh()
         stream, model = self._resolve(request)
         if request.resume and model.paused:
-            await resume(self._pausing, stream.name, model.id)
+            await self._pausing.resumed(stream.name, model.id)
             stream, model = self._resolve(request)
         answers = await self._ask_replicas(stream, model, request.offset)
         response = _merge_responses(model, answers, request.offset)

@@ -21,7 +21,7 @@ import trio
 from liftbridge.broker.internal_streams.cursor_listing import StreamPartition
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.pausing import PartitionLimitError, PartitionPauseManager
+from liftbridge.broker.partitions.pausing import PartitionPauseManager
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.time_slices import in_slices
@@ -107,7 +107,7 @@ class PartitionOffsetLookup:
         async def resume(name: str, number: int) -> None:
             async with limiter:
                 # If the partition cannot be resumed, its offsets stay unknown.
-                with suppress(PartitionLimitError, MetadataError):
+                with suppress(MetadataError):
                     await self._pausing.resumed(name, number)
 
         async with trio.open_nursery() as nursery:
@@ -181,10 +181,7 @@ class PartitionOffsetLookup:
     async def find_time(self, where: StreamPartition, time: int) -> int:
         """Return the offset of the first message at or after a timestamp. Raises MetadataError."""
         name, number = where
-        try:
-            await self._pausing.resumed(name, number)
-        except PartitionLimitError as error:
-            raise MetadataError(Reason.INTERNAL, str(error)) from error
+        await self._pausing.resumed(name, number)
         stream = self._state.stream(name)
         leader = stream.partitions[number].leader
         query = internal_pb2.OffsetQuery(stream_id=stream.stream_id.bytes, partition=number, time=time)

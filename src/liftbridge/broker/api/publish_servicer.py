@@ -25,7 +25,6 @@ import trio
 from liftbridge.broker.api.ack_inboxes import AckInboxValidator
 from liftbridge.broker.authz.access import AccessControlService
 from liftbridge.broker.cluster.service import MetadataService
-from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.publisher import AutoResetEvent
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.quotas.publishing import PublishThrottle
@@ -354,10 +353,7 @@ class PublishServicer(api_grpc.APIServicer):
         obstacle: PublishWaitReason,
     ) -> None:
         if obstacle is PublishWaitReason.PARTITION_NOT_READY:
-            try:
-                await self._pausing.ready(*call.blocked[:2])
-            except PartitionLimitError as error:
-                raise rpc_error(Reason.RESOURCE_EXHAUSTED, str(error)) from error
+            await self._pausing.ready(*call.blocked[:2])
         elif obstacle is PublishWaitReason.QUOTA_EXCEEDED:
             assert self._quotas.publishing is not None and call.meter is not None
             await self._quotas.publishing.take(context, call.meter.due, message.ByteSize())
@@ -481,8 +477,6 @@ class PublishServicer(api_grpc.APIServicer):
             await self._pausing.ready(stream, partition_id)
         except MetadataError as error:
             return (Reason.INTERNAL if error.reason is error.code else error.reason), error.text
-        except PartitionLimitError as error:
-            return Reason.INTERNAL, str(error)
         return None
 
 

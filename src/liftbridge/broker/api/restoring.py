@@ -33,7 +33,6 @@ import trio
 from google.protobuf.message import DecodeError
 
 from liftbridge.broker.api.partition_offsets import Describe
-from liftbridge.broker.api.stream_admin import resume
 from liftbridge.broker.api.stream_settings import requested_settings
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.partition_settings import complete_settings, in_effect, partition_settings
@@ -315,7 +314,7 @@ class RestoreHandler:
         if not 0 <= number < len(stream.partitions):
             raise no_such_partition(stream, number)
         if stream.partitions[number].paused:
-            await resume(self._pausing, name, number)
+            await self._pausing.resumed(name, number)
         partition = self._streams.partition(name, number)
         if partition is None or partition.state is not ReplicaState.LEADING:
             leader = self._controller.state.partition(name, number).leader

@@ -24,7 +24,6 @@ from liftbridge.broker.api.stream_settings import requested_resets, requested_se
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.config.partition_settings import partition_settings, stored_defaults
 from liftbridge.broker.partitions.partition import ReplicaState
-from liftbridge.broker.partitions.pausing import PartitionLimitError, PartitionPauseManager
 from liftbridge.broker.partitions.readiness import READY, about_partitions
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.streams import ReplicaManager
@@ -226,7 +225,7 @@ class StreamAdmin:
         async def resume_paused(numbers: Iterable[int]) -> None:
             for number in numbers:
                 if state.partition(stream.name, number).paused:
-                    await resume(self._pausing, stream.name, number)
+                    await self._pausing.resumed(stream.name, number)
 
         found = await self._requests.ask_leaders(
             stream.name,
@@ -275,17 +274,6 @@ class StreamAdmin:
             before = max(first, min(limit, committed))
             answer.partitions.add(partition=partition_id, first=first, before=before, leader_epoch=epoch)
         return answer
-
-
-async def resume(pausing: PartitionPauseManager, stream: str, partition: int) -> None:
-    """Resume a paused partition.
-
-    Raises MetadataError, with the code RESOURCE_EXHAUSTED if the server has reached its partition limit.
-    """
-    try:
-        await pausing.resumed(stream, partition)
-    except PartitionLimitError as error:
-        raise MetadataError(Reason.RESOURCE_EXHAUSTED, str(error)) from error
 
 
 def leader_unavailable(outcome: str, partition: str, leader: str) -> MetadataError:

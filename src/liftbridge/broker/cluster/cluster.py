@@ -151,7 +151,7 @@ class ClusterMembershipManager:
             data.server_id,
             self._send,
             lambda: self.peers.linked,
-            lambda stream, number: self.controller.state.partition(stream, number).leader,
+            self._leader_of,
         )
         self.timeouts = FailureDetectionTimeouts(config.clustering.session_timeout / SECOND)
         self.lease = PartitionLeaderLease(self.timeouts.lease)
@@ -658,6 +658,10 @@ class ClusterMembershipManager:
             for server_id, reason in self.peers.unreachable.items()
             if server_id in brokers and brokers[server_id].alive
         }
+
+    def _leader_of(self, name: str, number: int) -> str:
+        stream = self.controller.state.streams.get(name)
+        return stream.partitions[number].leader if stream and 0 <= number < len(stream.partitions) else ""
 
     async def _send(self, broker: str, name: str, payload: bytes) -> bytes:
         record = self.controller.state.brokers.get(broker)

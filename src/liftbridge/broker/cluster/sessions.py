@@ -42,6 +42,7 @@ from liftbridge.broker.cluster.registration import BrokerRegistrationTask
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.metadata.forwarding import (
     BrokerRequestSender,
+    controller_answer,
 )
 from liftbridge.broker.metadata.raft_node import NotRaftLeaderError, TooManyWaitersError
 from liftbridge.broker.periodic import next_check
@@ -51,7 +52,7 @@ from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
 from liftbridge.core.metadata.comparison import LogEndPosition
 from liftbridge.core.metadata.controller_decisions import FORCED, ControllerDecisionMaker, HeartbeatResult
 from liftbridge.core.metadata.model import PartitionKey, StreamRecord
-from liftbridge.core.metadata.operation_format import decode_stream_id
+from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.operations import Operation, ResumeStreamOperation
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.core.metadata.replicas import ClusterOperationResult
@@ -190,7 +191,7 @@ class BrokerSessionManager:
             leaving=self.leaving,
             yielding=self.yielding or self.declines,
             stalled=[
-                internal_pb2.StalledLeader(partition=_encode_replica(replica), leader_epoch=leader_epoch)
+                internal_pb2.StalledLeader(partition=encode_key(replica), leader_epoch=leader_epoch)
                 for replica, leader_epoch in islice(self._roles.stalled().items(), STALLED_PER_HEARTBEAT)
             ],
             positions=[_encode(*each) for each in self._roles.positions(self._wanted).items()],
@@ -206,7 +207,7 @@ class BrokerSessionManager:
             )
         self.hindrance = answer.reason
         if answer.wanted:
-            self._wanted = list(map(_decode_replica, answer.wanted))
+            self._wanted = list(map(decode_key, answer.wanted))
             if self._roles.positions(self._wanted):
                 self._beat_now.set()
 
@@ -236,15 +237,16 @@ class BrokerSessionManager:
         if self._control is not None:
             await self._force(self._control, partitions)
             return
-        question = internal_pb2.ForceLeaders(partitions=map(_encode_replica, partitions))
+        question = internal_pb2.ForceLeaders(partitions=map(encode_key, partitions))
         await self._controller.ask_controller(FORCE, question)
 
-    async def answer_force(self, message: internal_pb2.ForceLeaders) -> MetadataAnswer:
+    @controller_answer
+    async def answer_force(self, message: internal_pb2.ForceLeaders) -> int:
         """Handle a forced election that a broker forwards."""
         if self._control is None:
-            return MetadataAnswer(not_controller=True)
-        await self._force(self._control, list(map(_decode_replica, message.partitions)))
-        return MetadataAnswer(index=self._controller.state.applied_index)
+            raise NotRaftLeaderError
+        await self._force(self._control, list(map(decode_key, message.partitions)))
+        return self._controller.state.applied_index
 
     async def _force(self, control: ControllerDecisionMaker, partitions: Collection[PartitionKey]) -> None:
         control.force(partitions, trio.current_time())
@@ -267,7 +269,7 @@ class BrokerSessionManager:
             broker, epoch, trio.current_time(), leaving=message.leaving, yielding=message.yielding
         )
         if self._stalled is not None:
-            named = {_decode_replica(each.partition): each.leader_epoch for each in message.stalled}
+            named = {decode_key(each.partition): each.leader_epoch for each in message.stalled}
             self._stalled.reported(broker, epoch, named, trio.current_time())
         if message.positions:
             control.stated(broker, epoch, dict(map(_decode, message.positions)))
@@ -279,7 +281,7 @@ class BrokerSessionManager:
             confirmed=result is HeartbeatResult.CONFIRMED,
             reason="" if result is HeartbeatResult.CONFIRMED else result.value,
             applied=self._controller.state.applied_index,
-            wanted=map(_encode_replica, wanted),
+            wanted=map(encode_key, wanted),
         )
 
     async def _confirm_leadership(self) -> bool:
@@ -405,18 +407,9 @@ class BrokerSessionManager:
         self._wakeup.set()
 
 
-def _encode_replica(replica: PartitionKey) -> internal_pb2.ReplicaId:
-    stream_id, partition = replica
-    return internal_pb2.ReplicaId(stream_id=stream_id.bytes, partition=partition)
-
-
-def _decode_replica(message: internal_pb2.ReplicaId) -> PartitionKey:
-    return decode_stream_id(message.stream_id), message.partition
-
-
 def _encode(replica: PartitionKey, position: LogEndPosition) -> internal_pb2.ReplicaPosition:
     return internal_pb2.ReplicaPosition(
-        replica=_encode_replica(replica),
+        replica=encode_key(replica),
         last_epoch=position.last_epoch,
         next_offset=position.next_offset,
         synced_offset=position.synced_offset,
@@ -426,6 +419,6 @@ def _encode(replica: PartitionKey, position: LogEndPosition) -> internal_pb2.Rep
 
 
 def _decode(message: internal_pb2.ReplicaPosition) -> tuple[PartitionKey, LogEndPosition]:
-    return _decode_replica(message.replica), LogEndPosition(
+    return decode_key(message.replica), LogEndPosition(
         message.last_epoch, message.next_offset, message.synced_offset, message.lost, message.damaged
     )

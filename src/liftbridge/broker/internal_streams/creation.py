@@ -23,7 +23,6 @@ from liftbridge.broker.cluster.reassignment import replication_factors
 from liftbridge.broker.config import CursorsConfig, ServerConfig
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.readiness import LeaderReadinessWaiter
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.core.metadata.model import StreamSettings
@@ -162,8 +161,10 @@ class InternalPartitionAccessor:
         """
         try:
             await self._ready(CURSORS_STREAM, partition_id)
-        except (MetadataError, PartitionLimitError) as error:
-            text = f"partition {partition_id} of stream {CURSORS_STREAM} does not receive messages: {error}"
+        except MetadataError as error:
+            text = (
+                f"partition {partition_id} of stream {CURSORS_STREAM} does not receive messages: {error.text}"
+            )
             raise rpc_error(Reason.UNAVAILABLE, text) from error
 
     async def led_partition(self, name: str, partition_id: int) -> PartitionReplica:
@@ -183,8 +184,6 @@ class InternalPartitionAccessor:
                     await self._ready(name, partition_id)
                 except MetadataError as error:
                     raise NotPartitionLeaderError(error.text) from error
-                except PartitionLimitError as error:
-                    raise NotPartitionLeaderError(str(error)) from error
                 continue
             partition = self.find(name, partition_id)
             if partition is None:

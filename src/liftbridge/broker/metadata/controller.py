@@ -42,10 +42,11 @@ import trio
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory, DataDirectoryError
 from liftbridge.broker.metadata.controller_client import ControllerClient
 from liftbridge.broker.metadata.forwarding import (
+    OUTCOME_UNKNOWN_TEXT,
     PROPOSE,
     READ,
     BrokerRequestSender,
-    answer_refused,
+    controller_answer,
     repeatable,
 )
 from liftbridge.broker.metadata.initial_journal import (
@@ -99,10 +100,6 @@ logger = logging.getLogger("liftbridge.metadata")
 
 # Clients compare the whole text to recognize a temporary error.
 LEADER_UNKNOWN_TEXT = "no known metadata leader"
-OUTCOME_UNKNOWN_TEXT = (
-    "the controller was lost during this request, which may have taken effect; check whether it has, and "
-    "repeat it if it has not"
-)
 # How long a request waits for a controller.
 CONTROLLER_TIMEOUT = 5.0
 # How long a failed request waits before it is retried. A change of controller ends the wait early.
@@ -478,45 +475,29 @@ class MetadataController:
         except NotRaftLeaderError:
             raise _no_leader() from None
 
-    async def answer_register(self, payload: bytes) -> MetadataAnswer:
+    @controller_answer
+    async def answer_register(self, payload: bytes) -> int:
         """Handle a new broker's registration request."""
-        try:
-            await self.propose(_registration(payload))
-        except OperationError as error:
-            return answer_refused(MetadataError(Reason.FAILED_PRECONDITION, str(error)))
-        except MetadataError as error:
-            return answer_refused(error)
-        return MetadataAnswer(index=self.consensus.applied)
+        await self.propose(_registration(payload))
+        return self.consensus.applied
 
-    async def answer_propose(self, payload: bytes) -> MetadataAnswer:
+    @controller_answer
+    async def answer_propose(self, payload: bytes) -> int:
         """Handle an operation that another broker forwards to the controller."""
-        try:
-            operation = operations.decode(payload)
-            async with self._lock:
-                if not self.is_leader:
-                    return MetadataAnswer(not_controller=True)
-                applied = await self._commit(operation)
-                applied.take()
-        except OperationError as error:
-            return answer_refused(MetadataError(Reason.FAILED_PRECONDITION, str(error)))
-        except MetadataError as error:
-            return answer_refused(error)
-        except NotRaftLeaderError as error:
-            if not error.begun:
-                return MetadataAnswer(not_controller=True)
-            return answer_refused(MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT))
-        return MetadataAnswer(index=applied.index)
-
-    async def answer_read(self, _: None) -> MetadataAnswer:
-        """Handle another broker's request for the read index."""
-        try:
+        operation = operations.decode(payload)
+        async with self._lock:
             if not self.is_leader:
-                return MetadataAnswer(not_controller=True)
-            return MetadataAnswer(index=await self._read_index())
-        except MetadataError as error:
-            return answer_refused(error)
-        except NotRaftLeaderError:
-            return MetadataAnswer(not_controller=True)
+                raise NotRaftLeaderError
+            applied = await self._commit(operation)
+        applied.take()
+        return applied.index
+
+    @controller_answer
+    async def answer_read(self, _: None) -> int:
+        """Handle another broker's request for the read index."""
+        if not self.is_leader:
+            raise NotRaftLeaderError
+        return await self._read_index()
 
     async def create_if_missing(
         self, name: str, creation: Callable[[ClusterState], CreateStreamOperation]

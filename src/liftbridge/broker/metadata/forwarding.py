@@ -13,8 +13,10 @@ succeeded. All client operations on streams are of one of these two kinds.
 
 from __future__ import annotations
 
-from typing import Protocol
+from collections.abc import Awaitable, Callable
+from typing import ParamSpec, Protocol
 
+from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.requests import BYTES, NOTHING, PeerRequest
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation, SetMaintenanceFlagOperation
 from liftbridge.core.metadata.mirror_operations import (
@@ -27,6 +29,7 @@ from liftbridge.core.metadata.operations import (
     DeleteStreamOperation,
     FinishUpgradeOperation,
     Operation,
+    OperationError,
     PauseStreamOperation,
     ResumeStreamOperation,
     SetStreamReadonlyOperation,
@@ -41,11 +44,19 @@ from liftbridge.core.raft import NodeId
 from liftbridge.net.rpc import StatusCode
 from liftbridge.proto.internal_pb2 import MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
+from liftbridge.protocol.reasons import Reason
 
 # An operation stays encoded, so that a controller that is too old to decode it can send a refusal.
 PROPOSE = PeerRequest("metadata.propose", BYTES, MetadataAnswer)
 READ = PeerRequest("metadata.read", NOTHING, MetadataAnswer)
 REGISTER = PeerRequest("metadata.register", BYTES, MetadataAnswer)
+
+OUTCOME_UNKNOWN_TEXT = (
+    "the controller was lost during this request, which may have taken effect; check whether it has, and "
+    "repeat it if it has not"
+)
+
+P = ParamSpec("P")
 
 # The operations that are safe to retry. A repeated RegisterBrokerOperation from the same process has no
 # effect.
@@ -83,6 +94,20 @@ def repeatable(operation: Operation) -> bool:
     return isinstance(operation, _REPEATABLE)
 
 
-def answer_refused(error: MetadataError) -> MetadataAnswer:
-    """Return the response that refuses a request."""
-    return MetadataAnswer(code=StatusCode[error.code].value, reason=error.reason, text=error.text)
+def controller_answer(handler: Callable[P, Awaitable[int]]) -> Callable[P, Awaitable[MetadataAnswer]]:
+    """Decorate a handler that returns the index to wait for, so that its errors become its answer."""
+
+    async def answer(*arguments: P.args, **options: P.kwargs) -> MetadataAnswer:
+        try:
+            return MetadataAnswer(index=await handler(*arguments, **options))
+        except NotRaftLeaderError as error:
+            if not error.begun:
+                return MetadataAnswer(not_controller=True)
+            refusal = MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
+        except OperationError as error:
+            refusal = MetadataError(Reason.FAILED_PRECONDITION, str(error))
+        except MetadataError as error:
+            refusal = error
+        return MetadataAnswer(code=StatusCode[refusal.code].value, reason=refusal.reason, text=refusal.text)
+
+    return answer

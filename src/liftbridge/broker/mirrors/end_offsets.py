@@ -40,10 +40,10 @@ class MirrorEndOffsetFetcher:
 
     async def of(self, stream: StreamRecord) -> dict[int, PartitionEnd]:
         """Return the end offsets by partition, omitting paused partitions and leaders that do not respond."""
-        state = self._controller.state
-        if state.stream_by_id(stream.stream_id) is None:
-            return {}
-        numbers, question = range(len(stream.partitions)), partial(about_partitions, state, stream)
+        numbers, question = (
+            range(len(stream.partitions)),
+            partial(about_partitions, self._controller.state, stream),
+        )
         found = await self._requests.ask_leaders(
             stream.name, numbers, ENDS, question, REQUEST_TIMEOUT, retry=False
         )

@@ -31,7 +31,6 @@ from liftbridge.broker.mirrors.errors import MirrorError
 from liftbridge.broker.mirrors.sources import MirrorSourceRegistry
 from liftbridge.broker.mirrors.state_copier import MirrorStateCopier, PermanentMirrorError
 from liftbridge.broker.mirrors.target import CopyingStoppedError
-from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import BYTES, NoResponse, PeerRequest
 from liftbridge.broker.services import ServiceRegistry
@@ -254,7 +253,9 @@ class MirrorPromoter:
             stream = self._current(stream)
             if stream.mirror is None:
                 return {}
-            await self._resume(stream)
+            for model in stream.partitions:
+                if model.paused:
+                    await self._partitions.pausing.resumed(stream.name, model.id)
             ends = await self._ends.of(stream)
             is_excused = unless_refused and any(end.refused for end in ends.values())
             hindrance = _hindrance(stream, ends, {} if is_excused else goals)
@@ -264,14 +265,6 @@ class MirrorPromoter:
                 text = f"{hindrance}; see `liftbridge stream info {stream.name}`. The stream {outcome}"
                 raise MetadataError(Reason.FAILED_PRECONDITION, text)
             await trio.sleep(POLL_INTERVAL)
-
-    async def _resume(self, stream: StreamRecord) -> None:
-        for model in stream.partitions:
-            if model.paused:
-                try:
-                    await self._partitions.pausing.resumed(stream.name, model.id)
-                except PartitionLimitError as error:
-                    raise MetadataError(Reason.RESOURCE_EXHAUSTED, str(error)) from error
 
 
 def _hindrance(stream: StreamRecord, ends: Mapping[int, PartitionEnd], goals: Mapping[int, int]) -> str:

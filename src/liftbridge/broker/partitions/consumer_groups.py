@@ -29,7 +29,8 @@ import trio
 from liftbridge.broker.config import GroupsConfig
 from liftbridge.broker.forwarding.errors import WrongServerError
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.metadata.forwarding import answer_refused
+from liftbridge.broker.metadata.forwarding import controller_answer
+from liftbridge.broker.metadata.raft_node import NotRaftLeaderError
 from liftbridge.broker.partitions.group_fencing import GroupSubscriptionFencer
 from liftbridge.broker.request_coalescing import CoalescedCall
 from liftbridge.broker.requests import PeerRequest
@@ -232,15 +233,13 @@ class ConsumerGroupManager:
         )
         await self._controller.ask_controller(REPORT, report)
 
-    async def answer_report(self, report: internal_pb2.CoordinatorReport) -> MetadataAnswer:
+    @controller_answer
+    async def answer_report(self, report: internal_pb2.CoordinatorReport) -> int:
         """Handle a report that another server has forwarded."""
         if not self._controller.is_leader:
-            return MetadataAnswer(not_controller=True)
-        try:
-            await self._count_report(report.group_id, report.consumer_id, report.coordinator, report.epoch)
-        except MetadataError as error:
-            return answer_refused(error)
-        return MetadataAnswer(index=self._controller.state.applied_index)
+            raise NotRaftLeaderError
+        await self._count_report(report.group_id, report.consumer_id, report.coordinator, report.epoch)
+        return self._controller.state.applied_index
 
     async def _count_report(self, group_id: str, consumer_id: str, coordinator: str, epoch: int) -> None:
         def check() -> ConsumerGroupRecord:

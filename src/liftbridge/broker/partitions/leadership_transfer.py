@@ -38,12 +38,12 @@ from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.streams import ReplicaManager
 from liftbridge.broker.replication.held_messages import LeaderHandoverBuffer
-from liftbridge.broker.replication.replica import decode_key, encode_key
 from liftbridge.broker.requests import NOTHING, Codec, NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata import operations
 from liftbridge.core.metadata.brokers import BrokerState
 from liftbridge.core.metadata.handovers import successors
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord
+from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.core.metadata.replica_operations import ChangeLeadersOperation, LeaderChange
 from liftbridge.net.nats.connection import NatsConnection, NatsUnavailableError
 from liftbridge.proto import internal_pb2

@@ -45,10 +45,6 @@ LEADER_READY_TIMEOUT = 5.0
 ELECTION_TIMEOUT = 8.0
 
 
-class PartitionLimitError(Exception):
-    """Resuming would exceed the maximum number of partitions on this server."""
-
-
 class PartitionPauseManager:
     """The handler that pauses and resumes partitions and makes them read-only. `clock` returns ns
     since the epoch."""
@@ -117,9 +113,9 @@ class PartitionPauseManager:
 
         If the stream was paused with `resume_all`, all its paused partitions are resumed.
 
-        This may take as long as opening the log. Raises PartitionLimitError and MetadataError: NOT_FOUND if
-        the partition does not exist, INTERNAL, UNKNOWN if nobody leads it or NATS refuses the subscription of
-        this server.
+        This may take as long as opening the log. Raises MetadataError: NOT_FOUND if the partition does not
+        exist, RESOURCE_EXHAUSTED if a server has too many partitions to resume it, INTERNAL, UNKNOWN if
+        nobody leads it or NATS refuses the subscription of this server.
         """
         if self._controller.state.stream(name).resume_all:
             await self._resume(name, partition_id)
@@ -184,7 +180,9 @@ class PartitionPauseManager:
             if not stream.resume_all:
                 chosen = (partition_id,)
             if lack := self._streams.lack_of_room(len(chosen)):
-                raise PartitionLimitError(f"stream {stream.name!r} is not resumed: {lack}")
+                raise MetadataError(
+                    Reason.RESOURCE_EXHAUSTED, f"stream {stream.name!r} is not resumed: {lack}"
+                )
             return ResumeStreamOperation(name, stream.stream_id, chosen, self._clock())
 
         await self._controller.change(operation)

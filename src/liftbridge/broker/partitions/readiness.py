@@ -11,13 +11,15 @@ Tests: tests/system/server/test_server_streams.py, tests/system/clustering/test_
 from __future__ import annotations
 
 import logging
+import math
 from collections.abc import Iterable, Iterator
+from functools import partial
 
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
 from liftbridge.broker.partitions.streams import ReplicaManager
-from liftbridge.broker.requests import TEXT, NoResponse, PeerRequest, RequestRouter
+from liftbridge.broker.requests import TEXT, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.state import ClusterState
@@ -76,32 +78,17 @@ class LeaderReadinessWaiter:
         """
         ids = range(len(stream.partitions)) if partition_ids is None else partition_ids
         state, requests = self._controller.state, self._requests
-        elsewhere: dict[str, list[int]] = {}
-        warnings: list[str] = []
-
-        async def ask_leader(broker: str, theirs: list[int]) -> None:
-            response = await requests.ask(broker, READY, about_partitions(state, stream, theirs))
-            if isinstance(response, NoResponse):
-                # Stop waiting for this server. If it is down, publishers will get their own errors.
-                logger.info("%s does not confirm that it knows stream %s", broker, stream.name)
-            else:
-                warnings.extend(response.splitlines())
-
+        question = partial(about_partitions, state, stream)
         async with trio.open_nursery() as nursery:
-            others, question = (
-                filter(state.registry.alive, requests.linked()),
-                about_partitions(state, stream, ()),
-            )
-            nursery.start_soon(requests.ask_all, others, READY, question, self._propagation_timeout)
-            for partition_id in ids:
-                leader = stream.partitions[partition_id].leader
-                if leader not in ("", self._controller.broker):
-                    elsewhere.setdefault(leader, []).append(partition_id)
-            for broker, theirs in elsewhere.items():
-                nursery.start_soon(ask_leader, broker, theirs)
-            for partition_id in ids:
+            others = filter(state.registry.alive, requests.linked())
+            nursery.start_soon(requests.ask_all, others, READY, question([]), self._propagation_timeout)
+            # If a leader is down, publishers will get their own errors.
+            found = await requests.ask_leaders(stream.name, ids, READY, question, math.inf, retry=False)
+            for partition_id in ids:  # this server's followers too
                 await self._streams.wait_replica_ready(stream.stream_id, partition_id)
-        return [*warnings, *self._warnings(stream)]
+        for leader in {stream.partitions[number].leader for number in found.pending}:
+            logger.info("%s does not confirm that it knows stream %s", leader, stream.name)
+        return [line for answer in found.answers for line in answer.splitlines()]
 
     async def _answer(self, message: internal_pb2.AwaitPartitions) -> str:
         await self._controller.consensus.wait_applied(message.applied)

@@ -9,17 +9,13 @@ Tests: tests/client/queues/test_client_queue_isolation.py.
 
 from __future__ import annotations
 
-from collections import defaultdict
 from collections.abc import Awaitable, Callable
 
-import trio
-
-from liftbridge.broker.queues.leaders import PartitionLeaderClient, or_status
+from liftbridge.broker.queues.leaders import PartitionLeaderClient, is_final, or_status
 from liftbridge.broker.requests import PeerRequest
 from liftbridge.core.queues.stored import FORMAT_LEVEL
-from liftbridge.net.rpc import RpcFailedError
+from liftbridge.net.rpc import Status
 from liftbridge.proto import queue_state_pb2 as pb
-from liftbridge.protocol.metadata_errors import MetadataError
 
 ISOLATE = PeerRequest("queues.isolate", pb.IsolationPoll, or_status(pb.IsolationAnswer))
 POLL_TIMEOUT = 1.0
@@ -41,30 +37,26 @@ class WorkerIsolationCoordinator:
 
         Returns the workers that may still hold jobs from those partitions.
         """
-        state, busy = self._leaders.state, set[str]()
+        state = self._leaders.state
         stream = state.streams.get(name.stream)
-        by_leader: defaultdict[str, list[int]] = defaultdict(list)
-        for model in () if stream is None else stream.partitions:
-            # Skip partitions that have no leader, or whose leader's version does not support these polls.
-            # Waiting for them would mean that no suspect job is ever confirmed to have run alone.
-            leader = state.brokers.get(model.leader)
-            if model.id != name.partition and leader and leader.feature_level >= FORMAT_LEVEL:
-                by_leader[model.leader].append(model.id)
-
-        async def ask(partitions: list[int]) -> None:
-            request = pb.IsolationPoll(name=name, workers=workers, partitions=partitions)
-            where = name.stream, partitions[0]
-            try:
-                answer = await self._leaders.ask(where, ISOLATE, request, POLL_TIMEOUT)
-            except (RpcFailedError, MetadataError):
-                busy.update(workers)
-            else:
-                busy.update(answer.busy)
-
-        async with trio.open_nursery() as nursery:
-            for partitions in by_leader.values():
-                nursery.start_soon(ask, partitions)
-        return busy
+        # Skip partitions that have no leader, or whose leader's version does not support these polls. Waiting
+        # for them would mean that no suspect job is ever confirmed to have run alone.
+        able = {each.id for each in state.brokers.values() if each.feature_level >= FORMAT_LEVEL}
+        found = await self._leaders.requests.ask_leaders(
+            name.stream,
+            [
+                each.id
+                for each in (stream.partitions if stream else ())
+                if each.leader in able and each.id != name.partition
+            ],
+            ISOLATE,
+            lambda partitions: pb.IsolationPoll(name=name, workers=workers, partitions=partitions),
+            POLL_TIMEOUT,
+            is_final=lambda _, answer: is_final(answer),
+        )
+        if found.pending or any(isinstance(answer, Status) for answer in found.answers):
+            return set(workers)
+        return {worker for answer in found.answers for worker in answer.busy}
 
     async def _answer(self, request: pb.IsolationPoll) -> pb.IsolationAnswer:
         name, busy = request.name, set()

@@ -18,7 +18,6 @@ from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.internal_streams.creation import messages_in
 from liftbridge.broker.partitions.leader_role import LeaderRole
 from liftbridge.broker.partitions.partition import PartitionReplica, ReplicaState
-from liftbridge.broker.partitions.pausing import PartitionLimitError
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.partitions.subscriptions import READ_BYTES, ended, led_elsewhere
 from liftbridge.broker.requests import Answer, Codec, NoResponse, PeerRequest, Question
@@ -42,7 +41,7 @@ def error_status(error: RpcFailedError | MetadataError) -> Status:
     return status
 
 
-def _is_final(answer: object) -> bool:
+def is_final(answer: object) -> bool:
     """Return whether an answer stands, as opposed to an error that the next leader may not have."""
     if not isinstance(answer, Status):
         return True
@@ -75,7 +74,7 @@ class PartitionLeaderClient:
         self.controller = services[MetadataService].controller
         self.state = self.controller.state
         self.streams = services[PartitionService].streams
-        self._requests = services[MetadataService].cluster.requests
+        self.requests = services[MetadataService].cluster.requests
         self._pausing = services[PartitionService].pausing
 
     def serve(
@@ -89,7 +88,7 @@ class PartitionLeaderClient:
             except (RpcFailedError, MetadataError) as error:
                 return error_status(error)
 
-        self._requests.serve(kind, answer)
+        self.requests.serve(kind, answer)
 
     async def ask(
         self,
@@ -99,14 +98,14 @@ class PartitionLeaderClient:
         seconds: float = REQUEST_TIMEOUT,
     ) -> Answer:
         """Send an idempotent request to the leader of a partition, and retry until a leader responds."""
-        response = await self._requests.ask_leader(*where, kind, question, seconds, is_final=_is_final)
+        response = await self.requests.ask_leader(*where, kind, question, seconds, is_final=is_final)
         if isinstance(response, NoResponse):
             problem = (
                 "it does not answer, or too few replicas are in sync" if response.late else response.reason
             )
         elif not isinstance(response, Status):
             return response
-        elif _is_final(response):
+        elif is_final(response):
             raise RpcFailedError(response)
         else:
             problem = response.status_message
@@ -120,10 +119,7 @@ class PartitionLeaderClient:
         partition = self.streams.partition(name, number)
         if partition is None or partition.state is not ReplicaState.LEADING:
             self.state.partition(name, number)
-            try:
-                await self._pausing.resumed(name, number)
-            except PartitionLimitError as error:
-                raise rpc_error(Reason.RESOURCE_EXHAUSTED, str(error)) from error
+            await self._pausing.resumed(name, number)
             partition = self.streams.partition(name, number)
         if partition is None:
             leader = self.state.partition(name, number).leader

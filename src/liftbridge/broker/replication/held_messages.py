@@ -24,7 +24,6 @@ Invariants:
 from __future__ import annotations
 
 import logging
-import uuid
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -32,10 +31,10 @@ from functools import partial
 import trio
 
 from liftbridge.broker.metadata.controller import MetadataController
-from liftbridge.broker.replication.replica import decode_key, encode_key
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.broker.timeouts import FailureDetectionTimeouts
 from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.native._wire import PartitionSink
 from liftbridge.net.nats.connection import NatsConnection
 from liftbridge.proto import internal_pb2
@@ -311,7 +310,4 @@ class LeaderHandoverBuffer:
                 "%s does not send the held messages of %d partitions: %s", broker, len(keys), answer
             )
             return {}
-        return {
-            (uuid.UUID(bytes=each.partition.stream_id), each.partition.partition): each
-            for each in answer.partitions
-        }
+        return {decode_key(each.partition): each for each in answer.partitions}

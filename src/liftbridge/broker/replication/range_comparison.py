@@ -17,9 +17,10 @@ from functools import partial
 import trio
 
 from liftbridge.broker.replication.range_transfer import RangeRequestRefusedError, asked_replica
-from liftbridge.broker.replication.replica import RepairableReplica, encode_key, key_of
+from liftbridge.broker.replication.replica import RepairableReplica, key_of
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.operation_format import encode_key
 from liftbridge.log import CorruptBatchError, Log, LogError, differing_digests, xxh64
 from liftbridge.proto import internal_pb2
 

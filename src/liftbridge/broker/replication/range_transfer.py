@@ -14,9 +14,10 @@ from functools import partial
 
 import trio
 
-from liftbridge.broker.replication.replica import RepairableReplica, decode_key, encode_key, key_of
+from liftbridge.broker.replication.replica import RepairableReplica, key_of
 from liftbridge.broker.requests import NoResponse, PeerRequest, RequestRouter
 from liftbridge.core.metadata.model import PartitionKey
+from liftbridge.core.metadata.operation_format import decode_key, encode_key
 from liftbridge.log import LogError, RepairDataChunk, read_range
 from liftbridge.proto import internal_pb2
 

@@ -11,9 +11,7 @@ import trio
 from liftbridge.broker.partition_health import PartitionProblemCause
 from liftbridge.broker.peers import LinkError
 from liftbridge.core.metadata.model import PartitionKey, PartitionRecord, StreamRecord
-from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.log import Log
-from liftbridge.proto import internal_pb2
 
 logger = logging.getLogger("liftbridge.replication")
 
@@ -86,15 +84,6 @@ class RepairableReplica(Protocol):
 
 def key_of(partition: ReplicatedLog | RepairableReplica) -> PartitionKey:
     return partition.stream.stream_id, partition.model.id
-
-
-def encode_key(key: PartitionKey) -> internal_pb2.ReplicaId:
-    return internal_pb2.ReplicaId(stream_id=key[0].bytes, partition=key[1])
-
-
-def decode_key(message: internal_pb2.ReplicaId) -> PartitionKey:
-    """Decode a partition key. Raises OperationError."""
-    return decode_stream_id(message.stream_id), message.partition
 
 
 class isolated:  # noqa: N801 (used like a function; a generator takes four times as long)

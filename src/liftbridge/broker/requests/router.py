@@ -46,7 +46,7 @@ class RequestRouter:
         own: the id of this server.
         send: sends a name and a payload to another server. It raises the errors of `failures.py`.
         linked: returns the ids of the other servers to which there is a link.
-        leader_of: returns the leader of a partition of a stream, or "". Its errors are passed on.
+        leader_of: returns the leader of a partition of a stream, or "" if there is none.
     """
 
     def __init__(

@@ -30,6 +30,16 @@ def decode_stream_id(data: bytes) -> uuid.UUID:
     return decode_uuid(data, "stream id")
 
 
+def encode_key(key: tuple[uuid.UUID, int]) -> internal_pb2.ReplicaId:
+    """Encode the key of a partition: the UUID of its stream and its number."""
+    return internal_pb2.ReplicaId(stream_id=key[0].bytes, partition=key[1])
+
+
+def decode_key(message: internal_pb2.ReplicaId) -> tuple[uuid.UUID, int]:
+    """Decode the key of a partition. Raises OperationError."""
+    return decode_stream_id(message.stream_id), message.partition
+
+
 def decode_uuid(data: bytes, what: str) -> uuid.UUID:
     """Decode a UUID from 16 bytes. Raises OperationError, which names `what`, for any other length."""
     if len(data) != 16:
