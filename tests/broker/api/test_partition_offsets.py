@@ -5,6 +5,7 @@ from __future__ import annotations
 from types import SimpleNamespace
 
 import trio
+from routers import Routers
 
 from liftbridge.broker.api.partition_offsets import RESUMES_AT_ONCE, PartitionOffsetLookup
 from liftbridge.proto import cluster_pb2
@@ -27,7 +28,7 @@ async def test_paused_partitions_are_resumed_together():
 
     state = SimpleNamespace(partition=lambda *_: SimpleNamespace(paused=True))
     offsets = PartitionOffsetLookup(
-        SimpleNamespace(state=state), None, SimpleNamespace(resumed=resumed), describe, None
+        SimpleNamespace(state=state), None, SimpleNamespace(resumed=resumed), describe, Routers("s0")["s0"]
     )
     with trio.fail_after(30):
         assert await offsets.bounds_of([("s", number) for number in range(100)]) == {}

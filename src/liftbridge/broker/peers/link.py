@@ -9,6 +9,7 @@ from `work` propagate.
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable
 
 import trio
@@ -17,6 +18,9 @@ from liftbridge.util.exception_groups import leaves
 
 from .call_pipe import HandshakeChannel
 from .model import LinkError, ServerIdentity
+
+if sys.version_info < (3, 11):
+    from exceptiongroup import BaseExceptionGroup
 
 # If the watchdog oversleeps by this many seconds, the process was suspended and may have unread messages.
 _SUSPENSION_THRESHOLD = 0.1
@@ -62,11 +66,13 @@ class PeerLink:
     async def _guarded(self, part: Callable[[], Awaitable[None]]) -> None:
         try:
             await part()
-        except Exception as error:
-            errors = leaves(error)  # several tasks of `work` may detect the loss at the same time
-            if not all(isinstance(each, LinkError) for each in errors):
-                raise
-            self.lose(str(errors[0]))
+        except LinkError as error:
+            self.lose(str(error))
+        except BaseExceptionGroup as errors:
+            # Several tasks of `work` may detect the loss at the same time.
+            if (others := errors.split(LinkError)[1]) is not None:
+                raise others from None
+            self.lose(str(leaves(errors)[0]))
 
     async def _watch(self, max_silence: float) -> None:
         excused = 0.0
