@@ -96,7 +96,7 @@ async def json_body(request: Request) -> dict[str, Any]:
 # -- errors --------------------------------------------------------------------------------
 
 # The HTTP status and advice for each client error class. The first matching row applies.
-_ERRORS: tuple[tuple[type[lc.LiftbridgeError], int, str], ...] = (
+_ERRORS: tuple[tuple[type[lc.RpcError], int, str], ...] = (
     (lc.TlsError, 502, "Check the TLS options of `liftbridge console`."),
     (lc.UnknownOutcomeError, 504, "Check the end of the stream before you send the message again."),
     (
@@ -119,6 +119,12 @@ _ERRORS: tuple[tuple[type[lc.LiftbridgeError], int, str], ...] = (
     (lc.UnsupportedError, 501, "This server does not support the operation. Upgrade it."),
     (lc.RpcError, 409, ""),
 )
+# Advice that is more specific than that of the error's class.
+_ADVICE_BY_REASON: dict[str, str] = {
+    lc.Reason.NO_CONTROLLER: "A change needs a majority of the servers. The overview shows which are down.",
+    lc.Reason.NO_LEADER: "Start the servers that have the partition's replicas. The overview names them.",
+    lc.Reason.PARTITION_NOT_FOUND: "The page of the stream lists its partitions.",
+}
 
 
 def to_api_error(error: Exception) -> ApiError:
@@ -127,8 +133,9 @@ def to_api_error(error: Exception) -> ApiError:
         return error
     for kind, status, advice in _ERRORS:
         if isinstance(error, kind):
-            text = error.message or error.code.name if isinstance(error, lc.RpcError) else str(error)
-            return ApiError(status, text, advice)
+            if not isinstance(error, lc.UnknownOutcomeError):  # its reason is that of the last attempt
+                advice = _ADVICE_BY_REASON.get(error.reason, advice)
+            return ApiError(status, error.message or error.code.name, advice)
     return ApiError(502, str(error))
 
 
