@@ -9,6 +9,7 @@ Invariant: a message is sent again only with a `Nats-Msg-Id`, so none may be sto
 from __future__ import annotations
 
 import itertools
+import math
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from typing import Any
@@ -21,9 +22,10 @@ from chaos.refusals import status_refuses
 
 from liftbridge.proto import api_pb2
 from virtual_cluster import raw_rpc
+from virtual_cluster.calls import poll
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.raw_rpc import CallEndedError
-from virtual_cluster.steps import STREAM
+from virtual_cluster.steps import STREAM, replica_messages
 from virtual_cluster.world import world
 
 INTERVAL = 0.5  # between two publishes, and between two questions
@@ -37,6 +39,11 @@ async def publish_at(
     """Publish a message through one server, and return its ack. Raises `FAILURES`."""
     fields |= {"stream": stream, "value": value, "ackPolicy": policy}
     return (await raw_rpc.call(name, "Publish", metadata={"grpc-timeout": f"{TIMEOUT}S"}, **fields)).ack
+
+
+async def held_messages(name: str, stream: str = STREAM, *, last: float = math.inf) -> list[Any]:
+    """Return the messages of a replica. It refuses readers for a moment if a leadership returns meanwhile."""
+    return await poll(lambda: replica_messages(name, stream, last=last), accept=lambda _: True, seconds=5)
 
 
 @contextmanager

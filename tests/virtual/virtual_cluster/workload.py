@@ -20,14 +20,13 @@ from chaos.progress import ACKS, CLIENT_SECONDS, Progress, check_outages
 from liftbridge.client import Client
 from virtual_cluster import side_streams
 from virtual_cluster.cluster import Cluster
-from virtual_cluster.probes import FAILURES, TIMEOUT, Probes
+from virtual_cluster.probes import FAILURES, TIMEOUT, Probes, held_messages
 from virtual_cluster.steps import (
     STREAM,
     elect,
     move,
     numbers,
     prepare,
-    replica_messages,
     until,
     wait_healthy,
     within,
@@ -169,7 +168,7 @@ class Workload:
         await wait_healthy(self._cluster)
 
     async def _held_by(self, name: str, last: int) -> dict[int, Held]:
-        return {message.offset: Held.of(message) for message in await replica_messages(name, last=last)}
+        return {message.offset: Held.of(message) for message in await held_messages(name, last=last)}
 
     async def _wait_for_readers(self, last: int) -> None:
         def behind() -> list[str]:
@@ -187,7 +186,7 @@ class Workload:
 
         with within(2 * CLIENT_SECONDS, "the queue has no open jobs"):
             await until(is_drained)
-        letters = await replica_messages((await client.partition(DEAD_LETTERS)).leader, DEAD_LETTERS)
+        letters = await held_messages((await client.partition(DEAD_LETTERS)).leader, DEAD_LETTERS)
         _expect_none(check_jobs(self.history.acked, self._work.job_events, letters))
         assert self._work.confirmed_jobs, "no job was confirmed"
         assert letters, "there is no dead letter"
