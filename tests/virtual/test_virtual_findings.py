@@ -6,7 +6,16 @@ import trio
 from virtual_cluster import calls
 from virtual_cluster.scenarios import scenario
 from virtual_cluster.servers import choose_leader, restart, wait_log
-from virtual_cluster.steps import STREAM, numbers, prepare, read_all, read_replica, wait_healthy
+from virtual_cluster.steps import (
+    FREQUENT_SNAPSHOTS,
+    STREAM,
+    numbers,
+    prepare,
+    read_all,
+    read_replica,
+    take_snapshot,
+    wait_healthy,
+)
 
 
 @scenario
@@ -40,3 +49,23 @@ async def test_leader_that_returns_drops_what_it_held_beside_its_successor(clust
     await choose_leader(cluster, "s2")
     await calls.send("s2", b"21")
     assert await read_all(cluster) == numbers(1, 21)
+
+
+@scenario
+async def test_coordinator_that_learns_of_its_group_from_a_snapshot_serves_it(cluster):
+    await cluster.form(FREQUENT_SNAPSHOTS | {"clustering.raft.cache.size": 1})
+    await prepare(cluster, "s3")
+    member = {"consumerId": "c", "streams": [STREAM]}
+    await calls.rpc("s1", "JoinConsumerGroup", groupId="of-s1", **member)
+    cluster.network.refuse("s1", "s2")
+    cluster.network.refuse("s2", "s1")
+    joined = await calls.rpc("s1", "JoinConsumerGroup", groupId="g", **member)
+    assert joined.coordinator == "s2"
+    async with cluster.client("s1") as client:
+        await take_snapshot(cluster, client, "s1")
+    cluster.network.heal()
+    await wait_healthy(cluster)
+    found = await calls.rpc(
+        "s2", "FetchConsumerGroupAssignments", groupId="g", consumerId="c", epoch=joined.epoch
+    )
+    assert [each.stream for each in found.assignments] == [STREAM]

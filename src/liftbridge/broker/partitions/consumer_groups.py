@@ -279,9 +279,8 @@ class ConsumerGroupManager:
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Remove silent members until cancelled. All current members start with the full timeout."""
-        for group in self._controller.state.groups.values():
-            self._watch(group)
-        self._controller.subscribe(self._on_operation)
+        self._watch_all()
+        self._controller.subscribe(self._on_operation, self._watch_all)
         task_status.started()
         while True:
             first = self._liveness.first()
@@ -345,6 +344,12 @@ class ConsumerGroupManager:
         elif isinstance(operation, ChangeCoordinatorOperation):
             self._reports.forget(outcome.group_id)
             self._watch(outcome)
+
+    def _watch_all(self) -> None:
+        """Track the members that the metadata names, which a snapshot may have changed in any way."""
+        self._liveness = MemberHeartbeats(self._liveness.timeout)
+        for group in self._controller.state.groups.values():
+            self._watch(group)
 
     def _watch(self, group: ConsumerGroupRecord) -> None:
         """Track the heartbeats of a group's members if this server is its coordinator, and otherwise stop."""

@@ -98,7 +98,7 @@ class PartitionService(BaseServerService):
             autopause=self._autopause,
         )
         controller.subscribe(self.streams.on_operation, self.streams.on_restored)
-        controller.subscribe(replication.replicator.on_operation)
+        controller.subscribe(replication.replicator.on_operation, replication.replicator.update_brokers)
         self._progress = CatchUpProgress(self.streams, cluster.refill)
         self._scrub_rate = DiskBandwidthThrottle(config.streams.scrub_rate)
         self.scrubber = LogScrubber(

@@ -170,7 +170,10 @@ class PartitionReplicator:
         The controller calls this after it has notified the partitions of the operation.
         """
         if isinstance(operation, BrokerOperation):
-            self.spawn(self._led.update_brokers)
+            self.update_brokers()
+
+    def update_brokers(self) -> None:
+        self.spawn(self._led.update_brokers)
 
     def spawn(self, task: Callable[[], Awaitable[None]]) -> None:
         """Start a task in the replicator's nursery, unless the replicator has stopped."""
