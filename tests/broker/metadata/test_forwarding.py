@@ -37,7 +37,9 @@ async def test_change_is_visible_on_the_asked_server_at_once(tmp_path):
         await controllers.leader()
         for name, controller in controllers.running.items():
             heard = []
-            controller.subscribe(lambda index, operation, outcome, heard=heard: heard.append(operation))
+            controller.subscribe(
+                lambda index, operation, outcome, heard=heard: heard.append(operation), lambda: None
+            )
             stream = await controller.create_stream(name=f"s{name}", subject=f"s{name}")
             assert controller.state.stream(f"s{name}") == stream
             assert heard[-1].name == f"s{name}"

@@ -93,7 +93,7 @@ async def test_refused_operation_is_not_journaled(data, changes, code):
     await controller.create_stream(name="taken", subject="taken", replication_factor=-1)
     before = {path: path.read_bytes() for path in (data.path / "metadata").iterdir()}
     seen = []
-    controller.subscribe(lambda *arguments: seen.append(arguments))
+    controller.subscribe(lambda *arguments: seen.append(arguments), lambda: None)
     with pytest.raises(MetadataError) as caught:
         await controller.create_stream(**{"name": "fresh", "subject": "fresh", **changes})
     assert caught.value.code is code
@@ -142,7 +142,7 @@ async def test_subscribers_are_notified_before_the_caller(data):
         assert operation.encode() in stored
         heard.append((index, type(operation), stream.name))
 
-    controller.subscribe(hear)
+    controller.subscribe(hear, lambda: None)
     await controller.create_stream(name="a", subject="a")
     assert heard == [(FIRST, CreateStreamOperation, "a")]
     stream = await controller.propose(create("b", partitions=controller.state.stream("a").partitions))
@@ -205,7 +205,7 @@ async def test_failed_journal_stops_changes_but_not_reads(data):
     controller = await started(data)
     await controller.create_stream(name="a", subject="a")
     seen = []
-    controller.subscribe(lambda *arguments: seen.append(arguments))
+    controller.subscribe(lambda *arguments: seen.append(arguments), lambda: None)
     read_only = os.open(data.path / "metadata" / f"journal-{0:020}", os.O_RDONLY)
     os.dup2(read_only, controller.consensus.journal._descriptor)
     os.close(read_only)

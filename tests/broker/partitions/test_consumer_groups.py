@@ -54,7 +54,7 @@ async def groups(controller, nursery):
 def applied(controller):
     """Operations that are applied from now on."""
     seen = []
-    controller.subscribe(lambda index, operation, outcome: seen.append(operation))
+    controller.subscribe(lambda index, operation, outcome: seen.append(operation), lambda: None)
     return seen
 
 

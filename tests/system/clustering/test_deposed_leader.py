@@ -92,7 +92,7 @@ async def test_r16_deposed_leader_appends_no_waiting_messages(tmp_path):
                 if old.model.leader == successor:
                     fenced.append(leading.ended and nursery.cancel_scope.cancel_called)
 
-            services[model.leader][MetadataService].controller.subscribe(check_fencing)
+            services[model.leader][MetadataService].controller.subscribe(check_fencing, lambda: None)
             # Not a hand-over, which would store them first: the old leader is told that it is none.
             change = LeaderChange(stream.stream_id, 0, model.epoch, successor)
             await controller.propose(ChangeLeadersOperation((change,)))

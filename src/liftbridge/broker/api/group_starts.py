@@ -90,6 +90,13 @@ class GroupStartPositionWriter:
         if isinstance(outcome, ConsumerGroupRecord) and not outcome.members:
             self._begun.pop(outcome.group_id, None)
 
+    def forget_empty(self) -> None:
+        """Forget all groups without members, after a snapshot."""
+        for name in self._begun.keys() - {
+            name for name, group in self._state.groups.items() if group.members
+        }:
+            del self._begun[name]
+
     def _incomplete_streams(self, group: str, names: Iterable[str]) -> list[StreamRecord]:
         """Return the streams in which the group may still lack start positions."""
         begun = self._begun.get(group, {})

@@ -132,7 +132,7 @@ class ApiService(BaseServerService):
         )
         missing_cursors = CursorInitializer(state, cursors, requests)
         group_starts = GroupStartPositionWriter(state, cursors, missing_cursors, listing, offsets)
-        controller.subscribe(group_starts.note)
+        controller.subscribe(group_starts.note, group_starts.forget_empty)
         if config.http.listen is not None:
             self._group_lags = GroupLagMonitor(broker, state, listing, offsets)
             self.tasks.start_soon(self._group_lags.run)

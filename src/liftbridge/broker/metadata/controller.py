@@ -237,16 +237,15 @@ class MetadataController:
         """Why the metadata cannot be changed until a restart. Empty while it can."""
         return self.consensus.journal.failed or ""
 
-    def subscribe(self, subscriber: Subscriber, restored: Callable[[], None] | None = None) -> None:
+    def subscribe(self, subscriber: Subscriber, restored: Callable[[], None]) -> None:
         """Call `subscriber(index, operation, outcome)` for every operation that is applied from now on. Call
-        `restored()` when a snapshot has replaced the metadata.
+        `restored()` when a snapshot has replaced the metadata, which stands for any number of operations.
 
         Subscribers are called in index order, before the proposer gets its result, and must neither block nor
         raise. Earlier operations are already reflected in `state`.
         """
         self._metadata.subscribers.append(subscriber)
-        if restored is not None:
-            self._metadata.restored.append(restored)
+        self._metadata.restored.append(restored)
 
     async def propose(self, operation: Operation) -> Outcome:
         """Commit an operation. On return it is durable and applied here, and all subscribers were called.

@@ -76,7 +76,7 @@ class QueueManager:
         self._names: dict[int, Sequence[pb.Name]] = {}
         self._described: dict[QueueKey, queue_pb2.QueuePartition] = {}
         self._stopping = False
-        self.leaders.controller.subscribe(self._note)
+        self.leaders.controller.subscribe(self._note, self._note_snapshot)
         tasks.start_soon(self._refresh_regularly)
 
     def check_usable(self) -> None:
@@ -214,6 +214,13 @@ class QueueManager:
             number = self.store.partition_of(operation.name)
             if self.store.cursors().partitions[number].leader == self.leaders.controller.broker:
                 self._tasks.start_soon(self.store.erase_old_reasons, number)
+
+    def _note_snapshot(self) -> None:
+        """Catch up on erasures. The next listing removes the queues of deleted streams."""
+        cursors = self.leaders.state.streams.get(CURSORS_STREAM)
+        for model in () if cursors is None or self._stopping else cursors.partitions:
+            if model.leader == self.leaders.controller.broker:
+                self._tasks.start_soon(self.store.erase_old_reasons, model.id)
 
     async def _remove_deleted(self, stream: str) -> None:
         """Remove the stored state of a deleted stream's queues.
