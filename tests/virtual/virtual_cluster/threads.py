@@ -62,6 +62,10 @@ class _SteppedThread:
         self._own_turn.acquire()
 
 
+def is_in_thread() -> bool:
+    return hasattr(_local, "thread")
+
+
 def block_on(awaited: Callable[[], Awaitable[None]], what: str) -> None:
     """Block the calling worker thread until `awaited` has returned in the event loop.
 
@@ -69,7 +73,7 @@ def block_on(awaited: Callable[[], Awaitable[None]], what: str) -> None:
     """
     if (thread := getattr(_local, "thread", None)) is None:
         stack = "".join(traceback.format_stack(limit=12))
-        world.faults.append(text := f"the event loop of {CURRENT.get().name} waits for {what}:\n{stack}")
+        world.faults.append(text := f"{stack}the event loop of {CURRENT.get().name} waits for {what}")
         raise AssertionError(text)
     thread.block_on(awaited)
 
@@ -86,7 +90,7 @@ def run_in_event_loop(function: Callable[..., Awaitable[Any]], *args: Any) -> An
 
 
 def _call_in_event_loop(function: Callable[[], None]) -> None:
-    if hasattr(_local, "thread"):
+    if is_in_thread():
         _after_turn.append(function)
     else:
         function()
@@ -110,7 +114,7 @@ class SteppedEvent:
             with trio.move_on_after(math.inf if timeout is None else timeout):
                 await self._changes.wait()
 
-        if not self._is_set and hasattr(_local, "thread"):
+        if not self._is_set and is_in_thread():
             block_on(wait, "an event")
         return self._is_set
 
