@@ -1,11 +1,13 @@
 """The smallest scenarios of the bugs that the matrix and the random runs have found."""
 
 import shutil
+from datetime import timedelta
 
 import trio
 from virtual_cluster import calls
+from virtual_cluster.disk import LOGS
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import choose_leader, restart, wait_log
+from virtual_cluster.servers import choose_leader, restart, start, stop, wait_log
 from virtual_cluster.steps import (
     FREQUENT_SNAPSHOTS,
     STREAM,
@@ -69,3 +71,21 @@ async def test_coordinator_that_learns_of_its_group_from_a_snapshot_serves_it(cl
         "s2", "FetchConsumerGroupAssignments", groupId="g", consumerId="c", epoch=joined.epoch
     )
     assert [each.stream for each in found.assignments] == [STREAM]
+
+
+@scenario
+async def test_setting_that_changes_while_a_log_opens_takes_effect(cluster):
+    await cluster.form()
+    quick = {"segment_max_bytes": 256, "cleaner_interval": timedelta(seconds=1)}
+    await prepare(cluster, "s2", retention_max_age=timedelta(seconds=5), **quick)
+    await stop(cluster, "s3")
+    async with cluster.client("s1") as client:
+        await client.cluster.edit_stream(STREAM, retention_max_age=timedelta(days=1))
+    cluster.disks["s3"].slow_down(0.5, only=LOGS)  # it catches up with the metadata before the log is open
+    await start(cluster, "s3")
+    cluster.disks["s3"].repair()
+    await wait_healthy(cluster)
+    await choose_leader(cluster, "s3")
+    await trio.sleep(8)
+    for name in cluster.names:
+        assert await read_replica(name) == numbers(1, 10), name

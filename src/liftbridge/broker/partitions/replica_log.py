@@ -269,6 +269,7 @@ class ReplicaLog(ReplicaProgress):
                 shared=self.services.log_resources,
             )
         )
+        self._log.configure(self.settings.log)  # the settings may have changed in the meantime
         self._log.writer.on_segment_full = self._segment_full
         self.sync_times.continue_at(self._log.next_offset)
         self.hide_erased()
