@@ -25,6 +25,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, NoReturn
 
+import pytest
 import trio
 
 from virtual_cluster import disk, event_loop, line_counts, patches
@@ -137,8 +138,8 @@ async def _simulate(
                 async with trio.open_nursery() as tasks:
                     try:
                         await scenario(Cluster(background, tasks))
-                    except Exception as error:
+                    except (Exception, pytest.fail.Exception) as error:  # the latter from `pytest.raises`
                         finish(describe(error))
                     finish()
-        except Exception as error:  # of a background task, or the time limit
+        except BaseException as error:  # of a background task, or the time limit
             finish(describe(error))
