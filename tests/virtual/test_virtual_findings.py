@@ -7,17 +7,21 @@ import trio
 from virtual_cluster import calls
 from virtual_cluster.disk import LOGS
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import choose_leader, restart, start, stop, wait_log
+from virtual_cluster.servers import choose_leader, leader, restart, start, stop, wait_log, wait_state
 from virtual_cluster.steps import (
     FREQUENT_SNAPSHOTS,
     STREAM,
+    move,
     numbers,
     prepare,
+    publish,
     read_all,
     read_replica,
     take_snapshot,
     wait_healthy,
 )
+
+from liftbridge.client import StatusCode
 
 
 @scenario
@@ -89,3 +93,21 @@ async def test_setting_that_changes_while_a_log_opens_takes_effect(cluster):
     await trio.sleep(8)
     for name in cluster.names:
         assert await read_replica(name) == numbers(1, 10), name
+
+
+@scenario
+async def test_new_leader_that_cannot_commit_reports_no_old_high_watermark(cluster):
+    await cluster.form(size=5)
+    async with cluster.client() as client:
+        await client.create_stream(STREAM, replication_factor=2, min_isr=2)
+        await move(client, "s4", "s5")
+        await publish(client, numbers(1, 10))
+    cluster.kill("s4", "s5")  # before either has stored the high watermark
+    await wait_state("s1", "s5", "FENCED")
+    await start(cluster, "s4")
+    await calls.poll_for("s4", lambda: leader(cluster))
+    with calls.refused(StatusCode.UNAVAILABLE, "cannot tell which messages are committed"):
+        await calls.rpc("s4", "FetchPartitionMetadata", stream=STREAM)
+    await start(cluster, "s5")
+    await wait_healthy(cluster)
+    assert (await calls.rpc("s4", "FetchPartitionMetadata", stream=STREAM)).metadata.highWatermark == 9

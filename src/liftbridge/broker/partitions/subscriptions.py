@@ -99,7 +99,7 @@ async def confirm_leader(partition: PartitionReplica, *, established: bool = Fal
     """Make sure that a replica which leads has not been deposed. Raises RpcFailedError if that is unknown.
 
     The replica may learn of its successor meanwhile, so check its state afterwards. With `established`, also
-    wait until its high watermark is as high as that of earlier leaders, if it can commit at all.
+    wait until its high watermark is as high as that of earlier leaders, or fail if it cannot commit.
     """
     data = partition.data
     if partition.cut_off:
@@ -115,7 +115,11 @@ async def confirm_leader(partition: PartitionReplica, *, established: bool = Fal
         if partition.cut_off:
             raise ended(partition)
         if len(partition.model.isr) < partition.model.required_isr(partition.stream.guarantees):
-            return
+            text = (
+                f"the new leader of {partition} cannot tell which messages are committed until enough "
+                "replicas are in sync; start the servers that `liftbridge cluster status` names"
+            )
+            raise rpc_error(Reason.UNAVAILABLE, text)
         await partition.waiters.wait()
 
 
