@@ -111,3 +111,20 @@ async def test_new_leader_that_cannot_commit_reports_no_old_high_watermark(clust
     await start(cluster, "s5")
     await wait_healthy(cluster)
     assert (await calls.rpc("s4", "FetchPartitionMetadata", stream=STREAM)).metadata.highWatermark == 9
+
+
+@scenario
+async def test_copy_that_lacks_recent_metadata_is_recognized(cluster):
+    """Otherwise it and a server that has missed the operation could elect a controller without it."""
+    await cluster.form()
+    await prepare(cluster)
+    await trio.sleep(2)
+    shutil.copytree(cluster.directories["s3"], "copy")
+    await calls.create("s3", "recent")
+    await trio.sleep(2)
+    cluster.kill("s3")
+    shutil.rmtree(cluster.directories["s3"])
+    shutil.copytree("copy", cluster.directories["s3"])
+    cluster.start("s3")
+    await wait_log("s3", "restored from an outdated copy")
+    await wait_healthy(cluster)

@@ -14,8 +14,6 @@ from pathlib import Path
 import trio
 from chaos.progress import DISK_SECONDS, NATS_SECONDS
 
-from liftbridge.broker.datadir.revision import REVISION_FILE
-from liftbridge.core.metadata.revision import RANDOM_BITS
 from virtual_cluster.cluster import Cluster
 from virtual_cluster.disk import JOURNAL, LOGS
 from virtual_cluster.world import world
@@ -78,16 +76,9 @@ def _copy_of(name: str) -> Path:
 
 
 def copy_disks(cluster: Cluster) -> None:
-    """Take the copies for the fault "old-copy", as snapshots of running machines.
-
-    Each gets the previous revision, as if it were a minute old. A server cannot recognize a younger copy, and
-    with a second fault such a copy can lose committed metadata.
-    """
+    """Take the copies for the fault "old-copy", as snapshots of running machines."""
     for name in cluster.names:
         shutil.copytree(cluster.directories[name], _copy_of(name))
-        file = _copy_of(name) / REVISION_FILE
-        revision = file.read_text().split()[1]
-        file.write_text(file.read_text().replace(revision, str(int(revision) - (1 << RANDOM_BITS)), 1))
 
 
 def _lose_disk(cluster: Cluster, name: str) -> None:

@@ -343,7 +343,7 @@ class ClusterMembershipManager:
         Arguments:
             roles: the callbacks that inspect and move this broker's partitions.
             power_lost: whether the machine may have lost power or rebooted since the last run.
-            stored: returns a value that changes whenever messages or metadata are stored.
+            stored: returns a value that changes whenever messages are stored.
         """
         controller = self.controller
         await self._refuse_duplicate()
@@ -387,7 +387,8 @@ class ClusterMembershipManager:
             task_status.started()
             moving = ReplicaReassigner(controller, self.internal_factors)
             nursery.start_soon(self._keep_inventory)
-            nursery.start_soon(self._exchange.run, stored)
+            raft = controller.consensus
+            nursery.start_soon(self._exchange.run, stored, lambda: (raft.core.term, raft.core.log.persisted))
             nursery.start_soon(self._note_refill)
             for role in (self._duplicates, registration, sessions, membership, moving):
                 nursery.start_soon(role.run)

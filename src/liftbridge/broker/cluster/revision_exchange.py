@@ -13,13 +13,16 @@ from collections.abc import Callable
 import trio
 
 from liftbridge.broker.datadir.revision import DataDirRevisionStore
+from liftbridge.broker.periodic import next_check
 from liftbridge.broker.requests import NOTHING, PeerRequest, RequestRouter
 from liftbridge.proto import internal_pb2
 
 REVISION = PeerRequest("data.revision", internal_pb2.NewRevision, NOTHING)
-# How often the revision increases while data is being written.
+# How often the revision increases while messages are being written.
 REVISION_INTERVAL = 60.0
-POLL_INTERVAL = 5.0
+# A change of the metadata increases it at the next poll. A copy that is not recognized has forgotten Raft
+# entries and votes, with which it could help to elect a controller that lacks committed operations.
+POLL_INTERVAL = 1.0
 
 logger = logging.getLogger("liftbridge.cluster")
 
@@ -31,16 +34,18 @@ class DataDirRevisionBroadcaster:
         self._revisions = revisions
         self._requests = requests
 
-    async def run(self, stored: Callable[[], object]) -> None:
-        """Periodically increase the data directory's revision if data was written. Runs until cancelled.
+    async def run(self, messages: Callable[[], object], metadata: Callable[[], object]) -> None:
+        """Increase the data directory's revision after writes, until cancelled.
 
-        `stored` returns a value that changes with every write.
+        The arguments return values that change with every write of their kind.
         """
-        seen, since = stored(), trio.current_time()
+        seen, since = (messages(), metadata()), trio.current_time()
         while True:
-            await trio.sleep(POLL_INTERVAL)
-            if stored() != seen and trio.current_time() >= since + REVISION_INTERVAL:
-                seen, since = stored(), trio.current_time()
+            await trio.sleep_until(next_check(POLL_INTERVAL))
+            is_urgent = metadata() != seen[1] and bool(self._requests.linked())
+            is_due = trio.current_time() >= since + REVISION_INTERVAL and (messages(), metadata()) != seen
+            if is_urgent or is_due:
+                seen, since = (messages(), metadata()), trio.current_time()
                 if await self.renew():
                     await self._broadcast()
             elif self._revisions.unsaved:

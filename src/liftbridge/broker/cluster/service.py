@@ -71,7 +71,7 @@ class MetadataService(BaseServerService):
                 self.cluster.run,
                 partitions,
                 power_lost=storage.power_lost,
-                stored=lambda: (sum(storage.flusher.counts), self.controller.state.applied_index),
+                stored=lambda: sum(storage.flusher.counts),
             )
         )
         self.tasks.start_soon(self._nats_paths.run)

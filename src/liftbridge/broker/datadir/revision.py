@@ -35,6 +35,7 @@ class DataDirRevisionStore(DataDirectoryRevision):
         self._known = _read(self._file)
         super().__init__(self._known.pop(server_id, 0))
         self._saved = dict(self._known)
+        self._noise = secrets.randbits(RANDOM_BITS)  # the same for all revisions of this process
 
     @property
     def others(self) -> Mapping[str, int]:
@@ -54,7 +55,7 @@ class DataDirRevisionStore(DataDirectoryRevision):
 
     def rise(self) -> None:
         """Store a new revision. Raises OSError."""
-        revision = self.following(secrets.randbits(RANDOM_BITS))
+        revision = self.following(self._noise)
         self._write(revision)
         self.issue(revision)
 

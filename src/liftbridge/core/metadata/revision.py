@@ -27,14 +27,15 @@ class DataDirectoryRevision:
     def __init__(self, stored: int) -> None:
         self.own = self._inherited = stored
         self.newer = 0
-        self._issued: set[int] = set()  # the revisions that this process has issued
+        self._issued: set[int] = set()  # the low bits of the revisions that this process has issued
 
     def compare(self, revision: int) -> None:
         """Check a `revision` of this directory that another server remembers.
 
         If this directory never had that revision, it is an outdated copy, and `newer` is set.
         """
-        if revision > self._inherited and revision not in self._issued:
+        is_issued = revision <= self.own and revision % (1 << RANDOM_BITS) in self._issued
+        if revision > self._inherited and not is_issued:
             self.newer = max(self.newer, revision)
 
     def begin_anew(self, now_ms: int) -> None:
@@ -52,5 +53,5 @@ class DataDirectoryRevision:
 
     def issue(self, revision: int) -> None:
         """Make a revision the current one, after it has been written to disk."""
-        self._issued.add(revision)
+        self._issued.add(revision % (1 << RANDOM_BITS))
         self.own = revision
