@@ -6,9 +6,12 @@
 #include <stdio.h>
 #include <stdlib.h>
 #include <string.h>
+#include <sys/stat.h>
 #include <sys/syscall.h>
+#include <sys/sysmacros.h>
 #include <sys/utsname.h>
 #include <sys/vfs.h>
+#include <time.h>
 #include <unistd.h>
 
 static int called(const char *name, int fd)
@@ -25,7 +28,19 @@ static int called(const char *name, int fd)
 
 int fdatasync(int fd) { return called("fdatasync", fd); }
 
-int syncfs(int fd) { return called("syncfs", fd); }
+time_t seconds_passed; /* only syncfs and the test advance the clock */
+
+int clock_gettime(clockid_t clock, struct timespec *now)
+{
+    *now = (struct timespec){1000 + seconds_passed, 0};
+    return 0;
+}
+
+int syncfs(int fd)
+{
+    seconds_passed += atol(getenv("SYNC_SECONDS"));
+    return called("syncfs", fd);
+}
 
 int sync_file_range(int fd, off_t start, off_t length, unsigned flags)
 {
@@ -45,6 +60,14 @@ int fstatfs64(int fd, struct statfs64 *system)
 {
     system->f_type = atol(getenv("SYNC_FILE_SYSTEM"));
     return 0;
+}
+
+int fstat64(int fd, struct stat64 *status)
+{
+    int result = fstatat64(fd, "", status, AT_EMPTY_PATH);
+    if (S_ISREG(status->st_mode))
+        status->st_dev = makedev(atoi(getenv("SYNC_DEVICE_MAJOR")), 1);
+    return result;
 }
 
 int open64(const char *path, int flags, ...)

@@ -17,6 +17,7 @@ from typing import TYPE_CHECKING, BinaryIO
 from liftbridge.admin.deferred import backup_pb2, lc, trio
 from liftbridge.admin.errors import CommandError, ExitStatus
 from liftbridge.backup.reporting import BackupReporter
+from liftbridge.util.durable_files import sync_file
 from liftbridge.util.private_files import open_private
 
 if TYPE_CHECKING:
@@ -69,7 +70,7 @@ def _sync_and_check(file: BinaryIO, path: Path) -> None:
     from liftbridge.backup.file_format import read_blocks
 
     file.flush()
-    os.fsync(file.fileno())
+    sync_file(file.fileno())
     file.seek(0)
     for _ in read_blocks(file, str(path)):
         pass

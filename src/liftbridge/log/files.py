@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import fcntl
 import os
 import shutil
 import sys
@@ -11,7 +10,7 @@ from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
-from liftbridge.util.durable_files import replace_file, sync_directory
+from liftbridge.util.durable_files import replace_file, sync_directory, sync_file
 from liftbridge.util.sync_progress import note_sync
 
 SEGMENT_SUFFIX = ".log"
@@ -42,12 +41,7 @@ def remove_segment(segment: Path) -> None:
 
 
 if sys.platform == "darwin":
-
-    def sync_data(fd: int) -> None:
-        """Sync the content of a file. On macOS, fsync does not empty the cache of the drive."""
-        fcntl.fcntl(fd, fcntl.F_FULLFSYNC)
-        note_sync()
-
+    sync_data = sync_file
 else:
 
     def sync_data(fd: int) -> None:

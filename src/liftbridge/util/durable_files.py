@@ -9,9 +9,9 @@ All functions block, and raise OSError.
 
 from __future__ import annotations
 
+import errno
 import fcntl
 import os
-import sys
 import tempfile
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager, suppress
@@ -33,11 +33,25 @@ def no_hook(step: str) -> None:
 
 def sync_file(descriptor: int) -> None:
     """Sync the content and metadata of a file. A failure is final, because the disk's state is unknown."""
-    if sys.platform == "darwin":
-        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)  # on macOS, fsync leaves the data in the drive's cache
-    else:
+    if not _sync_through_drive_cache(descriptor):
         os.fsync(descriptor)
     note_sync()
+
+
+def _sync_through_drive_cache(descriptor: int) -> bool:
+    """Sync a file with F_FULLFSYNC, because fsync on macOS leaves the data in the drive's cache.
+
+    Returns False where the call does not exist: on other systems, and on file systems such as SMB.
+    """
+    if not hasattr(fcntl, "F_FULLFSYNC"):
+        return False
+    try:
+        fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
+    except OSError as error:
+        if error.errno in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
+            return False
+        raise
+    return True
 
 
 def sync_directory(directory: Path) -> None:
@@ -114,7 +128,7 @@ def replacing(path: Path) -> Iterator[BinaryIO]:
     """
     descriptor, name = tempfile.mkstemp(prefix=f".{path.name}.", dir=path.parent)
     with (
-        _sync_and_rename(descriptor, Path(name), path, os.fsync, (BaseException,), no_hook),
+        _sync_and_rename(descriptor, Path(name), path, sync_file, (BaseException,), no_hook),
         os.fdopen(descriptor, "wb", closefd=False) as file,
     ):
         yield file

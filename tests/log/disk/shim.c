@@ -27,6 +27,7 @@
 #include <string.h>
 #include <sys/mman.h>
 #include <sys/stat.h>
+#include <sys/sysmacros.h>
 #include <sys/uio.h>
 #include <sys/utsname.h>
 #include <sys/vfs.h>
@@ -665,6 +666,14 @@ int fstatfs(int fd, struct statfs *system)
 int fstatfs64(int fd, struct statfs64 *system)
 {
     return fstatfs(fd, (struct statfs *)system);
+}
+
+int fstat64(int fd, struct stat64 *status)
+{
+    int rc = fstatat64(fd, "", status, AT_EMPTY_PATH);
+    if (favours_syncfs && major(status->st_dev) == 0)
+        status->st_dev = makedev(8, minor(status->st_dev)); /* a block device, even in tmpfs or a container */
+    return rc;
 }
 #endif
 
