@@ -134,7 +134,7 @@ def _replace_disk() -> None:
 
     def read_text(path: Path, *args: Any, **more: Any) -> str:
         if path == BOOT_ID and (machine := _machine()):
-            return f"boot-{machine.boots}"
+            return f"{machine.name}-{machine.boots}"
         return real_read_text(path, *args, **more)
 
     def no_sendfile(*_: object) -> None:
