@@ -43,13 +43,6 @@ def restart(server, version=None):
     server.start()
 
 
-def remove_hold(server):
-    """Restart without the file that records a hold. A running server may write it again."""
-    assert server.stop() == 0
-    (server.data_dir / "upgrade").unlink()
-    server.start()
-
-
 def values(client, stream):
     with client.subscribe(stream, start="earliest", stop="latest") as messages:
         return [message.value for message in messages]
@@ -91,16 +84,20 @@ def test_ordinary_traffic_leaves_the_way_back_open(tmp_path, version):
         assert client.fetch_cursor("kept", "s", 0) == 0
 
 
-def test_request_for_a_new_feature_finishes_the_upgrade_unless_it_is_held(tmp_path):
+def test_request_for_a_new_feature_is_refused_until_the_upgrade_is_finished(tmp_path):
     with started_with(tmp_path, "0.2.0") as (server, client):
         restart(server)
+        with pytest.raises(RpcError, match="`liftbridge cluster upgrade finish` does that"):
+            client.create_stream("two", ["a", "b"])
+        with (
+            pytest.raises(RpcError, match="has to be finished for work queues"),
+            client.queue("s", group="q") as jobs,
+        ):
+            next(jobs)
+        cli(server, "stream", "copy", "s", "copy")
         assert "is held" in cli(server, "cluster", "upgrade", "hold").out
         server.config["clustering.upgrade.finish.delay"] = "100ms"
         restart(server)
-        with pytest.raises(
-            RpcError, match=r"an operator has put it on hold. `liftbridge cluster upgrade finish`"
-        ):
-            client.create_stream("two", ["a", "b"])
         client.cluster.edit_stream("s", retention_max_age=timedelta(days=1))  # the old release knows that
         (document,) = cli(server, "cluster", "status", "--json").documents
         assert (document["upgrade"]["held"], document["upgrade"]["finish_time"]) == (True, None)
@@ -108,7 +105,7 @@ def test_request_for_a_new_feature_finishes_the_upgrade_unless_it_is_held(tmp_pa
         restart(server, "0.2.0")
         restart(server)
         assert client.cluster.status().upgrade.held
-        remove_hold(server)
+        client.cluster.finish_upgrade()
         with Worker(server.api(), "s"):
             pass
         assert client.cluster.status().upgrade.finished
@@ -157,19 +154,21 @@ def test_work_queue_of_the_last_release_continues_after_a_rollback(tmp_path):
         assert client.cluster.status().upgrade.rollback_version == "0.3.0"
 
 
-def test_restore_of_a_queue_finishes_the_upgrade_unless_it_is_held(tmp_path):
+def test_copy_and_restore_of_a_queue_leave_the_way_back_open(tmp_path):
     backup = str(tmp_path / "s.backup")
     with started_with(tmp_path, "0.3.0") as (server, client):
         with Worker(server.api(), "s") as worker:
             worker.settle(done=worker.offsets(1))
         restart(server)
         cli(server, "backup", "s", "-o", backup)
-        client.cluster.hold_upgrade()
-        assert "an operator has put it on hold" in cli(server, "restore", backup, "--as", "held").err
-        assert not client.cluster.status().upgrade.finished
-        remove_hold(server)
+        for command in (["restore", backup, "--as", "restored"], ["stream", "copy", "s", "copy"]):
+            said = cli(server, *command).err
+            assert "are left out" in said and "`liftbridge cluster upgrade finish`" in said
+        restart(server, "0.3.0")
+        assert values(client, "copy") == values(client, "restored") == [b"before"]
+        restart(server)
+        client.cluster.finish_upgrade()
         assert "left out" not in cli(server, "restore", backup, "--as", "whole").err
-        assert client.cluster.status().upgrade.finished
 
 
 def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):
@@ -189,7 +188,7 @@ def test_hold_in_a_mixed_cluster_and_finish_without_a_server(tmp_path):
         restart(second)
         first.wait_log("all servers run")
         assert third.stop() == 0
-        with pytest.raises(RpcError, match="an operator has put it on hold"):
+        with pytest.raises(RpcError, match="has to be finished"):
             client.create_stream("two", ["a", "b"])
         until(lambda: client.cluster.status().broker("s2").state.value == "fenced")
         cli(first, "cluster", "upgrade", "finish")
@@ -210,7 +209,7 @@ def test_only_an_operator_finishes_while_a_server_is_down(tmp_path):
         for server in servers.all:
             server.config["clustering.upgrade.finish.delay"] = "100ms"
         restart(first)
-        with pytest.raises(RpcError, match="no answer from s1"):
+        with pytest.raises(RpcError, match="has to be finished"):
             client.create_stream("two", ["a", "b"])
         assert client.cluster.status().upgrade.rollback_version == "0.2.0"
         second.start()

@@ -53,7 +53,7 @@ from liftbridge.broker.stream_state.description import (
 )
 from liftbridge.broker.stream_state.kinds import KINDS, ConsumerStateStoreSet
 from liftbridge.broker.stream_state.state import import_state, read_page
-from liftbridge.core.metadata.features import FOLLOWING_LEVEL
+from liftbridge.core.metadata.features import FOLLOWING_LEVEL, check_usable
 from liftbridge.core.metadata.mirrors import refuse_mirror
 from liftbridge.core.metadata.model import (
     StreamRecord,
@@ -86,7 +86,6 @@ class RestoreHandler:
     def __init__(self, services: ServiceRegistry, stores: ConsumerStateStoreSet, describe: Describe) -> None:
         self._config = services.config
         self._controller = services[MetadataService].controller
-        self._upgrade = services[MetadataService].upgrade
         self._streams = services[PartitionService].streams
         self._readiness = services[PartitionService].readiness
         self._pausing = services[PartitionService].pausing
@@ -161,7 +160,11 @@ class RestoreHandler:
             max_request_bytes=self._config.limits.request_max_bytes,
         )
         if request.has_queues:
-            response.queues_refusal = await self._upgrade.obstacle_to(FOLLOWING_LEVEL)
+            state = self._controller.state
+            try:
+                check_usable(FOLLOWING_LEVEL, state.usable_level, state.brokers.values(), "restoring queues")
+            except MetadataError as refusal:
+                response.queues_refusal = refusal.text
         return response
 
     def _check(self, definition: api_pb2.CreateStreamRequest) -> None:

@@ -11,6 +11,7 @@ each server keeps the hold in its file `upgrade`, together with the time at whic
 upgraded.
 
 Invariants:
+- Only an operator or the timer finishes an upgrade. A request for a new feature is refused until then.
 - An upgrade finishes automatically only if every server has confirmed that it is not on hold.
 - Servers are sealed and held in the order of their ids, so if a hold and a finish are requested concurrently,
   the one that reaches the first server wins.
@@ -96,7 +97,6 @@ class UpgradeManager:
         self._lock = trio.Lock()
         self._follow_level()
         controller.subscribe(lambda *_: self._follow_level(), self._follow_level)
-        controller.prepare_upgrade = self._prepare
         requests.serve(UPGRADE, self._answer)
 
     @property
@@ -159,38 +159,6 @@ class UpgradeManager:
 
     # -- finishing without an operator
 
-    async def obstacle_to(self, level: int) -> str:
-        """Return why `MetadataController.require_level` would fail now, or "". This changes nothing."""
-        if level <= self._state.usable_level:
-            return ""
-        if outdated := [broker.id for broker in self._brokers() if broker.feature_level < level]:
-            return f"an older release runs on {', '.join(outdated)}"
-        obstacle = self._obstacle(await self._reports())
-        return obstacle and f"the upgrade is not finished, and {obstacle}; see `liftbridge cluster status`"
-
-    async def _prepare(self, level: int, feature: str) -> None:
-        """Store the format version that `feature` needs on all servers.
-
-        Fails if the upgrade is on hold, or if a server does not respond and might therefore have a hold.
-        """
-        reports = await self._reports()
-        if obstacle := self._obstacle(reports):
-            raise _refusal(
-                f"the upgrade to liftbridge {__version__} has to be finished for {feature}, but {obstacle}. "
-                "`liftbridge cluster upgrade finish` finishes it, which rules out a rollback"
-            )
-        logger.info("finishing the upgrade because a client has asked for a feature that needs it")
-        await self._seal(reports, UpgradeRequest(seal=level, override_hold=_any_sealed(reports.values())))
-
-    def _obstacle(self, reports: dict[str, UpgradeReport]) -> str:
-        """Return why the upgrade cannot be finished automatically, or "" if it can."""
-        if _any_sealed(reports.values()):
-            return ""
-        if any(report.held for report in reports.values()):
-            return "an operator has put it on hold"
-        silent = [broker.id for broker in self._brokers() if broker.id not in reports]
-        return f"there is no answer from {', '.join(silent)}" if silent else ""
-
     async def run(self) -> None:
         """Finish the upgrade when it is due, and then return. This server has to be an active member."""
         was_open, logged = not self._finished, ""
@@ -232,9 +200,13 @@ class UpgradeManager:
         reports = await self._reports()
         if _any_sealed(reports.values()):
             await self.finish()
-        elif not self._obstacle(reports) and not _remaining(reports.values()):
+        elif self._none_holds(reports) and not _remaining(reports.values()):
             await self._seal(reports, UpgradeRequest(seal=FEATURE_LEVEL))
             await self._controller.propose(FinishUpgradeOperation(FEATURE_LEVEL))
+
+    def _none_holds(self, reports: dict[str, UpgradeReport]) -> bool:
+        """Whether every server has answered that the upgrade is not on hold."""
+        return all(each.id in reports and not reports[each.id].held for each in self._brokers())
 
     # -- requests to the servers
 

@@ -31,7 +31,7 @@ import secrets
 import time
 import uuid
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -66,7 +66,7 @@ from liftbridge.core.metadata.features import (
     EXPLICIT_UPGRADE_LEVEL,
     FEATURE_LEVEL,
     check_level,
-    check_support,
+    check_usable,
     level_of,
     supported_level,
 )
@@ -129,8 +129,6 @@ class MetadataController:
         broker: the id of this server.
         consensus: the Raft node of this server.
         guarantees_of: returns the guarantees of a stream with the given settings.
-        prepare_upgrade: called with a level and the feature that needs it, before the level takes effect.
-            It raises MetadataError to prevent that.
     """
 
     def __init__(
@@ -161,7 +159,6 @@ class MetadataController:
         self._stream_defaults = stream_defaults or StreamSettings()
         self._lock = trio.Lock()
         self._shared_refresh = CoalescedCall(self.refresh)
-        self.prepare_upgrade: Callable[[int, str], Awaitable[None]] | None = None
 
     @classmethod
     async def start(
@@ -264,8 +261,8 @@ class MetadataController:
 
         `decide` sees all operations that were committed before this call. It is not called again after it has
         returned an operation. Errors that it raises are passed on. Otherwise this returns and raises as
-        `propose` does. If the operation needs a feature level that is not in effect yet, the upgrade is
-        finished first (`require_level`).
+        `propose` does. If the operation needs a feature level that is not in effect yet, it is refused
+        (`require_level`).
 
         Arguments:
             decide: None commits nothing, and only makes `state` current.
@@ -298,8 +295,7 @@ class MetadataController:
                         return (await self._commit(operation)).take()
                 if needs_upgrade:
                     await self.require_level(level_of(operation), "this change")
-                    deadline = max(deadline, trio.current_time() + CONTROLLER_TIMEOUT)
-                    continue
+                    continue  # the upgrade is finished, and this server did not know it yet
                 # The controller commits the operation. Wait until it is applied here too.
                 with trio.CancelScope(deadline=deadline):
                     index = await self._client.ask(PROPOSE, operation.encode())
@@ -338,22 +334,10 @@ class MetadataController:
         return level_of(operation) <= supported_level(self.state.brokers.values())
 
     async def require_level(self, level: int, feature: str) -> None:
-        """Put feature level `level` into effect, because a client wants `feature`, such as "work queues".
-
-        If necessary, this finishes the upgrade, which rules out a rollback. Raises MetadataError, with
-        FAILED_PRECONDITION if a broker runs an older release or an operator holds the upgrade.
-        """
-        if level <= self.state.usable_level:
-            return
-        await self.refresh()
-        if level <= self.state.usable_level:
-            return
-        brokers = self.state.brokers.values()
-        check_support(level, brokers, feature)
-        target = min(supported_level(brokers), FEATURE_LEVEL)
-        if self.prepare_upgrade is not None:
-            await self.prepare_upgrade(target, feature)
-        await self.propose(FinishUpgradeOperation(target))
+        """Raise MetadataError unless the level that a client needs for `feature` is usable."""
+        if level > self.state.usable_level:
+            await self.refresh()
+            check_usable(level, self.state.usable_level, self.state.brokers.values(), feature)
 
     async def _decide(self, decide: Decide, deadline: float = math.inf) -> Operation | None:
         """Call `decide` on the current metadata and return its result. Raises MetadataError,

@@ -47,7 +47,7 @@ class ClusterUpgradeMixin(ClusterMixinBase):
         return upgrade_status_of((await self._call("FinishUpgrade", request, timeout)).upgrade)
 
     async def hold_upgrade(self, *, timeout: float | None = None) -> UpgradeStatus:
-        """Keep a rollback possible until `finish_upgrade`. Requests for new features fail in the meantime.
+        """Keep a rollback possible until `finish_upgrade`.
 
         Raises:
             RpcError: FAILED_PRECONDITION if the upgrade is finished.

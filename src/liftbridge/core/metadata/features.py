@@ -174,6 +174,16 @@ def check_support(level: int, brokers: Iterable[RegisteredBroker], feature: str 
             )
 
 
+def check_usable(level: int, usable: int, brokers: Iterable[RegisteredBroker], feature: str) -> None:
+    """Raise FAILED_PRECONDITION if a feature needs a level that only a finished upgrade provides."""
+    if level > usable:
+        check_support(level, brokers, feature)
+        raise _failed(
+            f"the upgrade of the cluster has to be finished for {feature}; "
+            "`liftbridge cluster upgrade finish` does that, and rules out a rollback"
+        )
+
+
 def first_release_with(level: int) -> str:
     """Return the version of the first release that supports a level, or "" for a future one."""
     return next((version for supported, version in _RELEASES.items() if supported >= level), "")
