@@ -30,6 +30,10 @@ def server_ssl_context(tls: TlsConfig) -> ssl.SSLContext | None:
     if tls.client_auth_enabled:
         tokens = tls.client_authz_enabled and tls.client_authz_tokens is not None
         context.verify_mode = ssl.CERT_OPTIONAL if tokens else ssl.CERT_REQUIRED
+        # A resumed session skips the verification of the certificate chain, and would get a new ticket, so a
+        # client could outlast its certificates forever. See also `accept_tls`.
+        context.options |= ssl.OP_NO_TICKET
+        context.num_tickets = 0
         if tls.client_auth_ca is None:
             context.load_default_certs(ssl.Purpose.CLIENT_AUTH)
         else:

@@ -4,6 +4,7 @@ Tests: tests/cli/access/test_cli_connection.py.
 """
 
 import ssl
+import time
 
 from liftbridge.net.sockets import SocketConnection
 
@@ -23,7 +24,7 @@ async def accept_tls(connection: SocketConnection, context: ssl.SSLContext) -> N
     the handshake starts, as it does for port scans and health checks.
     """
     try:
-        await connection.start_tls(context)
+        session = await connection.start_tls(context)
     # Python before 3.11.4 raises SSLZeroReturnError for an unexpected end of the stream.
     except (ssl.SSLEOFError, ssl.SSLZeroReturnError) as error:
         raise TlsRefusedError(_HUNG_UP) from error
@@ -33,6 +34,10 @@ async def accept_tls(connection: SocketConnection, context: ssl.SSLContext) -> N
         await connection.finish()
         uses_tls = alert or "ALERT" in (error.reason or "")
         raise TlsRefusedError(_reason(error) if uses_tls else "it does not use TLS") from error
+    # TLS 1.2 can resume a session even without a ticket, and OpenSSL then verifies no certificate.
+    certificate = session.getpeercert() if session.session_reused else None
+    if certificate and ssl.cert_time_to_seconds(str(certificate["notAfter"])) < time.time():
+        raise TlsRefusedError("its certificate is refused: certificate has expired")
 
 
 def _reason(error: ssl.SSLError) -> str:
