@@ -130,6 +130,14 @@ groups:
           summary: "Group {{ $labels.group }} falls behind on stream {{ $labels.stream }}: {{ $value }} messages"
           description: Its consumers handle fewer messages than are published. `liftbridge group describe` shows them.
 
+      - alert: LiftbridgeGroupLagIncomplete
+        expr: liftbridge_series_omitted{kind="group"} > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} does not report the lag of {{ $value }} positions of groups"
+          description: Remove abandoned groups with `liftbridge group delete`, or raise http.metrics.max.partitions.
+
       - alert: LiftbridgeQueueBlocked
         expr: liftbridge_queues_blocked > 0
         for: 1m

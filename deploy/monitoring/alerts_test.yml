@@ -125,3 +125,17 @@ tests:
               summary: Retention has removed unfinished jobs from 1 queues of a:9300
               description: Raise the retention or add workers. The alert ends after a day, or with `liftbridge queue purge --lost`.
       - {eval_time: 15m, alertname: LiftbridgeJobsLost}
+
+  - name: too many groups
+    interval: 1m
+    input_series:
+      - {series: 'liftbridge_series_omitted{job="liftbridge", instance="a:9300", kind="group"}', values: "101x30"}
+      - {series: 'liftbridge_series_omitted{job="liftbridge", instance="a:9300", kind="partition"}', values: "2000x30"}
+    alert_rule_test:
+      - eval_time: 20m
+        alertname: LiftbridgeGroupLagIncomplete
+        exp_alerts:
+          - exp_labels: {severity: warning, job: liftbridge, instance: "a:9300", kind: group}
+            exp_annotations:
+              summary: a:9300 does not report the lag of 101 positions of groups
+              description: Remove abandoned groups with `liftbridge group delete`, or raise http.metrics.max.partitions.

@@ -5,13 +5,15 @@ https://prometheus.io/docs/instrumenting/exposition_formats/
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+import heapq
+from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Literal, TypeAlias
+from typing import Literal, TypeAlias, TypeVar
 
 CONTENT_TYPE = "text/plain; version=0.0.4; charset=utf-8"
 
 Kind: TypeAlias = Literal["counter", "gauge", "histogram"]
+_T = TypeVar("_T")
 
 _LABEL = str.maketrans({"\\": r"\\", '"': r"\"", "\n": r"\n"})
 _HELP = str.maketrans({"\\": r"\\", "\n": r"\n"})
@@ -48,6 +50,17 @@ class MetricFamilies(list[MetricFamily]):
 
     A metric with labels is added without a value, and gets its samples afterwards.
     """
+
+    def __init__(self) -> None:
+        text = "Partitions, groups, queues or mirrors that have no series, because there are too many."
+        self.omitted = self.gauge("series_omitted", text)
+
+    def worst(
+        self, kind: str, items: Collection[_T], limit: int, badness: Callable[[_T], float]
+    ) -> Collection[_T]:
+        """Return the items that get series of their own, at most `limit`, and count the others as omitted."""
+        self.omitted.add(max(0, len(items) - limit), kind=kind)
+        return items if len(items) <= limit else heapq.nlargest(limit, items, key=badness)
 
     def add(self, kind: Kind, name: str, text: str, value: float | None = None) -> MetricFamily:
         family = MetricFamily(f"liftbridge_{name}", kind, text)

@@ -150,6 +150,7 @@ def test_metrics_of_too_many_partitions_are_summed(server):
     publish(api, "orders", b"x")
     found = metrics(server)
     assert not any(name.startswith("liftbridge_partition_") for name in found)
+    assert found["liftbridge_series_omitted{kind=partition}"] >= 2
     assert found["liftbridge_messages_received_total{}"] == 1
 
 

@@ -174,6 +174,20 @@ def exposed(server, series):
     return text if f"{series}\n" in text else ""
 
 
+def test_groups_that_are_furthest_behind_keep_their_series(tmp_path):
+    config = {"http.listen": "127.0.0.1:0", "cursors.stream.partitions": 1, "http.metrics.max.partitions": 2}
+    with Server(tmp_path / "server", config) as server:
+        stubs = server.api()
+        create(stubs, "orders")
+        publish_many(stubs, "orders", [b"x"] * 7)
+        for group, offset in {"a": 6, "billing": 0, "c": 6, "mail": 2, "e": 5}.items():
+            handled(stubs, group, "orders", offset)
+        server.stop()
+        server.start()  # which computes the lag at once
+        text = until(lambda: exposed(server, 'liftbridge_series_omitted{kind="group"} 3'))
+        assert re.findall(r'group_lag{group="(\w+)".* (\d+)', text) == [("billing", "6"), ("mail", "4")]
+
+
 def test_group_lag_metric_survives_a_restart(tmp_path):
     config = {"http.listen": "127.0.0.1:0", "cursors.stream.partitions": 2}
     with Server(tmp_path / "server", config) as server:

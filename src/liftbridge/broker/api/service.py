@@ -219,8 +219,7 @@ class ApiService(BaseServerService):
         lags = self._group_lags.current
         text = "Messages that a consumer group has yet to read, for the positions that this server stores."
         family = found.gauge("group_lag", text)
-        if len(lags) <= self._services.config.http.metrics_max_partitions:
-            for each in lags:
-                labels = {"group": each.group, "stream": each.stream, "partition": str(each.partition)}
-                family.add(each.lag, **labels)
+        limit = self._services.config.http.metrics_max_partitions
+        for each in found.worst("group", lags, limit, lambda each: each.lag):
+            family.add(each.lag, group=each.group, stream=each.stream, partition=str(each.partition))
         found.gauge("group_lag_max", "The largest group lag.", max((each.lag for each in lags), default=0))

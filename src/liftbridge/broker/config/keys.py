@@ -432,7 +432,8 @@ class HttpConfig:
     """† Require a token to read `/metrics`, and to see in `/readyz` why the server is not ready. Needs
     `tls.client.authz.tokens`."""
     metrics_max_partitions: int = _option(values.integer(), 1000)
-    """† If the server has more partitions than this, it reports totals instead of per-partition metrics."""
+    """† If the server has more partitions than this, it reports totals instead of per-partition metrics.
+    Of groups, queues and mirrors, it reports this many: those that are furthest behind."""
 
 
 @dataclass(frozen=True)

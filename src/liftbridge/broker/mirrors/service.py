@@ -205,8 +205,7 @@ class MirrorService(BaseServerService):
         lags = found.gauge("mirror_lag", text)
         text = "Time since the last moment for which a mirror is known to have everything of its source."
         ages = found.gauge("mirror_behind_seconds", text)
-        largest_lag, largest_age, now = 0, 0.0, time.time_ns()
-        all_known = True
+        now, mirrors = time.time_ns(), list[tuple[float, int | None, dict[str, str]]]()
         for key in self._tasks:
             partition = self._leading(key)
             progress = (
@@ -216,15 +215,15 @@ class MirrorService(BaseServerService):
                 continue
             lag = progress.lag(partition.data.high_watermark)
             age = max(0, now - (progress.complete_ns or partition.stream.creation_ns)) / 1e9
-            largest_lag, largest_age = max(largest_lag, lag or 0), max(largest_age, age)
-            all_known = all_known and lag is not None
-            if len(self._tasks) <= self._max_listed:
-                labels = {"stream": partition.stream.name, "partition": str(key[1])}
-                ages.add(age, **labels)
-                if lag is not None:
-                    lags.add(lag, **labels)
+            mirrors.append((age, lag, {"stream": partition.stream.name, "partition": str(key[1])}))
+        for age, lag, labels in found.worst("mirror", mirrors, self._max_listed, lambda each: each[0]):
+            ages.add(age, **labels)
+            if lag is not None:
+                lags.add(lag, **labels)
+        largest_lag = max((lag or 0 for _, lag, _ in mirrors), default=0)
+        largest_age = max((age for age, _, _ in mirrors), default=0)
         largest = found.gauge("mirror_lag_max", "The largest lag of a mirror that this server leads.")
-        if largest_lag or all_known:
+        if largest_lag or all(lag is not None for _, lag, _ in mirrors):
             largest.add(largest_lag)
         found.gauge("mirror_behind_seconds_max", "The longest time that any mirror is behind.", largest_age)
         text = "Offsets that the source of a mirror has removed before they were copied."

@@ -1,7 +1,7 @@
 """Collects the metrics of a server and its process on request, from the counters of its services.
 
 The data path maintains no counters just for metrics. The number of time series grows only with the number of
-partitions. Beyond `http.metrics.max.partitions`, only totals over all partitions are reported.
+partitions. `http.metrics.max.partitions` limits it, and `series_omitted` counts what is left out.
 """
 
 from __future__ import annotations

@@ -229,10 +229,12 @@ class PartitionService(BaseServerService):
             "bytes_received_total": counts.bytes_received,
             "messages_refused_total": counts.messages_refused,
         }
+        listed = partitions if len(partitions) <= self._max_listed else ()
+        metrics.omitted.add(len(partitions) - len(listed), kind="partition")
         for name, kind, text, attribute in _PARTITION_METRICS:
             value_of = attrgetter(attribute)
             family = metrics.add(kind, f"partition_{name}", text)
-            for partition in partitions if len(partitions) <= self._max_listed else ():
+            for partition in listed:
                 labels = {"stream": partition.stream.name, "partition": str(partition.model.id)}
                 family.add(value_of(partition), **labels)
             if name in _SUMMED:

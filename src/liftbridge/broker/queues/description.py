@@ -114,7 +114,7 @@ def open_jobs(state: QueueState) -> list[pb.OpenJob]:
 def add_metrics(
     found: MetricFamilies, described: Mapping[tuple[str, int, str], pb.QueuePartition], max_labelled: int
 ) -> None:
-    """Add the queue metrics. Series with per-queue labels are omitted beyond `max_labelled` queues."""
+    """Add the queue metrics. Only the `max_labelled` queues with the oldest jobs get series of their own."""
     wall = time.time_ns()
     ages = {
         key: max(0, wall - each.oldest_timestamp) / SECOND if each.oldest_timestamp else 0
@@ -124,7 +124,7 @@ def add_metrics(
     counters = [(found.counter(name, text), field) for name, field, text in _COUNTERS]
     workers = found.gauge("queue_workers", "Workers of a queue.")
     oldest = found.gauge("queue_oldest_seconds", "Age of the oldest job that is waiting or in progress.")
-    for key, each in described.items() if len(described) <= max_labelled else ():
+    for key, each in found.worst("queue", described.items(), max_labelled, lambda item: ages[item[0]]):
         labels = {"stream": key[0], "partition": str(key[1]), "group": key[2]}
         for family, field in (*gauges, *counters):
             family.add(int(getattr(each, field)), **labels)
