@@ -13,6 +13,7 @@ from liftbridge.bench import disk, output
 from liftbridge.bench.errors import BenchError
 from liftbridge.bench.server import ServerUnderTest, address, own_server
 from liftbridge.util.progress import ProgressBar
+from liftbridge.util.user_text import path_in
 
 SYNC_POLICIES = ("never", "interval", "always")
 STOP_SECONDS = 20.0
@@ -32,7 +33,7 @@ def add_arguments(
     output.add_arguments(parser)
     parser.add_argument(
         "--data-dir",
-        type=Path,
+        type=path_in,
         default=Path(),
         help="where the server's temporary data directory is made; its disk is measured (current directory)",
     )

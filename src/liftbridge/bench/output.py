@@ -12,6 +12,7 @@ from typing import TextIO
 
 from liftbridge.bench import plot, report
 from liftbridge.bench.errors import BenchError
+from liftbridge.util.user_text import path_in
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -19,7 +20,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--csv", metavar="FILE", help="write a line for each run, - for standard output instead of the text"
     )
-    parser.add_argument("--plot", type=Path, metavar="FILE.png", help="draw the result; needs matplotlib")
+    parser.add_argument("--plot", type=path_in, metavar="FILE.png", help="draw the result; needs matplotlib")
 
 
 def check(options: argparse.Namespace) -> None:
@@ -29,7 +30,7 @@ def check(options: argparse.Namespace) -> None:
     if options.plot is not None:
         plot.check(options.plot)
     for name in (options.csv if options.csv != "-" else None, options.plot):
-        if name is not None and not Path(name).parent.is_dir():
+        if name is not None and not path_in(str(name)).parent.is_dir():
             raise BenchError(f"{Path(name).parent} is not a directory; create it, or write elsewhere")
 
 
@@ -48,7 +49,7 @@ def write(
     if options.csv == "-":
         write_csv(sys.stdout, options.command, machine, results)
     elif options.csv is not None:
-        with Path(options.csv).open("w", newline="") as file:
+        with path_in(options.csv).open("w", newline="") as file:
             write_csv(file, options.command, machine, results)
     if options.plot is not None:
         plot.draw(options.plot, options.command, machine, results)

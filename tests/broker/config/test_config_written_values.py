@@ -6,8 +6,8 @@ from pathlib import Path
 import pytest
 
 from liftbridge.broker.config import ConfigError, ServerConfig, load
-from liftbridge.broker.config.values import file_path
-from liftbridge.broker.config.written_values import EXACT, PATHS, SECRETS, suspicions
+from liftbridge.broker.config.mirror_sources import read_sources
+from liftbridge.broker.config.written_values import EXACT, SECRETS, suspicions
 
 SECRET = "correct horse battery"
 
@@ -29,9 +29,8 @@ def kinds(section, prefix=""):
             yield from kinds(field.default_factory, f"{key}.")
 
 
-def test_every_path_and_secret_is_known_here():
+def test_every_secret_is_known_here():
     found = list(kinds(ServerConfig))
-    assert {key for key, kind in found if kind.accepts == file_path().accepts} == PATHS
     assert {key for key, kind in found if kind.hide("x") == "(hidden)"} == SECRETS
 
 
@@ -88,8 +87,19 @@ def test_home_directory_is_found_unless_there_is_data_from_before(tmp_path, monk
     assert config.data_dir.absolute() == tmp_path / "~/logs"
     (said,) = suspicions(config, {})
     assert f"the data is in {tmp_path}/~/logs" in said
-    with pytest.raises(ConfigError, match=r"data.dir: .* write the whole path \(.*lift.yaml, line 1\)"):
+    with pytest.raises(ConfigError, match=r"data.dir: .*lift.yaml, line 1\).* write the whole path"):
         loaded(tmp_path, "data.dir: ~nobody-of-this-name/logs\n")
+
+
+def test_home_directory_is_found_for_the_configuration_and_the_sources_of_mirrors(tmp_path, monkeypatch):
+    monkeypatch.setenv("HOME", str(tmp_path))
+    (tmp_path / "lift.yaml").write_text("mirrors.sources.file: ~/etc/sources.yaml\n")
+    (tmp_path / "etc").mkdir()
+    (tmp_path / "etc/sources.yaml").write_text(
+        "eu: {servers: [eu:9292], token.file: ~/eu.token, tls.ca: ca.pem}"
+    )
+    source = read_sources(load("~/lift.yaml", {}, {}).mirrors.sources_file)["eu"]
+    assert (source.token_file, source.ca) == (tmp_path / "eu.token", tmp_path / "etc/ca.pem")
 
 
 def test_port_in_host_is_the_port_that_clients_get(tmp_path):

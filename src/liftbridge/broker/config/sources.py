@@ -14,7 +14,6 @@ from __future__ import annotations
 import difflib
 import re
 from collections.abc import Collection, Iterator, Mapping
-from pathlib import Path
 from typing import Any
 
 import yaml
@@ -22,7 +21,7 @@ import yaml
 from liftbridge.broker.config.values import ConfigError, Raw, RawConfigValue, shown
 from liftbridge.broker.config.written_values import prepared
 from liftbridge.util.limited_files import read_limited
-from liftbridge.util.user_text import TextDecodingError, decode
+from liftbridge.util.user_text import TextDecodingError, decode, path_in
 
 MAX_FILE_BYTES = 64 * 1024
 MAX_VALUES = 10_000
@@ -60,10 +59,10 @@ class _StrictYamlLoader(yaml.SafeLoader):
 def from_file(path: str) -> dict[str, RawConfigValue]:
     """Return the settings of the YAML file at `path`. Raises ConfigError if it cannot be read or parsed."""
     try:
-        data = read_limited(Path(path), MAX_FILE_BYTES)
+        data = read_limited(path_in(path), MAX_FILE_BYTES)
     except OSError as error:
         raise ConfigError(f"cannot read the configuration file {path}: {error.strerror or error}") from None
-    except ValueError as error:  # a path with a NUL in it
+    except ValueError as error:  # a path with a NUL in it, or the home directory of an unknown user
         raise ConfigError(f"cannot read the configuration file {shown(path)}: {error}") from None
     return from_yaml(data, path)
 

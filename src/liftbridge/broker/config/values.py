@@ -28,6 +28,7 @@ from liftbridge.util.quantities import (
     parse_size,
     parse_whole,
 )
+from liftbridge.util.user_text import path_in
 
 INT32_MAX = 2**31 - 1
 
@@ -238,13 +239,13 @@ def name(default: str | None = None) -> ConfigValueParser[str | None]:
 
 
 def file_path() -> ConfigValueParser[Path | None]:
-    """Return the parser for paths. An empty string counts as unset. The file system is not accessed."""
+    """Return the parser for paths. An empty string counts as unset, and `~` is the home directory."""
 
     def parse(raw: Raw) -> Path | None:
         value = _single(raw)
         if _CONTROL.search(value):
             raise ValueError
-        return Path(value) if value else None
+        return path_in(value) if value else None
 
     return ConfigValueParser("a path", parse, name="file")
 

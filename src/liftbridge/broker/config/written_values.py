@@ -1,7 +1,7 @@
 """Normalizes configuration values before they are parsed.
 
-Quotes and spaces around a value are removed, `~` becomes the home directory, and a port in `host` moves to
-`port`. Secrets, server ids and namespaces stay unchanged, because other servers may already use the exact
+Quotes and spaces around a value are removed, and a port in `host` moves to `port`.
+Secrets, server ids and namespaces stay unchanged, because other servers may already use the exact
 same string. `suspicions` warns if one of them looks wrong.
 
 Invariant: earlier releases did not normalize `data.dir`. If one of them created a directory under the
@@ -10,44 +10,23 @@ unnormalized name, such as a literal `~`, the server keeps using that directory.
 
 from __future__ import annotations
 
+import os
 import re
 from collections.abc import Iterator, Mapping
 from dataclasses import fields, is_dataclass
 from pathlib import Path
 
-from liftbridge.broker.config.values import ConfigError, Raw, RawConfigValue
-from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE, OLD_KEYS_SETTING
-from liftbridge.util.user_text import is_variable, path_in, suspicion, unwrapped
+from liftbridge.broker.config.values import Raw, RawConfigValue
+from liftbridge.log.encryption_keys import MASTER_KEY_VARIABLE
+from liftbridge.util.user_text import is_variable, suspicion, unwrapped
 
 SECRETS = frozenset({"clustering.secret", "nats.password", "nats.token"})
 EXACT = SECRETS | {"clustering.server.id", "clustering.namespace"}
-PATHS = frozenset(
-    {
-        "data.dir",
-        "clustering.secret.file",
-        "clustering.tls.ca",
-        "tls.key",
-        "tls.cert",
-        "tls.client.auth.ca",
-        "tls.client.authz.model",
-        "tls.client.authz.policy",
-        "tls.client.authz.tokens",
-        "mirrors.sources.file",
-        "nats.credentials",
-        "nats.embedded.config",
-        "nats.password.file",
-        "nats.tls.ca",
-        "nats.tls.cert",
-        "nats.tls.key",
-        "nats.token.file",
-        OLD_KEYS_SETTING,
-    }
-)
 _HOST_AND_PORT = re.compile(r"([^\s:\[\]]+|\[[^\[\]]+\]):([0-9]{1,5})")
 
 
 def prepared(settings: Mapping[str, RawConfigValue]) -> dict[str, RawConfigValue]:
-    """Return the normalized settings of one source. Raises ConfigError."""
+    """Return the normalized settings of one source."""
     found = {key: _prepared(key, setting) for key, setting in settings.items()}
     host, port = found.get("host"), found.get("port")
     match = _host_and_port(host)
@@ -79,14 +58,10 @@ def _host_and_port(host: RawConfigValue | None) -> re.Match[str] | None:
 
 def _prepared(key: str, setting: RawConfigValue) -> RawConfigValue:
     value = setting.value
-    if value is None or key in EXACT:
+    # `file_path` needs the exact name of a file that has quotes in its name.
+    if value is None or key in EXACT or (isinstance(value, str) and os.path.lexists(value)):
         return setting
     clean: Raw = unwrapped(value) if isinstance(value, str) else tuple(map(unwrapped, value))
-    if key in PATHS and isinstance(value, str) and clean:
-        try:
-            clean = str(path_in(value))
-        except ValueError as error:
-            raise ConfigError(f"{key}: {error} ({setting.origin})") from None
     return RawConfigValue(clean, setting.origin)
 
 

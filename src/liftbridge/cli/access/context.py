@@ -102,7 +102,7 @@ def _save(
 
 
 def _absolute(path: str | None) -> str | None:
-    return str(Path(path).expanduser().absolute()) if path else None
+    return str(Path(path).absolute()) if path else None
 
 
 def _list(

@@ -65,13 +65,14 @@ def _add_action(action: argparse.ArgumentParser, work: TokenAction) -> None:
     file = action.add_argument(
         "--file",
         type=Path,
+        default=os.environ.get(FILE_VARIABLE) or DEFAULT_FILE,
         metavar="FILE",
         help=f"the server's tls.client.authz.tokens file (default: ${FILE_VARIABLE}, else ./{DEFAULT_FILE})",
     )
     completes(file, "file")
 
     def run(options: argparse.Namespace) -> int:
-        path = Path(options.file or os.environ.get(FILE_VARIABLE) or DEFAULT_FILE).absolute()
+        path = options.file.absolute()
 
         def do() -> None:
             try:

@@ -8,6 +8,7 @@ import os
 import sys
 from collections.abc import Awaitable, Callable, Mapping
 from contextlib import AbstractAsyncContextManager
+from pathlib import Path
 from typing import TypeAlias
 
 from liftbridge.admin.connection import (
@@ -24,14 +25,23 @@ from liftbridge.admin.formatting import as_json, plain
 from liftbridge.admin.values import seconds
 from liftbridge.cli.common.output import CommandOutput
 from liftbridge.cli.common.parsing import argument, integer
-from liftbridge.util.user_text import composition_hint
+from liftbridge.util.user_text import composition_hint, path_in
 
 ClientAction: TypeAlias = "Callable[[argparse.Namespace, lc.Client, CommandOutput], Awaitable[None]]"
 
 
 def completes(action: argparse.Action, kind: str) -> None:
-    """Set what the shell completes for an argument: `file`, `stream`, `context` or `broker`."""
+    """Set what the shell completes for an argument: `file`, `stream`, `context` or `broker`.
+
+    A `file` is also read with `path_in`, because shells leave the `~` in `--file=~/name` as it is.
+    """
     action.completes = kind  # type: ignore[attr-defined]
+    if kind == "file":
+        convert = action.type if callable(action.type) else str
+        # A text that `path_in` does not change is passed on exactly, since it may be a URL.
+        action.type = argument(
+            lambda text: convert(text if (path := path_in(text)) == Path(text) else str(path))
+        )
 
 
 def add_json(parser: argparse.ArgumentParser) -> None:

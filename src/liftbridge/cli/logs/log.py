@@ -20,7 +20,7 @@ from liftbridge.admin.logs import LOG_DIRECTORIES
 from liftbridge.admin.values import MAX_OFFSET, check_text
 from liftbridge.cli.common.output import CommandOutput, note
 from liftbridge.cli.common.parsing import CommandParser, argument, integer
-from liftbridge.cli.common.session import add_connection, add_connection_settings, add_json, run
+from liftbridge.cli.common.session import add_connection, add_connection_settings, add_json, completes, run
 from liftbridge.cli.logs import INTACT, UNUSABLE
 
 _VERIFY_HELP = """Check every file of the logs under DIR. For each problem, report its location, the affected
@@ -87,7 +87,7 @@ def parser() -> argparse.ArgumentParser:
         description=_RESTORE_HELP,
         allow_abbrev=True,
     )
-    restore.add_argument("directory", metavar="DIR", type=Path, help=LOG_DIRECTORIES)
+    completes(restore.add_argument("directory", metavar="DIR", type=Path, help=LOG_DIRECTORIES), "file")
     restore.add_argument(
         "stream", metavar="STREAM", type=argument(check_text), help="the stream to publish to"
     )
@@ -112,7 +112,7 @@ def _add(actions: Any, name: str, summary: str, text: str) -> argparse.ArgumentP
         formatter_class=argparse.RawDescriptionHelpFormatter,
         allow_abbrev=True,
     )
-    parser.add_argument("directory", metavar="DIR", type=Path, help=LOG_DIRECTORIES)
+    completes(parser.add_argument("directory", metavar="DIR", type=Path, help=LOG_DIRECTORIES), "file")
     add_json(parser)
     parser.set_defaults(run=partial(_run, name))
     return parser

@@ -23,6 +23,7 @@ from liftbridge.admin.dev.settings import (
     start_console_process,
 )
 from liftbridge.cli.common.parsing import CommandParser
+from liftbridge.cli.common.session import completes
 
 if TYPE_CHECKING:
     from liftbridge.admin.dev.supervisor import ServerProcess
@@ -36,7 +37,10 @@ def parser() -> argparse.ArgumentParser:
         description="Start a local server or cluster together with a NATS server, for development.",
         allow_abbrev=True,
     )
-    parser.add_argument("--data-dir", "-d", default="./data", help="data directory (default: ./data)")
+    completes(
+        parser.add_argument("--data-dir", "-d", default="./data", help="data directory (default: ./data)"),
+        "file",
+    )
     parser.add_argument("--port", "-p", type=int, default=9292, help="gRPC port (default: 9292)")
     parser.add_argument(
         "--nats-port",
