@@ -3,11 +3,23 @@
 import shutil
 from datetime import timedelta
 
+import pytest
 import trio
+from chaos.progress import CUT_OFF_SECONDS, DISK_SECONDS
 from virtual_cluster import calls
-from virtual_cluster.disk import LOGS
+from virtual_cluster.disk import JOURNAL, LOGS
+from virtual_cluster.raw_rpc import CallEndedError
 from virtual_cluster.scenarios import scenario
-from virtual_cluster.servers import choose_leader, leader, restart, start, stop, wait_log, wait_state
+from virtual_cluster.servers import (
+    choose_leader,
+    form_quiet,
+    leader,
+    restart,
+    start,
+    stop,
+    wait_log,
+    wait_state,
+)
 from virtual_cluster.steps import (
     FREQUENT_SNAPSHOTS,
     STREAM,
@@ -19,6 +31,7 @@ from virtual_cluster.steps import (
     read_replica,
     take_snapshot,
     wait_healthy,
+    within,
 )
 
 from liftbridge.client import StatusCode
@@ -128,3 +141,28 @@ async def test_copy_that_lacks_recent_metadata_is_recognized(cluster):
     cluster.start("s3")
     await wait_log("s3", "restored from an outdated copy")
     await wait_healthy(cluster)
+
+
+@pytest.mark.parametrize("fault", ["cut-from-servers", "cut-from-controller"])
+@scenario
+async def test_server_that_is_cut_off_while_it_stops_does_not_wait_for_a_controller(cluster, fault):
+    await form_quiet(cluster)
+    await prepare(cluster, "s3")
+    async with calls.subscription("s3") as call:
+        cluster.network.cut("s3", *(["s1", "s2"] if fault == "cut-from-servers" else ["s1"]))
+        cluster.stop("s3")
+        with within(CUT_OFF_SECONDS, "s3 ends the subscription and exits"):
+            with pytest.raises((CallEndedError, ConnectionResetError)):  # the latter stands for GOAWAY
+                await call.receive()
+            assert await cluster.wait_exit("s3") is None
+
+
+@scenario
+async def test_controller_whose_disk_hangs_while_it_stops_is_replaced(cluster):
+    await form_quiet(cluster)
+    await prepare(cluster, "s1")
+    cluster.disks["s1"].hang(only=JOURNAL)
+    cluster.stop("s1")
+    with within(DISK_SECONDS, "acks resume"):
+        await calls.send_until_acked("s2", b"11")
+        await calls.poll(lambda: calls.create("s2", "new", timeout=1), lambda _: True)

@@ -31,6 +31,7 @@ from liftbridge.broker.api.state_stores import ClusterStateStores
 from liftbridge.broker.api.stream_admin import StreamAdmin
 from liftbridge.broker.api.stream_readers import DescribeReadersHandler
 from liftbridge.broker.authz.access import AccessControlService
+from liftbridge.broker.cluster.fitness import FitnessService
 from liftbridge.broker.cluster.service import MetadataService
 from liftbridge.broker.connections.service import ConnectionService
 from liftbridge.broker.datadir.service import StorageService
@@ -189,9 +190,10 @@ class ApiService(BaseServerService):
         self._forwarder.go_subscriptions.before_leaving()
         if self._queues is not None:
             await self._queues.stop()
-        await self._metadata.cluster.transfer_leadership(
-            self._partitions.transfer.transfer_all, self._partitions.readiness.wait
-        )
+        with self._services[FitnessService].until_cut_off:
+            await self._metadata.cluster.transfer_leadership(
+                self._partitions.transfer.transfer_all, self._partitions.readiness.wait
+            )
         # A server that was removed from the cluster leads nothing any more, but may still hold messages that
         # it must hand to the new leaders of its former partitions.
         await self._services[ReplicationService].held_messages.wait_all_taken()

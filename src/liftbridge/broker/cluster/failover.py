@@ -67,7 +67,7 @@ class FailoverService(BaseServerService):
         return await self._proof.ask()
 
     async def _run(self) -> None:
-        while not self._services.stopping:
+        while True:
             if self._cluster.runs:
                 await self._check()
             await trio.sleep_until(next_check(POLL_INTERVAL))

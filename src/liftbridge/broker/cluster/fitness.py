@@ -10,6 +10,7 @@ Invariants:
 - While the server is serving, `/readyz` and gRPC health follow from `unfitness` alone.
 - The time without a lease is counted in polls, so a process that resumes after a suspension can renew its
   lease first. Until then, it gives no answer that needs one.
+- The verdicts and their consequences continue during a shutdown, which needs the controller and the disk too.
 
 Tests: tests/virtual/test_virtual_cut_off.py, tests/virtual/test_virtual_reports.py.
 """
@@ -41,6 +42,8 @@ class FitnessService(BaseServerService):
     Attributes:
         cut_off: the problem while this server has lost its cluster, and otherwise None. A server cannot tell
             whether it is cut off or the others are down.
+        until_cut_off: a scope for the last steps of a shutdown that need a controller. It is cancelled when
+            this server is both stopping and cut off.
     """
 
     def __init__(self, services: ServiceRegistry) -> None:
@@ -50,6 +53,7 @@ class FitnessService(BaseServerService):
         self._controller = services[MetadataService].controller
         self._polls_without_lease = 0
         self.cut_off: ServerProblem | None = None
+        self.until_cut_off = trio.CancelScope()
 
     async def start(self) -> None:
         self.tasks.start_soon(self._poll)
@@ -91,9 +95,11 @@ class FitnessService(BaseServerService):
         return await self._storage.try_to_sync()
 
     async def _poll(self) -> None:
-        while not self._services.stopping:
-            if self._cluster.runs and not self._cluster.removal:
+        while True:
+            if self._cluster.runs and not (self._cluster.removal or self._cluster.sessions.has_left):
                 self._check_lease()
+            if self._services.stopping and self.cut_off is not None:
+                self.until_cut_off.cancel()
             self._connections.health.notify()
             await trio.sleep_until(next_check(POLL_INTERVAL))
 
@@ -133,5 +139,5 @@ class FitnessService(BaseServerService):
             for broker in self._controller.state.brokers.values()
             if broker.node_id in voters
             and broker.id != self._controller.broker
-            and not self._cluster.is_linked(broker.id)
+            and broker.id not in self._cluster.peers.linked
         )

@@ -62,7 +62,9 @@ class ClusterHealthService(BaseServerService):
                 if polls >= DOWN_POLLS:
                     logger.info("server %s is back", name)
             elif broker.state is BrokerState.FENCED and name != self._controller.broker:
-                starting = self._cluster.is_linked(name) and self._active_epochs.get(name) != broker.epoch
+                starting = (
+                    name in self._cluster.peers.linked and self._active_epochs.get(name) != broker.epoch
+                )
                 self._polls_down[name] = polls if starting else polls + 1
                 if polls < DOWN_POLLS <= self._polls_down[name]:
                     logger.warning(

@@ -146,14 +146,17 @@ class BrokerSessionManager:
             self._controller.broker
         )
 
+    @property
+    def has_left(self) -> bool:
+        """Whether the controller has fenced this stopping broker and reassigned its leaderships."""
+        return self.leaving and not self._controller.state.registry.alive(self._controller.broker)
+
     async def wait_active(self) -> None:
         """Wait until this broker is active."""
         await self._controller.wait_until(lambda: self.active)
 
     async def wait_left(self) -> None:
-        """Wait until the controller has fenced this stopping broker and reassigned its leaderships."""
-        controller = self._controller
-        await controller.wait_until(lambda: not controller.state.registry.alive(controller.broker))
+        await self._controller.wait_until(lambda: self.has_left)
 
     def leave(self) -> None:
         """Announce that this broker is stopping."""
