@@ -98,7 +98,6 @@ async def test_random_faults(cluster):
     )
     world.log(f"{size} servers with {settings}")
     if upgrading:
-        world.allows_blocking_syncs = True  # the format version is stored that way on purpose
         moments.create_unfinished_upgrade(cluster.machine("s1").disk.directory, "s1")
     elif world.choices.random() < 0.3:
         settings |= SEED

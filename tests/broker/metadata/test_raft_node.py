@@ -47,6 +47,9 @@ class Words:
     def __init__(self) -> None:
         self.words: list[bytes] = []
 
+    async def prepare(self, change: bytes | RaftStateSnapshot) -> None:
+        pass
+
     def apply(self, index: int, data: bytes) -> object:
         self.words.append(data)
         return len(self.words)

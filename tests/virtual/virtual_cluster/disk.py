@@ -29,7 +29,7 @@ import trio
 from disk import powerloss
 from disk.powerloss import Event, Kind
 
-from virtual_cluster.threads import block_on, is_in_thread
+from virtual_cluster.threads import block_on
 from virtual_cluster.world import Changes, world
 
 LOGS, JOURNAL = "streams", "metadata"  # values of `only`
@@ -98,7 +98,7 @@ class Disk:
     def sync(self, descriptor: int) -> None:
         position, error = _CHANGES.stat().st_size, 0
         if (self._seconds or self.fails) and self._affects(descriptor):
-            if self._seconds and (is_in_thread() or not world.allows_blocking_syncs):
+            if self._seconds:
                 block_on(partial(self._wait, world.now()), "a sync")
             error = errno.EIO if self.fails else 0
         self._syncs.append((position, Event(Kind.SYNC, os.fstat(descriptor).st_ino, 0, "", b"", error)))

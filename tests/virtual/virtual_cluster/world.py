@@ -97,7 +97,6 @@ class World(trio.abc.Clock):
         entropy: replaces the randomness of the operating system.
         choices: is for scenarios, whose draws thus do not depend on the traffic.
         faults: what the servers did that must fail the run, even if the scenario passes.
-        allows_blocking_syncs: whether a sync in the event loop ignores a slow disk, and is no fault.
     """
 
     network: Network
@@ -108,7 +107,6 @@ class World(trio.abc.Clock):
         self.log_listeners: list[Callable[[str], None]] = []
         self.traffic = hashlib.sha256()
         self.faults: list[str] = []
-        self.allows_blocking_syncs = False
         self._now = 0.0
         self._timers: list[tuple[float, int, Callable[[], None]]] = []
         self._timer_numbers = itertools.count()

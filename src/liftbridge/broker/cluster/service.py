@@ -63,6 +63,7 @@ class MetadataService(BaseServerService):
         delay = self._config.clustering.upgrade_finish_delay / 1e9
         self.upgrade = UpgradeManager(self.controller, self._data, cluster.requests, delay)
         self._is_open = True
+        await self.upgrade.open()
 
     async def join(self, partitions: LocalPartitionCallbacks, storage: StorageService) -> None:
         """Start participating in the cluster. Returns when the other servers can connect to this one."""

@@ -15,6 +15,8 @@ Invariants:
 - An upgrade finishes automatically only if every server has confirmed that it is not on hold.
 - Servers are sealed and held in the order of their ids, so if a hold and a finish are requested concurrently,
   the one that reaches the first server wins.
+- A server that was not sealed, because it was down or is new, stores the format version before it applies the
+  level.
 
 Tests: tests/cli/clusters/test_cli_upgrade.py, tests/system/clustering/test_rollback.py.
 """
@@ -73,7 +75,7 @@ class _UpgradeProgress:
 
 
 class UpgradeManager:
-    """Tracks, holds and finishes a cluster upgrade. Create it before any log is opened, and call `run`.
+    """Tracks, holds and finishes a cluster upgrade. Call `open` before any log is opened, and then `run`.
 
     Arguments:
         delay: seconds between the upgrade of the last server and the automatic finish.
@@ -91,13 +93,15 @@ class UpgradeManager:
         self._controller, self._state = controller, controller.state
         self._data_dir, self._requests, self._delay = data.path, requests, delay
         self._format = data.format_version
-        self._attempted_format = -1
         self._progress = _UpgradeProgress() if self._finished else _read_progress(data.path / UPGRADE_FILE)
         self._grace_end = trio.current_time() + min(delay, STARTUP_GRACE_SECONDS)
         self._lock = trio.Lock()
-        self._follow_level()
-        controller.subscribe(lambda *_: self._follow_level(), self._follow_level)
+        controller.before_new_level(self._follow_level)
         requests.serve(UPGRADE, self._answer)
+
+    async def open(self) -> None:
+        """Store the format version of the level in effect, which also repairs its files."""
+        await self._follow_level(self._state.feature_level)
 
     @property
     def _finished(self) -> bool:
@@ -245,7 +249,7 @@ class UpgradeManager:
                 if request.hold and self._format < FEATURE_LEVEL:
                     await self._store_progress(replace(self._progress, held=True))
                 elif request.seal > self._format and (request.override_hold or not self._progress.held):
-                    self._store_format(request.seal)
+                    await self._store_format(request.seal)
         except MetadataError as error:
             return UpgradeReport(error=error.text)
         return self._report()
@@ -256,20 +260,17 @@ class UpgradeManager:
         remaining = max(self._delay - elapsed, self._grace_end - trio.current_time(), 0)
         return UpgradeReport(held=progress.held, format_version=self._format, remaining_seconds=remaining)
 
-    def _follow_level(self) -> None:
-        """Raise the data directory's format version to the cluster's feature level, if it is lower."""
-        version = max(self._format, self._state.feature_level, 1)
-        if version > self._attempted_format:
-            self._attempted_format = version
-            try:
-                self._store_format(version)
-            except MetadataError as error:
-                logger.error("%s; do not start an earlier release on this directory", error.text)  # noqa: TRY400
-
-    def _store_format(self, version: int) -> None:
-        # This blocks the event loop, once per upgrade, so that no partition writes in the meantime.
+    async def _follow_level(self, level: int) -> None:
+        """Raise the data directory's format version to a feature level, if it is lower."""
         try:
-            store_format_version(self._data_dir, version)
+            async with self._lock:
+                await self._store_format(max(self._format, level, 1))
+        except MetadataError as error:
+            logger.error("%s; do not start an earlier release on this directory", error.text)  # noqa: TRY400
+
+    async def _store_format(self, version: int) -> None:
+        try:
+            await trio.to_thread.run_sync(store_format_version, self._data_dir, version)
         except OSError as error:
             raise _refusal(f"the format version cannot be stored in {self._data_dir}: {error}") from error
         self._format = version

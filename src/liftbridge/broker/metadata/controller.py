@@ -38,6 +38,7 @@ from pathlib import Path
 from typing import TypeAlias
 
 import trio
+from google.protobuf.message import DecodeError
 
 from liftbridge.broker.datadir.identity import METADATA_DIRECTORY, DataDirectory, DataDirectoryError
 from liftbridge.broker.metadata.controller_client import ControllerClient
@@ -92,7 +93,7 @@ from liftbridge.core.metadata.validation import (
     resolve_replication_factor,
 )
 from liftbridge.core.raft import EntryKind, RaftMessageBase, RaftNodeOptions, RaftStateSnapshot
-from liftbridge.proto.internal_pb2 import MetadataAnswer
+from liftbridge.proto.internal_pb2 import ClusterSnapshot, MetadataAnswer
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
 
@@ -243,6 +244,10 @@ class MetadataController:
         """
         self._metadata.subscribers.append(subscriber)
         self._metadata.restored.append(restored)
+
+    def before_new_level(self, store: Callable[[int], Awaitable[None]]) -> None:
+        """Await `store(level)` before a higher feature level takes effect here. It must not raise."""
+        self._metadata.store_level = store
 
     async def propose(self, operation: Operation) -> Outcome:
         """Commit an operation. On return it is durable and applied here, and all subscribers were called.
@@ -711,6 +716,7 @@ class _MetadataStateMachine:
     Attributes:
         subscribers: called for every operation that has changed it.
         restored: called when a snapshot has replaced it.
+        store_level: awaited before its feature level rises.
         replay_seconds: the processor time for applying the operations, without their subscribers.
     """
 
@@ -718,6 +724,7 @@ class _MetadataStateMachine:
         self.state = ClusterState()
         self.subscribers: list[Subscriber] = []
         self.restored: list[Callable[[], None]] = []
+        self.store_level: Callable[[int], Awaitable[None]] | None = None
         self.replay_seconds = 0.0
         self._directory = directory
         self._recent: OrderedDict[int, _AppliedOperation] = OrderedDict()
@@ -742,6 +749,21 @@ class _MetadataStateMachine:
         if since < self._complete_after:
             raise MetadataError(Reason.INTERNAL, OUTCOME_UNKNOWN_TEXT)
         return None
+
+    async def prepare(self, change: bytes | RaftStateSnapshot) -> None:
+        """Call `store_level` if an operation or a snapshot is about to raise the feature level."""
+        if self.store_level is None or self.state.in_effect(FEATURE_LEVEL):
+            return
+        try:
+            if isinstance(change, RaftStateSnapshot):
+                level = ClusterSnapshot.FromString(change.state).feature_level
+            else:
+                self.state.check(operation := operations.decode(change))
+                level = level_of(operation)
+        except (DecodeError, OperationError, MetadataError):
+            return  # `apply` or `restore` refuses it
+        if self.state.feature_level < level <= FEATURE_LEVEL:
+            await self.store_level(level)
 
     def apply(self, index: int, data: bytes) -> _AppliedOperation:
         """Apply an operation.

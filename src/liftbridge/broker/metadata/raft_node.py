@@ -30,9 +30,10 @@ import logging
 import secrets
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 import trio
 
@@ -71,8 +72,6 @@ REPLAY_TO_SNAPSHOT = 5
 # The maximum number of uncommitted proposals, of unanswered reads, and of batches that wait for the disk.
 MAX_WAITING = 4096
 
-T = TypeVar("T")
-
 
 class NotRaftLeaderError(Exception):
     """This node is not the leader, or lost leadership before the entry was committed. `ControllerClient`
@@ -108,6 +107,9 @@ class RaftRole:
 
 
 class ReplicatedStateMachine(Protocol):
+    async def prepare(self, change: bytes | RaftStateSnapshot) -> None:
+        """Store whatever must be on disk before a committed command or a leader's snapshot takes effect."""
+
     def apply(self, index: int, data: bytes) -> object:
         """Apply a committed command. The return value, a result or a rejection, goes to the proposer."""
 
@@ -357,6 +359,8 @@ class RaftNode:
         nodes apply them in parallel.
         """
         if ready.snapshot is not None:
+            with self._timing_writes():
+                await self._machine.prepare(ready.snapshot)
             self._restore(ready.snapshot)
         self.core.persisted(ready.token)
         for message in ready.later:
@@ -365,7 +369,7 @@ class RaftNode:
             for _ in range(PASSES_TO_SEND):
                 await trio.lowlevel.cancel_shielded_checkpoint()
         for entry in ready.committed:
-            self._apply(entry)
+            await self._apply(entry)
             await trio.lowlevel.cancel_shielded_checkpoint()
 
     def _note_role(self) -> None:
@@ -431,14 +435,16 @@ class RaftNode:
                 if hard_state is not None or entries:
                     journal.save(hard_state, entries)
 
-        await self._write(store)
+        with self._timing_writes():
+            await trio.to_thread.run_sync(store)
 
-    async def _write(self, write: Callable[[], T]) -> T:
-        """Run a write to the journal in a worker thread, and time it for `stalled_for`."""
+    @contextmanager
+    def _timing_writes(self) -> Iterator[None]:
+        """Time the writes of the block for `stalled_for`."""
         self._writing = SyncProgress()
         try:
             with self._writing.counting():
-                return await trio.to_thread.run_sync(write)
+                yield
         finally:
             self._writing = None
 
@@ -447,10 +453,12 @@ class RaftNode:
         self.applied = snapshot.meta.index
         self._wake()
 
-    def _apply(self, entry: RaftLogEntry) -> None:
+    async def _apply(self, entry: RaftLogEntry) -> None:
         assert entry.index == self.applied + 1, (entry.index, self.applied)
         result = None
         if entry.kind is EntryKind.COMMAND:
+            with self._timing_writes():
+                await self._machine.prepare(entry.data)
             result = self._machine.apply(entry.index, entry.data)
         self.applied = entry.index
         self._wake()
@@ -492,7 +500,8 @@ class RaftNode:
             return snapshot
 
         try:
-            snapshot = await self._write(take)
+            with self._timing_writes():
+                snapshot = await trio.to_thread.run_sync(take)
         except JournalError as error:
             logger.error("%s", error)  # noqa: TRY400 (a traceback would add nothing)
             return
