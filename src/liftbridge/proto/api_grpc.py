@@ -51,6 +51,12 @@ class APIServicer(purerpc.Servicer):
     async def ReportConsumerGroupCoordinator(self, input_message):
         raise NotImplementedError()
 
+    async def Append(self, input_message):
+        raise NotImplementedError()
+
+    async def FetchKey(self, input_message):
+        raise NotImplementedError()
+
     @property
     def service(self) -> purerpc.Service:
         service_obj = purerpc.Service(
@@ -200,6 +206,24 @@ class APIServicer(purerpc.Servicer):
                 liftbridge_dot_proto_dot_api__pb2.ReportConsumerGroupCoordinatorResponse,
             )
         )
+        service_obj.add_method(
+            "Append",
+            self.Append,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_api__pb2.AppendRequest,
+                liftbridge_dot_proto_dot_api__pb2.PublishResponse,
+            )
+        )
+        service_obj.add_method(
+            "FetchKey",
+            self.FetchKey,
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_api__pb2.FetchKeyRequest,
+                liftbridge_dot_proto_dot_api__pb2.FetchKeyResponse,
+            )
+        )
         return service_obj
 
 
@@ -335,5 +359,21 @@ class APIStub:
                 purerpc.Cardinality.UNARY_UNARY,
                 liftbridge_dot_proto_dot_api__pb2.ReportConsumerGroupCoordinatorRequest,
                 liftbridge_dot_proto_dot_api__pb2.ReportConsumerGroupCoordinatorResponse,
+            )
+        )
+        self.Append = self._client.get_method_stub(
+            "Append",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_api__pb2.AppendRequest,
+                liftbridge_dot_proto_dot_api__pb2.PublishResponse,
+            )
+        )
+        self.FetchKey = self._client.get_method_stub(
+            "FetchKey",
+            purerpc.RPCSignature(
+                purerpc.Cardinality.UNARY_UNARY,
+                liftbridge_dot_proto_dot_api__pb2.FetchKeyRequest,
+                liftbridge_dot_proto_dot_api__pb2.FetchKeyResponse,
             )
         )

@@ -14,6 +14,7 @@ class StartPosition(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     EARLIEST: _ClassVar[StartPosition]
     LATEST: _ClassVar[StartPosition]
     TIMESTAMP: _ClassVar[StartPosition]
+    LATEST_PER_KEY: _ClassVar[StartPosition]
 
 class StopPosition(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -42,6 +43,7 @@ OFFSET: StartPosition
 EARLIEST: StartPosition
 LATEST: StartPosition
 TIMESTAMP: StartPosition
+LATEST_PER_KEY: StartPosition
 STOP_ON_CANCEL: StopPosition
 STOP_OFFSET: StopPosition
 STOP_LATEST: StopPosition
@@ -76,7 +78,7 @@ class NullableBool(_message.Message):
     def __init__(self, value: bool = ...) -> None: ...
 
 class CreateStreamRequest(_message.Message):
-    __slots__ = ("subject", "name", "group", "replicationFactor", "partitions", "retentionMaxBytes", "retentionMaxMessages", "retentionMaxAge", "cleanerInterval", "segmentMaxBytes", "segmentMaxAge", "compactMaxGoroutines", "compactEnabled", "autoPauseTime", "autoPauseDisableIfSubscribers", "minIsr", "optimisticConcurrencyControl", "encryption", "compression", "syncPolicy", "compactTombstones", "dedupWindow", "natsAcks", "natsPlain", "natsZeroSuffix", "moreSubjects")
+    __slots__ = ("subject", "name", "group", "replicationFactor", "partitions", "retentionMaxBytes", "retentionMaxMessages", "retentionMaxAge", "cleanerInterval", "segmentMaxBytes", "segmentMaxAge", "compactMaxGoroutines", "compactEnabled", "autoPauseTime", "autoPauseDisableIfSubscribers", "minIsr", "optimisticConcurrencyControl", "encryption", "compression", "syncPolicy", "compactTombstones", "dedupWindow", "natsAcks", "natsPlain", "natsZeroSuffix", "moreSubjects", "keyed", "keyFromSubject")
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     NAME_FIELD_NUMBER: _ClassVar[int]
     GROUP_FIELD_NUMBER: _ClassVar[int]
@@ -103,6 +105,8 @@ class CreateStreamRequest(_message.Message):
     NATSPLAIN_FIELD_NUMBER: _ClassVar[int]
     NATSZEROSUFFIX_FIELD_NUMBER: _ClassVar[int]
     MORESUBJECTS_FIELD_NUMBER: _ClassVar[int]
+    KEYED_FIELD_NUMBER: _ClassVar[int]
+    KEYFROMSUBJECT_FIELD_NUMBER: _ClassVar[int]
     subject: str
     name: str
     group: str
@@ -129,7 +133,9 @@ class CreateStreamRequest(_message.Message):
     natsPlain: NullableBool
     natsZeroSuffix: NullableBool
     moreSubjects: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, subject: _Optional[str] = ..., name: _Optional[str] = ..., group: _Optional[str] = ..., replicationFactor: _Optional[int] = ..., partitions: _Optional[int] = ..., retentionMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxMessages: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., cleanerInterval: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., compactMaxGoroutines: _Optional[_Union[NullableInt32, _Mapping]] = ..., compactEnabled: _Optional[_Union[NullableBool, _Mapping]] = ..., autoPauseTime: _Optional[_Union[NullableInt64, _Mapping]] = ..., autoPauseDisableIfSubscribers: _Optional[_Union[NullableBool, _Mapping]] = ..., minIsr: _Optional[_Union[NullableInt32, _Mapping]] = ..., optimisticConcurrencyControl: _Optional[_Union[NullableBool, _Mapping]] = ..., encryption: _Optional[_Union[NullableBool, _Mapping]] = ..., compression: _Optional[str] = ..., syncPolicy: _Optional[str] = ..., compactTombstones: _Optional[_Union[NullableBool, _Mapping]] = ..., dedupWindow: _Optional[_Union[NullableInt64, _Mapping]] = ..., natsAcks: _Optional[_Union[NullableBool, _Mapping]] = ..., natsPlain: _Optional[_Union[NullableBool, _Mapping]] = ..., natsZeroSuffix: _Optional[_Union[NullableBool, _Mapping]] = ..., moreSubjects: _Optional[_Iterable[str]] = ...) -> None: ...
+    keyed: NullableBool
+    keyFromSubject: NullableInt32
+    def __init__(self, subject: _Optional[str] = ..., name: _Optional[str] = ..., group: _Optional[str] = ..., replicationFactor: _Optional[int] = ..., partitions: _Optional[int] = ..., retentionMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxMessages: _Optional[_Union[NullableInt64, _Mapping]] = ..., retentionMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., cleanerInterval: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxBytes: _Optional[_Union[NullableInt64, _Mapping]] = ..., segmentMaxAge: _Optional[_Union[NullableInt64, _Mapping]] = ..., compactMaxGoroutines: _Optional[_Union[NullableInt32, _Mapping]] = ..., compactEnabled: _Optional[_Union[NullableBool, _Mapping]] = ..., autoPauseTime: _Optional[_Union[NullableInt64, _Mapping]] = ..., autoPauseDisableIfSubscribers: _Optional[_Union[NullableBool, _Mapping]] = ..., minIsr: _Optional[_Union[NullableInt32, _Mapping]] = ..., optimisticConcurrencyControl: _Optional[_Union[NullableBool, _Mapping]] = ..., encryption: _Optional[_Union[NullableBool, _Mapping]] = ..., compression: _Optional[str] = ..., syncPolicy: _Optional[str] = ..., compactTombstones: _Optional[_Union[NullableBool, _Mapping]] = ..., dedupWindow: _Optional[_Union[NullableInt64, _Mapping]] = ..., natsAcks: _Optional[_Union[NullableBool, _Mapping]] = ..., natsPlain: _Optional[_Union[NullableBool, _Mapping]] = ..., natsZeroSuffix: _Optional[_Union[NullableBool, _Mapping]] = ..., moreSubjects: _Optional[_Iterable[str]] = ..., keyed: _Optional[_Union[NullableBool, _Mapping]] = ..., keyFromSubject: _Optional[_Union[NullableInt32, _Mapping]] = ...) -> None: ...
 
 class CreateStreamResponse(_message.Message):
     __slots__ = ("warnings",)
@@ -287,7 +293,7 @@ class Broker(_message.Message):
     def __init__(self, id: _Optional[str] = ..., host: _Optional[str] = ..., port: _Optional[int] = ..., partitionCount: _Optional[int] = ..., leaderCount: _Optional[int] = ...) -> None: ...
 
 class StreamMetadata(_message.Message):
-    __slots__ = ("name", "subject", "error", "partitions", "creationTimestamp", "moreSubjects", "mirrorSource", "mirrorStream", "ignoresExpectedOffset")
+    __slots__ = ("name", "subject", "error", "partitions", "creationTimestamp", "moreSubjects", "mirrorSource", "mirrorStream", "ignoresExpectedOffset", "keyed")
     class Error(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         OK: _ClassVar[StreamMetadata.Error]
@@ -310,6 +316,7 @@ class StreamMetadata(_message.Message):
     MIRRORSOURCE_FIELD_NUMBER: _ClassVar[int]
     MIRRORSTREAM_FIELD_NUMBER: _ClassVar[int]
     IGNORESEXPECTEDOFFSET_FIELD_NUMBER: _ClassVar[int]
+    KEYED_FIELD_NUMBER: _ClassVar[int]
     name: str
     subject: str
     error: StreamMetadata.Error
@@ -319,7 +326,8 @@ class StreamMetadata(_message.Message):
     mirrorSource: str
     mirrorStream: str
     ignoresExpectedOffset: bool
-    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., error: _Optional[_Union[StreamMetadata.Error, str]] = ..., partitions: _Optional[_Mapping[int, PartitionMetadata]] = ..., creationTimestamp: _Optional[int] = ..., moreSubjects: _Optional[_Iterable[str]] = ..., mirrorSource: _Optional[str] = ..., mirrorStream: _Optional[str] = ..., ignoresExpectedOffset: bool = ...) -> None: ...
+    keyed: bool
+    def __init__(self, name: _Optional[str] = ..., subject: _Optional[str] = ..., error: _Optional[_Union[StreamMetadata.Error, str]] = ..., partitions: _Optional[_Mapping[int, PartitionMetadata]] = ..., creationTimestamp: _Optional[int] = ..., moreSubjects: _Optional[_Iterable[str]] = ..., mirrorSource: _Optional[str] = ..., mirrorStream: _Optional[str] = ..., ignoresExpectedOffset: bool = ..., keyed: bool = ...) -> None: ...
 
 class ConsumerGroupMetadata(_message.Message):
     __slots__ = ("groupId", "error", "coordinator", "epoch")
@@ -419,7 +427,7 @@ class PublishRequest(_message.Message):
     def __init__(self, key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., ackInbox: _Optional[str] = ..., correlationId: _Optional[str] = ..., ackPolicy: _Optional[_Union[AckPolicy, str]] = ..., expectedOffset: _Optional[int] = ..., producer: _Optional[int] = ..., number: _Optional[int] = ..., unacked: _Optional[int] = ..., age: _Optional[int] = ...) -> None: ...
 
 class PublishAsyncError(_message.Message):
-    __slots__ = ("code", "message", "reasonCode")
+    __slots__ = ("code", "message", "reasonCode", "newestOffset")
     class Code(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
         __slots__ = ()
         UNKNOWN: _ClassVar[PublishAsyncError.Code]
@@ -441,10 +449,12 @@ class PublishAsyncError(_message.Message):
     CODE_FIELD_NUMBER: _ClassVar[int]
     MESSAGE_FIELD_NUMBER: _ClassVar[int]
     REASONCODE_FIELD_NUMBER: _ClassVar[int]
+    NEWESTOFFSET_FIELD_NUMBER: _ClassVar[int]
     code: PublishAsyncError.Code
     message: str
     reasonCode: str
-    def __init__(self, code: _Optional[_Union[PublishAsyncError.Code, str]] = ..., message: _Optional[str] = ..., reasonCode: _Optional[str] = ...) -> None: ...
+    newestOffset: int
+    def __init__(self, code: _Optional[_Union[PublishAsyncError.Code, str]] = ..., message: _Optional[str] = ..., reasonCode: _Optional[str] = ..., newestOffset: _Optional[int] = ...) -> None: ...
 
 class PublishResponse(_message.Message):
     __slots__ = ("ack", "asyncError", "correlationId", "delay", "partition")
@@ -467,6 +477,63 @@ class PublishDelay(_message.Message):
     reason: str
     correlationId: str
     def __init__(self, reason: _Optional[str] = ..., correlationId: _Optional[str] = ...) -> None: ...
+
+class AppendRequest(_message.Message):
+    __slots__ = ("key", "stream", "ackPolicy", "producer", "number", "unacked", "age", "events", "after")
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    ACKPOLICY_FIELD_NUMBER: _ClassVar[int]
+    PRODUCER_FIELD_NUMBER: _ClassVar[int]
+    NUMBER_FIELD_NUMBER: _ClassVar[int]
+    UNACKED_FIELD_NUMBER: _ClassVar[int]
+    AGE_FIELD_NUMBER: _ClassVar[int]
+    EVENTS_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    key: bytes
+    stream: str
+    ackPolicy: AckPolicy
+    producer: int
+    number: int
+    unacked: int
+    age: int
+    events: _containers.RepeatedCompositeFieldContainer[Event]
+    after: int
+    def __init__(self, key: _Optional[bytes] = ..., stream: _Optional[str] = ..., ackPolicy: _Optional[_Union[AckPolicy, str]] = ..., producer: _Optional[int] = ..., number: _Optional[int] = ..., unacked: _Optional[int] = ..., age: _Optional[int] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., after: _Optional[int] = ...) -> None: ...
+
+class Event(_message.Message):
+    __slots__ = ("value", "headers")
+    class HeadersEntry(_message.Message):
+        __slots__ = ("key", "value")
+        KEY_FIELD_NUMBER: _ClassVar[int]
+        VALUE_FIELD_NUMBER: _ClassVar[int]
+        key: str
+        value: bytes
+        def __init__(self, key: _Optional[str] = ..., value: _Optional[bytes] = ...) -> None: ...
+    VALUE_FIELD_NUMBER: _ClassVar[int]
+    HEADERS_FIELD_NUMBER: _ClassVar[int]
+    value: bytes
+    headers: _containers.ScalarMap[str, bytes]
+    def __init__(self, value: _Optional[bytes] = ..., headers: _Optional[_Mapping[str, bytes]] = ...) -> None: ...
+
+class FetchKeyRequest(_message.Message):
+    __slots__ = ("stream", "key", "newestOnly", "before")
+    STREAM_FIELD_NUMBER: _ClassVar[int]
+    KEY_FIELD_NUMBER: _ClassVar[int]
+    NEWESTONLY_FIELD_NUMBER: _ClassVar[int]
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
+    stream: str
+    key: bytes
+    newestOnly: bool
+    before: int
+    def __init__(self, stream: _Optional[str] = ..., key: _Optional[bytes] = ..., newestOnly: bool = ..., before: _Optional[int] = ...) -> None: ...
+
+class FetchKeyResponse(_message.Message):
+    __slots__ = ("messages", "before")
+    MESSAGES_FIELD_NUMBER: _ClassVar[int]
+    BEFORE_FIELD_NUMBER: _ClassVar[int]
+    messages: _containers.RepeatedCompositeFieldContainer[Message]
+    before: int
+    def __init__(self, messages: _Optional[_Iterable[_Union[Message, _Mapping]]] = ..., before: _Optional[int] = ...) -> None: ...
 
 class PublishToSubjectRequest(_message.Message):
     __slots__ = ("key", "value", "subject", "headers", "ackInbox", "correlationId", "ackPolicy")
@@ -500,7 +567,7 @@ class PublishToSubjectResponse(_message.Message):
     def __init__(self, ack: _Optional[_Union[Ack, _Mapping]] = ...) -> None: ...
 
 class Message(_message.Message):
-    __slots__ = ("offset", "key", "value", "timestamp", "stream", "partition", "subject", "replySubject", "headers", "ackInbox", "correlationId", "ackPolicy", "producer", "number", "unacked", "age", "skipped", "copyOf")
+    __slots__ = ("offset", "key", "value", "timestamp", "stream", "partition", "subject", "replySubject", "headers", "ackInbox", "correlationId", "ackPolicy", "producer", "number", "unacked", "age", "skipped", "copyOf", "events", "after", "continued", "caughtUp")
     class HeadersEntry(_message.Message):
         __slots__ = ("key", "value")
         KEY_FIELD_NUMBER: _ClassVar[int]
@@ -526,6 +593,10 @@ class Message(_message.Message):
     AGE_FIELD_NUMBER: _ClassVar[int]
     SKIPPED_FIELD_NUMBER: _ClassVar[int]
     COPYOF_FIELD_NUMBER: _ClassVar[int]
+    EVENTS_FIELD_NUMBER: _ClassVar[int]
+    AFTER_FIELD_NUMBER: _ClassVar[int]
+    CONTINUED_FIELD_NUMBER: _ClassVar[int]
+    CAUGHTUP_FIELD_NUMBER: _ClassVar[int]
     offset: int
     key: bytes
     value: bytes
@@ -544,7 +615,11 @@ class Message(_message.Message):
     age: int
     skipped: int
     copyOf: bytes
-    def __init__(self, offset: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., subject: _Optional[str] = ..., replySubject: _Optional[str] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., ackInbox: _Optional[str] = ..., correlationId: _Optional[str] = ..., ackPolicy: _Optional[_Union[AckPolicy, str]] = ..., producer: _Optional[int] = ..., number: _Optional[int] = ..., unacked: _Optional[int] = ..., age: _Optional[int] = ..., skipped: _Optional[int] = ..., copyOf: _Optional[bytes] = ...) -> None: ...
+    events: _containers.RepeatedCompositeFieldContainer[Event]
+    after: int
+    continued: bool
+    caughtUp: bool
+    def __init__(self, offset: _Optional[int] = ..., key: _Optional[bytes] = ..., value: _Optional[bytes] = ..., timestamp: _Optional[int] = ..., stream: _Optional[str] = ..., partition: _Optional[int] = ..., subject: _Optional[str] = ..., replySubject: _Optional[str] = ..., headers: _Optional[_Mapping[str, bytes]] = ..., ackInbox: _Optional[str] = ..., correlationId: _Optional[str] = ..., ackPolicy: _Optional[_Union[AckPolicy, str]] = ..., producer: _Optional[int] = ..., number: _Optional[int] = ..., unacked: _Optional[int] = ..., age: _Optional[int] = ..., skipped: _Optional[int] = ..., copyOf: _Optional[bytes] = ..., events: _Optional[_Iterable[_Union[Event, _Mapping]]] = ..., after: _Optional[int] = ..., continued: bool = ..., caughtUp: bool = ...) -> None: ...
 
 class Ack(_message.Message):
     __slots__ = ("stream", "partitionSubject", "msgSubject", "offset", "ackInbox", "correlationId", "ackPolicy", "receptionTimestamp", "commitTimestamp", "ackError", "reason", "duplicate", "reasonCode")

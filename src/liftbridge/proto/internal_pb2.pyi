@@ -91,7 +91,7 @@ class Operation(_message.Message):
     def __init__(self, version: _Optional[int] = ..., kind: _Optional[_Union[OperationKind, str]] = ..., body: _Optional[bytes] = ...) -> None: ...
 
 class StreamSettings(_message.Message):
-    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age_ms", "cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms", "compact_max_goroutines", "compact_enabled", "auto_pause_time_ms", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "encryption", "compression", "sync_policy", "compact_tombstones", "dedup_window_ms", "nats_acks", "nats_plain", "nats_zero_suffix")
+    __slots__ = ("retention_max_bytes", "retention_max_messages", "retention_max_age_ms", "cleaner_interval_ms", "segment_max_bytes", "segment_max_age_ms", "compact_max_goroutines", "compact_enabled", "auto_pause_time_ms", "auto_pause_disable_if_subscribers", "min_isr", "optimistic_concurrency_control", "encryption", "compression", "sync_policy", "compact_tombstones", "dedup_window_ms", "nats_acks", "nats_plain", "nats_zero_suffix", "keyed", "key_from_subject")
     RETENTION_MAX_BYTES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_MESSAGES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_MAX_AGE_MS_FIELD_NUMBER: _ClassVar[int]
@@ -112,6 +112,8 @@ class StreamSettings(_message.Message):
     NATS_ACKS_FIELD_NUMBER: _ClassVar[int]
     NATS_PLAIN_FIELD_NUMBER: _ClassVar[int]
     NATS_ZERO_SUFFIX_FIELD_NUMBER: _ClassVar[int]
+    KEYED_FIELD_NUMBER: _ClassVar[int]
+    KEY_FROM_SUBJECT_FIELD_NUMBER: _ClassVar[int]
     retention_max_bytes: int
     retention_max_messages: int
     retention_max_age_ms: int
@@ -132,7 +134,9 @@ class StreamSettings(_message.Message):
     nats_acks: bool
     nats_plain: bool
     nats_zero_suffix: bool
-    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age_ms: _Optional[int] = ..., cleaner_interval_ms: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age_ms: _Optional[int] = ..., compact_max_goroutines: _Optional[int] = ..., compact_enabled: bool = ..., auto_pause_time_ms: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., encryption: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., compact_tombstones: bool = ..., dedup_window_ms: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ...) -> None: ...
+    keyed: bool
+    key_from_subject: int
+    def __init__(self, retention_max_bytes: _Optional[int] = ..., retention_max_messages: _Optional[int] = ..., retention_max_age_ms: _Optional[int] = ..., cleaner_interval_ms: _Optional[int] = ..., segment_max_bytes: _Optional[int] = ..., segment_max_age_ms: _Optional[int] = ..., compact_max_goroutines: _Optional[int] = ..., compact_enabled: bool = ..., auto_pause_time_ms: _Optional[int] = ..., auto_pause_disable_if_subscribers: bool = ..., min_isr: _Optional[int] = ..., optimistic_concurrency_control: bool = ..., encryption: bool = ..., compression: _Optional[str] = ..., sync_policy: _Optional[str] = ..., compact_tombstones: bool = ..., dedup_window_ms: _Optional[int] = ..., nats_acks: bool = ..., nats_plain: bool = ..., nats_zero_suffix: bool = ..., keyed: bool = ..., key_from_subject: _Optional[int] = ...) -> None: ...
 
 class Placement(_message.Message):
     __slots__ = ("replicas", "leader")
@@ -1268,16 +1272,46 @@ class ExplainQuestion(_message.Message):
     def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ErasurePlan(_message.Message):
-    __slots__ = ("leads", "leader_epoch", "high_watermark", "empty")
+    __slots__ = ("leads", "leader_epoch", "high_watermark", "empty", "refusal")
     LEADS_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     EMPTY_FIELD_NUMBER: _ClassVar[int]
+    REFUSAL_FIELD_NUMBER: _ClassVar[int]
     leads: bool
     leader_epoch: int
     high_watermark: int
     empty: _containers.RepeatedScalarFieldContainer[int]
-    def __init__(self, leads: bool = ..., leader_epoch: _Optional[int] = ..., high_watermark: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ...) -> None: ...
+    refusal: str
+    def __init__(self, leads: bool = ..., leader_epoch: _Optional[int] = ..., high_watermark: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., refusal: _Optional[str] = ...) -> None: ...
+
+class KeyCheckQuestion(_message.Message):
+    __slots__ = ("stream_id", "partitions", "applied")
+    STREAM_ID_FIELD_NUMBER: _ClassVar[int]
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    APPLIED_FIELD_NUMBER: _ClassVar[int]
+    stream_id: bytes
+    partitions: _containers.RepeatedCompositeFieldContainer[KeyCheck]
+    applied: int
+    def __init__(self, stream_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[_Union[KeyCheck, _Mapping]]] = ..., applied: _Optional[int] = ...) -> None: ...
+
+class KeyCheck(_message.Message):
+    __slots__ = ("partition", "offset", "complete", "problem")
+    PARTITION_FIELD_NUMBER: _ClassVar[int]
+    OFFSET_FIELD_NUMBER: _ClassVar[int]
+    COMPLETE_FIELD_NUMBER: _ClassVar[int]
+    PROBLEM_FIELD_NUMBER: _ClassVar[int]
+    partition: int
+    offset: int
+    complete: bool
+    problem: str
+    def __init__(self, partition: _Optional[int] = ..., offset: _Optional[int] = ..., complete: bool = ..., problem: _Optional[str] = ...) -> None: ...
+
+class KeyCheckAnswer(_message.Message):
+    __slots__ = ("partitions",)
+    PARTITIONS_FIELD_NUMBER: _ClassVar[int]
+    partitions: _containers.RepeatedCompositeFieldContainer[KeyCheck]
+    def __init__(self, partitions: _Optional[_Iterable[_Union[KeyCheck, _Mapping]]] = ...) -> None: ...
 
 class PartitionsMoving(_message.Message):
     __slots__ = ("partitions", "applied", "move")

@@ -17,6 +17,8 @@ import enum
 TRAILER = "liftbridge-reason"
 DAMAGED_OFFSETS_TRAILER = "liftbridge-damaged-offsets"
 """The first and the last unreadable offset of a DATA_LOSS error, such as `10-19`, if they are known."""
+NEWEST_OFFSET_TRAILER = "liftbridge-newest-offset"
+"""With KEY_CONFLICT, the offset of the key's newest message, or -1 if the key has none."""
 
 
 class Reason(str, enum.Enum):
@@ -64,6 +66,8 @@ class Reason(str, enum.Enum):
     """The partition is paused. Publish, or subscribe with `resume`."""
     SUBJECT_MISSING = "SUBJECT_MISSING", INVALID_ARGUMENT
     """`CreateStream` has no subject. Correct the request."""
+    NOT_KEYED = "NOT_KEYED", INVALID_ARGUMENT
+    """The call needs a [keyed stream](../guides/keyed-streams.md). Create one, or edit this stream."""
     NOTHING_TO_CHANGE = "NOTHING_TO_CHANGE", INVALID_ARGUMENT
     """`EditStream` contains no change. Correct the request."""
 
@@ -98,6 +102,8 @@ class Reason(str, enum.Enum):
     """Not stored, because the partition is read-only or a mirror. Make it writable."""
     INCORRECT_OFFSET = "INCORRECT_OFFSET", UNKNOWN
     """Not stored, because the next offset is not `expectedOffset`. Read the newest message, decide again."""
+    KEY_CONFLICT = "KEY_CONFLICT", ABORTED
+    """Not stored, because the key's newest message is not the one in `after`. Read the key, decide again."""
     MESSAGE_TOO_LARGE = "MESSAGE_TOO_LARGE", RESOURCE_EXHAUSTED
     """Not stored, because the message exceeds a [limit](limits.md). Split it, or raise the limit."""
     EARLIER_MESSAGES_MISSING = "EARLIER_MESSAGES_MISSING", UNKNOWN

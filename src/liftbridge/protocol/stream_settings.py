@@ -162,6 +162,23 @@ class StreamSettings:
         "with several partitions, record <subject>.0 in partition 0, as NATS's partition() mapping needs",
         level=5,
     )
+    keyed: bool | None = _setting(
+        "switch",
+        "Keep each key in one partition, and index it",
+        "keep each key in one partition and index it, for conditional appends and the history of a key; "
+        "messages have no age limit unless one is given",
+        level=6,
+    )
+    key_from_subject: int | None = _setting(
+        "number",
+        "Subject tokens that form the key",
+        "use this many leading tokens of the subject as the key; implies --keyed",
+        "such as 2 for devices.*; implies keyed",
+        maximum=INT32_MAX,
+        zero="none",
+        level=6,
+        fixed=True,
+    )
     encryption: bool | None = _setting("switch", "Encrypt on disk", "encrypt messages on disk", fixed=True)
     compression: str | None = _setting(
         "word",
@@ -175,6 +192,11 @@ class StreamSettings:
         "when messages are synced to disk",
         words={"always": "before each ack", "interval": "periodically", "never": "never"},
     )
+
+    @property
+    def is_keyed(self) -> bool:
+        """Whether the stream is keyed, explicitly or because it takes its keys from the subject."""
+        return bool(self.keyed or self.key_from_subject)
 
     def given(self) -> dict[str, Any]:
         """Return the settings that are not None, by field name."""
@@ -191,6 +213,8 @@ FORM = (
     "retention_max_age",
     "retention_max_bytes",
     "retention_max_messages",
+    "keyed",
+    "key_from_subject",
     "compact_enabled",
     "compression",
     "sync_policy",

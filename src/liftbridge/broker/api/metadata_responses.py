@@ -217,6 +217,7 @@ class _StreamMetadataCache:
             moreSubjects=stream.more_subjects,
             creationTimestamp=stream.creation_ns,
             ignoresExpectedOffset=not partition_settings(config, stream).check_offsets,
+            keyed=stream.settings.is_keyed,
         ).SerializeToString()
         self._mirror = stream.mirror
         if stream.mirror is not None:

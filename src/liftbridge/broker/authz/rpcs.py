@@ -128,6 +128,10 @@ API_RPCS = {
     "PublishAsync": RpcAuthorizationRule(
         (RequiredPermission(PUBLISH, field="stream"),), per_message=True, repeatable=False
     ),
+    "Append": RpcAuthorizationRule(
+        (RequiredPermission(PUBLISH, field="stream"),), per_message=True, repeatable=False
+    ),
+    "FetchKey": RpcAuthorizationRule((RequiredPermission("Subscribe", field="stream"),)),
     PUBLISH_TO_SUBJECT: RpcAuthorizationRule(
         (RequiredPermission(PUBLISH_TO_SUBJECT, field="subject"),), repeatable=False
     ),

@@ -126,6 +126,8 @@ def in_effect(stream: StreamRecord, settings: PartitionSettings) -> StreamSettin
         nats_acks=settings.nats_acks,
         nats_plain=bool(stream.settings.nats_plain),
         nats_zero_suffix=bool(stream.settings.nats_zero_suffix),
+        keyed=stream.settings.is_keyed,
+        key_from_subject=stream.settings.key_from_subject or 0,
         compression=log.compression,
         sync_policy=settings.sync_policy,
     )

@@ -55,7 +55,7 @@ from liftbridge.protocol.reasons import Reason
 from liftbridge.protocol.stream_settings import FIELDS
 
 # The feature level of this version.
-FEATURE_LEVEL = 5
+FEATURE_LEVEL = 6
 # Releases below this level have no `FinishUpgradeOperation`. They use a feature as soon as all brokers
 # support it.
 EXPLICIT_UPGRADE_LEVEL = 5
@@ -75,7 +75,7 @@ MIRRORS_LEVEL = 4
 FOLLOWING_LEVEL = 5
 
 # The first release that supported each feature level.
-_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0"}
+_RELEASES = {1: "0.1.0", 3: "0.2.0", 4: "0.3.0", 5: "0.4.0", 6: "0.5.0"}
 
 # What each feature level enables. `_GUARANTEES` require the level to be in effect, whereas `_FEATURES` only
 # require it to be usable (`ClusterState.usable_level`).
@@ -88,6 +88,7 @@ _FEATURES = {
     4: "deduplication by message id, work queues, mirrors, erasing messages, several subjects per stream",
     5: "pausing, moving and restoring queues, delayed jobs without a limit, mirrors that copy consumer "
     "state, settings and erasures",
+    6: "keyed streams",
 }
 
 # The feature level that each operation type needs. Every version supports the types that are not listed.

@@ -1,0 +1,14 @@
+"""The rules of keyed streams that client and server share: their limits, and the partition of a key."""
+
+from __future__ import annotations
+
+from zlib import crc32
+
+MAX_KEY_BYTES = 1024
+MAX_EVENTS = 1000
+"""The most messages in one append."""
+
+
+def partition_of_key(key: bytes, partitions: int) -> int:
+    """Return the partition that a keyed stream keeps a key in. The key partitioners of clients agree."""
+    return crc32(key) % partitions
