@@ -102,12 +102,14 @@ class Queue(_message.Message):
     def __init__(self, parts: _Optional[_Mapping[str, bytes]] = ..., partitions: _Optional[int] = ..., reach: _Optional[int] = ..., has_letters: bool = ..., letters_end: _Optional[int] = ..., continues: bool = ...) -> None: ...
 
 class Erasures(_message.Message):
-    __slots__ = ("offsets", "forgotten")
+    __slots__ = ("offsets", "forgotten", "ids")
     OFFSETS_FIELD_NUMBER: _ClassVar[int]
     FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
     offsets: _containers.RepeatedScalarFieldContainer[int]
     forgotten: int
-    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., forgotten: _Optional[int] = ...) -> None: ...
+    ids: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, offsets: _Optional[_Iterable[int]] = ..., forgotten: _Optional[int] = ..., ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class Cursor(_message.Message):
     __slots__ = ("cursor_id", "partition", "offset")

@@ -243,7 +243,7 @@ class PurgeStream(_message.Message):
     def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partitions: _Optional[_Iterable[_Union[Purge, _Mapping]]] = ...) -> None: ...
 
 class EraseMessages(_message.Message):
-    __slots__ = ("name", "stream_id", "partition", "offsets", "leader_epoch", "confirmed", "confirmed_by")
+    __slots__ = ("name", "stream_id", "partition", "offsets", "leader_epoch", "confirmed", "confirmed_by", "ids")
     NAME_FIELD_NUMBER: _ClassVar[int]
     STREAM_ID_FIELD_NUMBER: _ClassVar[int]
     PARTITION_FIELD_NUMBER: _ClassVar[int]
@@ -251,6 +251,7 @@ class EraseMessages(_message.Message):
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     CONFIRMED_FIELD_NUMBER: _ClassVar[int]
     CONFIRMED_BY_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
     name: str
     stream_id: bytes
     partition: int
@@ -258,7 +259,8 @@ class EraseMessages(_message.Message):
     leader_epoch: int
     confirmed: int
     confirmed_by: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., confirmed: _Optional[int] = ..., confirmed_by: _Optional[_Iterable[str]] = ...) -> None: ...
+    ids: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, name: _Optional[str] = ..., stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offsets: _Optional[_Iterable[int]] = ..., leader_epoch: _Optional[int] = ..., confirmed: _Optional[int] = ..., confirmed_by: _Optional[_Iterable[str]] = ..., ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class JoinGroup(_message.Message):
     __slots__ = ("group_id", "consumer_id", "streams", "coordinator", "instance", "replaced")
@@ -579,7 +581,7 @@ class BrokerRecord(_message.Message):
     def __init__(self, broker: _Optional[str] = ..., incarnation: _Optional[bytes] = ..., broker_epoch: _Optional[int] = ..., addresses: _Optional[_Iterable[str]] = ..., rack: _Optional[str] = ..., feature_level: _Optional[int] = ..., ended: _Optional[int] = ..., state: _Optional[int] = ..., node_id: _Optional[int] = ..., drained: bool = ..., removing: bool = ...) -> None: ...
 
 class PartitionState(_message.Message):
-    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end")
+    __slots__ = ("replicas", "isr", "leader", "leader_epoch", "epoch", "paused", "readonly", "pause_first_ns", "pause_latest_ns", "readonly_first_ns", "readonly_latest_ns", "elr", "last_known", "unclean_epoch", "adding", "removing", "running_for_move", "purged", "compares_on_resume", "erased", "erased_forgotten", "erased_end", "erased_ids")
     REPLICAS_FIELD_NUMBER: _ClassVar[int]
     ISR_FIELD_NUMBER: _ClassVar[int]
     LEADER_FIELD_NUMBER: _ClassVar[int]
@@ -602,6 +604,7 @@ class PartitionState(_message.Message):
     ERASED_FIELD_NUMBER: _ClassVar[int]
     ERASED_FORGOTTEN_FIELD_NUMBER: _ClassVar[int]
     ERASED_END_FIELD_NUMBER: _ClassVar[int]
+    ERASED_IDS_FIELD_NUMBER: _ClassVar[int]
     replicas: _containers.RepeatedScalarFieldContainer[str]
     isr: _containers.RepeatedScalarFieldContainer[str]
     leader: str
@@ -624,7 +627,8 @@ class PartitionState(_message.Message):
     erased: _containers.RepeatedScalarFieldContainer[int]
     erased_forgotten: int
     erased_end: int
-    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ...) -> None: ...
+    erased_ids: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, replicas: _Optional[_Iterable[str]] = ..., isr: _Optional[_Iterable[str]] = ..., leader: _Optional[str] = ..., leader_epoch: _Optional[int] = ..., epoch: _Optional[int] = ..., paused: bool = ..., readonly: bool = ..., pause_first_ns: _Optional[int] = ..., pause_latest_ns: _Optional[int] = ..., readonly_first_ns: _Optional[int] = ..., readonly_latest_ns: _Optional[int] = ..., elr: _Optional[_Iterable[str]] = ..., last_known: _Optional[_Iterable[str]] = ..., unclean_epoch: _Optional[int] = ..., adding: _Optional[_Iterable[str]] = ..., removing: _Optional[_Iterable[str]] = ..., running_for_move: bool = ..., purged: _Optional[int] = ..., compares_on_resume: bool = ..., erased: _Optional[_Iterable[int]] = ..., erased_forgotten: _Optional[int] = ..., erased_end: _Optional[int] = ..., erased_ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class StreamState(_message.Message):
     __slots__ = ("name", "subject", "group", "stream_id", "creation_ns", "settings", "partitions", "resume_all", "mirror", "promoted_at", "promoted_state_ns", "guarantees", "after_deletion", "more_subjects")
@@ -1272,18 +1276,20 @@ class ExplainQuestion(_message.Message):
     def __init__(self, stream_id: _Optional[bytes] = ..., partition: _Optional[int] = ..., offset: _Optional[int] = ...) -> None: ...
 
 class ErasurePlan(_message.Message):
-    __slots__ = ("leads", "leader_epoch", "high_watermark", "empty", "refusal")
+    __slots__ = ("leads", "leader_epoch", "high_watermark", "empty", "refusal", "ids")
     LEADS_FIELD_NUMBER: _ClassVar[int]
     LEADER_EPOCH_FIELD_NUMBER: _ClassVar[int]
     HIGH_WATERMARK_FIELD_NUMBER: _ClassVar[int]
     EMPTY_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
+    IDS_FIELD_NUMBER: _ClassVar[int]
     leads: bool
     leader_epoch: int
     high_watermark: int
     empty: _containers.RepeatedScalarFieldContainer[int]
     refusal: str
-    def __init__(self, leads: bool = ..., leader_epoch: _Optional[int] = ..., high_watermark: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., refusal: _Optional[str] = ...) -> None: ...
+    ids: _containers.RepeatedScalarFieldContainer[bytes]
+    def __init__(self, leads: bool = ..., leader_epoch: _Optional[int] = ..., high_watermark: _Optional[int] = ..., empty: _Optional[_Iterable[int]] = ..., refusal: _Optional[str] = ..., ids: _Optional[_Iterable[bytes]] = ...) -> None: ...
 
 class KeyCheckQuestion(_message.Message):
     __slots__ = ("stream_id", "partitions", "applied")

@@ -9,7 +9,8 @@ from metadata_cases import copy_of
 from test_stream_changes import STREAM, apply, cluster
 
 from liftbridge.core.metadata.broker_operations import RegisterBrokerOperation
-from liftbridge.core.metadata.erasures import KEPT, MAX_REMEMBERED
+from liftbridge.core.metadata.erasures import ERASED_ID, KEPT, MAX_REMEMBERED
+from liftbridge.core.metadata.features import ERASED_IDS_LEVEL, level_of
 from liftbridge.core.metadata.model import ErasedOffsetList
 from liftbridge.core.metadata.stream_operations import EraseMessagesOperation
 from liftbridge.protocol.metadata_errors import MetadataError
@@ -37,6 +38,19 @@ def test_confirmed_erasures_are_forgotten_except_the_latest():
         assert len(found.offsets) <= KEPT
     assert found == ErasedOffsetList((*range(1000, 1500), *range(500, 1000)), 19_000, 20_500)
     assert copy_of(state).streams == state.streams
+
+
+def test_ids_are_kept_as_long_as_their_erasures():
+    state, known = cluster(), ERASED_ID.pack(3, 1, 2, 3)
+    epoch = state.partition("orders", 1).leader_epoch
+    operation = EraseMessagesOperation(
+        "orders", STREAM, 1, (3, 4), epoch, ids=(known, ERASED_ID.pack(9, 1, 2, 3), b"?")
+    )
+    assert level_of(operation) == ERASED_IDS_LEVEL
+    apply(state, operation)
+    assert erase(state, [5]).ids == (known,)
+    assert copy_of(state).streams == state.streams
+    assert erase(state, range(10, 10 + KEPT), confirmed=3).ids == ()
 
 
 def test_nothing_is_forgotten_that_a_replica_has_not_confirmed():

@@ -28,8 +28,8 @@ from liftbridge.broker.partitions.partition import PartitionReplica
 from liftbridge.broker.partitions.service import PartitionService
 from liftbridge.broker.requests import NoResponse, PeerRequest, answered
 from liftbridge.broker.services import ServiceRegistry
-from liftbridge.core.metadata.erasures import KEPT, MAX_AT_ONCE, check_offsets
-from liftbridge.core.metadata.features import check_level
+from liftbridge.core.metadata.erasures import ERASED_ID, KEPT, MAX_AT_ONCE, check_offsets, ids_at
+from liftbridge.core.metadata.features import ERASED_IDS_LEVEL, check_level
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.core.metadata.operation_format import decode_stream_id
 from liftbridge.core.metadata.pausing import named_partition
@@ -79,7 +79,7 @@ class EraseHandler:
         if new := [each for each in offsets if each not in empty]:
             plan = await self._plan(request, new)
             empty.update(plan.empty)
-            operation = await self._operation(stream, model, new, plan.leader_epoch)
+            operation = await self._operation(stream, model, new, plan)
             try:
                 await self._controller.propose(operation)
             except MetadataError as error:
@@ -104,11 +104,18 @@ class EraseHandler:
         return response
 
     async def copy_erasures(
-        self, stream: StreamRecord, partition: int, offsets: Sequence[int], *, only_stored: bool = False
+        self,
+        stream: StreamRecord,
+        partition: int,
+        offsets: Sequence[int],
+        ids: Sequence[bytes] = (),
+        *,
+        only_stored: bool = False,
     ) -> None:
         """Repeat the erasures of an original stream in its restored copy or mirror. Raises MetadataError.
 
-        With `only_stored`, offsets without a message are skipped. This does not wait for the replicas.
+        `ids` are those of the erased messages. With `only_stored`, offsets without a message are skipped.
+        This does not wait for the replicas.
         """
         request = cluster_pb2.DeleteMessagesRequest(
             stream=stream.name, stream_id=str(stream.stream_id), partition=partition
@@ -118,10 +125,9 @@ class EraseHandler:
         for first in range(0, len(wanted), MAX_AT_ONCE):
             new = sorted(wanted[first : first + MAX_AT_ONCE])
             plan = await self._plan(request, new)
+            plan.ids.extend(ids)
             if new := sorted(set(new).difference(plan.empty if only_stored else ())):
-                await self._controller.propose(
-                    await self._operation(*self._resolve(request), new, plan.leader_epoch)
-                )
+                await self._controller.propose(await self._operation(*self._resolve(request), new, plan))
                 _logger.info(
                     "%s/%d: erased %d offsets, as in the original stream", stream.name, partition, len(new)
                 )
@@ -174,7 +180,11 @@ class EraseHandler:
         return plan
 
     async def _operation(
-        self, stream: StreamRecord, model: PartitionRecord, offsets: Sequence[int], leader_epoch: int
+        self,
+        stream: StreamRecord,
+        model: PartitionRecord,
+        offsets: Sequence[int],
+        plan: internal_pb2.ErasurePlan,
     ) -> EraseMessagesOperation:
         """Build the erasure operation.
 
@@ -185,8 +195,16 @@ class EraseHandler:
         if model.erasures.offsets and len(model.erasures.offsets) + len(offsets) > KEPT:
             states = await self._states(stream, model, (), 0)
         confirmed = min((each.confirmed for each in states.values()), default=0)
+        ids = ids_at(plan.ids, offsets) if self._controller.state.in_effect(ERASED_IDS_LEVEL) else ()
         return EraseMessagesOperation(
-            stream.name, stream.stream_id, model.id, tuple(offsets), leader_epoch, confirmed, tuple(states)
+            stream.name,
+            stream.stream_id,
+            model.id,
+            tuple(offsets),
+            plan.leader_epoch,
+            confirmed,
+            tuple(states),
+            ids,
         )
 
     async def _states(
@@ -217,13 +235,15 @@ class EraseHandler:
         return self._streams.replica((decode_stream_id(question.stream_id), question.partition))
 
     async def _answer_plan(self, question: internal_pb2.ErasureQuestion) -> internal_pb2.ErasurePlan:
-        """Report the high watermark of a partition and which offsets are empty, if this server leads it."""
+        """Report the high watermark, the empty offsets and the ids, if this server leads the partition."""
         await self._controller.consensus.wait_applied(question.applied)
         partition = self._replica(question)
         if partition is None or partition.leader_role is None or not partition.established:
             return internal_pb2.ErasurePlan()
+        ids = filter(None, map(partition.data.log.known.id_at, question.offsets))
         plan = internal_pb2.ErasurePlan(
             leads=True,
+            ids=[ERASED_ID.pack(*each) for each in ids],
             leader_epoch=partition.model.leader_epoch,
             high_watermark=partition.data.high_watermark,
         )

@@ -41,6 +41,7 @@ from liftbridge.broker.replication.repairer import DamagedLogRepairer
 from liftbridge.broker.replication.replicator import PartitionReplicator
 from liftbridge.broker.time_slices import BurstLogger
 from liftbridge.core.metadata.comparison import LogEndPosition
+from liftbridge.core.metadata.erasures import ERASED_ID
 from liftbridge.core.metadata.model import PartitionRecord, StreamRecord
 from liftbridge.log import (
     BatchBuilder,
@@ -279,11 +280,15 @@ class ReplicaLog(ReplicaProgress):
             self.on_segment_full()
 
     def hide_erased(self) -> None:
-        """Hide the messages that the metadata lists as erased from readers. `eraser.py`
-        removes their bytes."""
+        """Hide the messages that the metadata lists as erased from readers, and keep their ids known.
+
+        `eraser.py` removes their bytes.
+        """
         log, erasures = self._log, self.model.erasures
         if log is not None and erasures.offsets:
             log.hide(tuple(sorted(erasures.offsets)))
+            ids = sorted(map(ERASED_ID.unpack, erasures.ids))
+            log.known.set_erased(each for each in ids if each[0] >= self.model.purged)
             self.messages_changed()
             if log.start_offset == log.next_offset:
                 self.erasures_before = erasures.forgotten

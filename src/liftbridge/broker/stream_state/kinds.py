@@ -20,6 +20,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
+from liftbridge.core.metadata.erasures import ids_at
 from liftbridge.core.queues import transfer
 from liftbridge.proto import backup_pb2, internal_pb2, queue_state_pb2
 from liftbridge.proto.backup_pb2 import State
@@ -64,11 +65,17 @@ class ConsumerStateStoreSet(Protocol):
         """Send a request to the queue state store in `__cursors`."""
 
     async def erase(
-        self, stream: StreamRecord, partition: int, offsets: Sequence[int], *, only_stored: bool = False
+        self,
+        stream: StreamRecord,
+        partition: int,
+        offsets: Sequence[int],
+        ids: Sequence[bytes] = (),
+        *,
+        only_stored: bool = False,
     ) -> None:
         """Erase the messages at committed offsets, skipping offsets that were already erased.
 
-        With `only_stored`, offsets that have no message are skipped too.
+        `ids` are those of the messages. With `only_stored`, offsets that have no message are skipped too.
         """
 
 
@@ -214,7 +221,8 @@ class ErasureStateHandler(StreamStateHandler):
     """The most recently erased offsets.
 
     A copy of the stream uses them to erase messages that it copied before the erasure. They also prevent an
-    erased job from being retried from its dead letter.
+    erased job from being retried from its dead letter, and their ids keep a publisher from storing the
+    messages again.
     """
 
     name = "erasures"
@@ -228,7 +236,8 @@ class ErasureStateHandler(StreamStateHandler):
             if size >= PAGE_BYTES:
                 return StreamStateExportPage(items, b"%d" % partition.id)
             if (erased := partition.erasures).offsets:
-                erasures = backup_pb2.Erasures(offsets=erased.offsets, forgotten=erased.forgotten)
+                ids = ids_at(erased.ids, (each for each in erased.offsets if each >= partition.purged))
+                erasures = backup_pb2.Erasures(offsets=erased.offsets, forgotten=erased.forgotten, ids=ids)
                 items.append(State(partition=partition.id, erasures=erasures))
                 size += erasures.ByteSize()
         return StreamStateExportPage(items)
@@ -243,7 +252,7 @@ class ErasureStateHandler(StreamStateHandler):
         self, stores: ConsumerStateStoreSet, stream: StreamRecord, items: Sequence[State]
     ) -> None:
         for item in items:
-            await stores.erase(stream, item.partition, item.erasures.offsets)
+            await stores.erase(stream, item.partition, item.erasures.offsets, item.erasures.ids)
 
 
 KINDS: Mapping[str, StreamStateHandler] = {

@@ -6,6 +6,10 @@ once every replica has confirmed that it has completed them. Erasures are counte
 many it has completed. A log that has not completed all forgotten erasures must be an outdated copy, and is
 replaced (`broker/partitions/eraser.py`).
 
+An erased message takes its id out of the log, so the metadata keeps hashes of the id. A publisher that
+resends the message within the dedup window is then answered as for any duplicate, also after a restart or a
+restore.
+
 Invariants:
 - A partition remembers at least its latest `KEPT` erasures, and never more than `MAX_REMEMBERED`.
 - An erasure is forgotten only if all current replicas have confirmed it.
@@ -14,7 +18,8 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Collection
+import struct
+from collections.abc import Collection, Iterable
 from dataclasses import replace
 
 from liftbridge.core.metadata.model import ErasedOffsetList, PartitionRecord, StreamRecord
@@ -27,6 +32,14 @@ from liftbridge.util.quantities import INT64_MAX
 KEPT = 1000  # erasures that a partition remembers even after all replicas have completed them
 MAX_AT_ONCE = 1000  # offsets in one request
 MAX_REMEMBERED = KEPT + MAX_AT_ONCE
+# The id of an erased message, as `DeduplicationState.id_at` returns it: offset, timestamp and two hashes.
+ERASED_ID = struct.Struct("<qqQI")
+
+
+def ids_at(ids: Iterable[bytes], offsets: Iterable[int]) -> tuple[bytes, ...]:
+    """Return those of `ids` that belong to the offsets, at most one for each."""
+    by_offset = {ERASED_ID.unpack(each)[0]: each for each in ids if len(each) == ERASED_ID.size}
+    return tuple(by_offset[offset] for offset in offsets if offset in by_offset)
 
 
 def check_offsets(offsets: Collection[int]) -> None:
@@ -68,4 +81,7 @@ def _after(partition: PartitionRecord, operation: EraseMessagesOperation) -> Era
     # the operation was proposed has not, so the operation's confirmation is then ignored.
     confirmed = operation.confirmed if set(partition.replicas) <= set(operation.confirmed_by) else 0
     dropped = max(0, min(len(offsets) - KEPT, min(confirmed, before.count) - before.forgotten))
-    return ErasedOffsetList(offsets[dropped:], before.forgotten + dropped, max(before.end, max(offsets) + 1))
+    kept, end = offsets[dropped:], max(before.end, max(offsets) + 1)
+    return ErasedOffsetList(
+        kept, before.forgotten + dropped, end, ids_at((*operation.ids, *before.ids), kept)
+    )

@@ -67,6 +67,8 @@ PAUSED_REPLICATION_LEVEL = 4
 NUMBERS_LEVEL = 4
 # From this level on, a leader ignores the NATS copy of a message that was already stored from a gRPC publish.
 MARKS_LEVEL = 4
+# From this level on, the metadata remembers the ids of erased messages.
+ERASED_IDS_LEVEL = 6
 # From this level on, servers keep the state of queues and store their dead letters.
 QUEUES_LEVEL = 4
 # From this level on, streams may be mirrors.
@@ -129,6 +131,8 @@ def level_of(operation: Operation) -> int:
         return _level_of_settings(operation.settings.given())
     if isinstance(operation, EditStreamOperation):
         return max(3, _level_of_settings({*operation.settings.given(), *operation.reset}))
+    if isinstance(operation, EraseMessagesOperation) and operation.ids:
+        return ERASED_IDS_LEVEL
     if isinstance(operation, DeleteStreamOperation) and operation.noted:
         return 2  # earlier versions kept only the UUID of a deleted stream
     if isinstance(operation, ChangeLeadersOperation) and any(

@@ -66,11 +66,13 @@ class ErasedOffsetList:
         offsets: the offsets of the latest erasures, the oldest erasure first.
         forgotten: the number of earlier erasures. Every replica has completed them.
         end: one more than the highest offset that was ever erased.
+        ids: an `ERASED_ID` for each message in `offsets` whose id was known for deduplication.
     """
 
     offsets: tuple[int, ...] = ()
     forgotten: int = 0
     end: int = 0
+    ids: tuple[bytes, ...] = ()
 
     @property
     def count(self) -> int:

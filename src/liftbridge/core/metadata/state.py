@@ -583,6 +583,7 @@ def _encode_stream(stream: StreamRecord) -> internal_pb2.StreamState:
                 erased=partition.erasures.offsets,
                 erased_forgotten=partition.erasures.forgotten,
                 erased_end=partition.erasures.end,
+                erased_ids=partition.erasures.ids,
             )
             for partition in stream.partitions
         ],
@@ -640,7 +641,9 @@ def _decode_stream(message: internal_pb2.StreamState) -> StreamRecord:
 def _erasures(partition: internal_pb2.PartitionState) -> ErasedOffsetList:
     if not partition.erased:
         return NO_ERASURES
-    return ErasedOffsetList(tuple(partition.erased), partition.erased_forgotten, partition.erased_end)
+    return ErasedOffsetList(
+        tuple(partition.erased), partition.erased_forgotten, partition.erased_end, tuple(partition.erased_ids)
+    )
 
 
 def _times(first_ns: int, latest_ns: int) -> FirstAndLatestChangeTimes:

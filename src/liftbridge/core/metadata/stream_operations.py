@@ -107,6 +107,7 @@ class EraseMessagesOperation:
     Attributes:
         leader_epoch: the epoch of the leader that verified that the offsets are committed.
         confirmed: the number of the partition's erasures that all brokers in `confirmed_by` have completed.
+        ids: the ids of the messages, as in `ErasedOffsetList`.
     """
 
     name: str
@@ -116,6 +117,7 @@ class EraseMessagesOperation:
     leader_epoch: int
     confirmed: int = 0
     confirmed_by: tuple[str, ...] = ()
+    ids: tuple[bytes, ...] = ()
 
     def encode(self) -> bytes:
         body = internal_pb2.EraseMessages(
@@ -126,6 +128,7 @@ class EraseMessagesOperation:
             leader_epoch=self.leader_epoch,
             confirmed=self.confirmed,
             confirmed_by=self.confirmed_by,
+            ids=self.ids,
         )
         return envelope(internal_pb2.ERASE_MESSAGES, body)
 
@@ -167,6 +170,7 @@ def _decode_erase(body: bytes) -> EraseMessagesOperation:
         leader_epoch=message.leader_epoch,
         confirmed=message.confirmed,
         confirmed_by=tuple(message.confirmed_by),
+        ids=tuple(message.ids),
     )
 
 

@@ -5,11 +5,17 @@ cdef extern from "native/log/message_ids.h" nogil:
         const uint8_t* data
         size_t length
 
+    ctypedef struct id_entry:
+        uint64_t hash
+        int64_t timestamp
+        uint32_t crc
+
     ctypedef struct id_table:
         uint32_t count
 
     ctypedef struct known_ids:
         id_table table
+        id_table erased
         int64_t window
         size_t max_bytes
         uint64_t dropped
@@ -18,6 +24,8 @@ cdef extern from "native/log/message_ids.h" nogil:
     message_id id_find(const uint8_t* fields, const uint8_t* end)
     size_t id_memory(const id_table* table)
     void id_free(id_table* table)
+    const id_entry* id_of_offset(const id_table* table, int64_t offset)
+    int id_add(id_table* table, uint64_t hash, uint32_t crc, int64_t offset, int64_t timestamp)
     int64_t ids_find(const known_ids* ids, const message_id* message, int64_t now)
     int ids_precede(const known_ids* ids, const message_id* message, int64_t offset)
     message_id ids_newest(const known_ids* ids, int64_t offset)
@@ -65,6 +73,7 @@ cdef class DeduplicationState:
     def __dealloc__(self):
         if self.ids != NULL:
             id_free(&(<known_ids*> self.ids).table)
+            id_free(&(<known_ids*> self.ids).erased)
             free((<known_ids*> self.ids).newest_text)
             free(self.ids)
         if self.producers != NULL:
@@ -118,6 +127,19 @@ cdef class DeduplicationState:
     def purge(self, int64_t offset):
         """Forget the ids of messages before an offset, which were purged and may be published again."""
         ids_purge(<known_ids*> self.ids, offset)
+
+    def id_at(self, int64_t offset) -> tuple | None:
+        """Return the offset, the timestamp and the two hashes of the id of a message, or None if it is not known."""
+        cdef const id_entry* entry = id_of_offset(&(<known_ids*> self.ids).table, offset)
+        return None if entry == NULL else (offset, entry.timestamp, entry.hash, entry.crc)
+
+    def set_erased(self, entries):
+        """Set the ids of erased messages, as `id_at` returns them and in the order of their offsets."""
+        cdef id_table* erased = &(<known_ids*> self.ids).erased
+        id_free(erased)
+        for offset, timestamp, hash, crc in entries:
+            if id_add(erased, hash, crc, offset, timestamp) < 0:
+                raise MemoryError
 
     def learn_ids(self, BatchBuilder builder not None, int64_t offset):
         """Record the message ids in a batch that is about to be appended at `offset`.

@@ -125,6 +125,23 @@ static const id_entry *id_lookup(const id_table *table, uint64_t hash, uint32_t 
     return NULL;
 }
 
+/* The entry of the message at an offset, or NULL. */
+static const id_entry *id_of_offset(const id_table *table, int64_t offset)
+{
+    uint32_t low = 0, high = table->count;
+    while (low < high) {
+        uint32_t middle = low + (high - low) / 2;
+        const id_entry *entry = id_at(table, table->first + middle);
+        if (entry->offset == offset)
+            return entry;
+        if (entry->offset < offset)
+            low = middle + 1;
+        else
+            high = middle;
+    }
+    return NULL;
+}
+
 /* Splits the next bucket into two. Returns -1 if out of memory. */
 static int id_split(id_table *table)
 {
@@ -244,6 +261,7 @@ static int id_add(id_table *table, uint64_t hash, uint32_t crc, int64_t offset, 
 
 typedef struct {
     id_table table;
+    id_table erased;  /* the ids of erased messages, which no log has any more */
     int64_t window;   /* how long an id is remembered, in ns; 0 disables deduplication by id */
     size_t max_bytes; /* of the table */
     uint64_t dropped; /* ids that were forgotten before their window ended */
@@ -261,7 +279,11 @@ static inline uint32_t id_crc(const message_id *id) { return crc32c_any(0, id->d
 /* The offset of the message with an id that was stored within the window before `now`, or -1. */
 static int64_t ids_find(const known_ids *ids, const message_id *id, int64_t now)
 {
-    const id_entry *entry = id_lookup(&ids->table, xxh64(id->data, id->length), id_crc(id));
+    uint64_t hash = xxh64(id->data, id->length);
+    uint32_t crc = id_crc(id);
+    const id_entry *entry = id_lookup(&ids->table, hash, crc);
+    if (entry == NULL)
+        entry = id_lookup(&ids->erased, hash, crc);
     return entry == NULL || now - entry->timestamp >= ids->window ? -1 : entry->offset;
 }
 
@@ -325,6 +347,8 @@ static void ids_purge(known_ids *ids, int64_t offset)
     id_table *table = &ids->table;
     while (table->count && id_at(table, table->first)->offset < offset)
         ids_forget_first(ids);
+    while (ids->erased.count && id_at(&ids->erased, ids->erased.first)->offset < offset)
+        id_forget_first(&ids->erased);
 }
 
 /* Forgets the ids that are older than the deduplication window at `now`. */
