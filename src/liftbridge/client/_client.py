@@ -31,6 +31,7 @@ from liftbridge.client._queues.delays import DeliverAt, delayed
 from liftbridge.client._queues.methods import ClientWorkQueueMixin
 from liftbridge.client._streams.existing_stream import check_existing_stream
 from liftbridge.client._streams.stream_subjects import (
+    NO_KEYED_STREAMS,
     log_warnings,
     put_subjects,
     several_subjects,
@@ -48,8 +49,10 @@ from liftbridge.client.errors import (
     CursorsDisabledError,
     NotFoundError,
     Reason,
+    RpcError,
     StreamDeletedError,
     StreamExistsError,
+    UnsupportedError,
 )
 from liftbridge.client.options import Options
 from liftbridge.client.values import (
@@ -133,6 +136,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
         nats_acks: bool | None = None,
         nats_plain: bool | None = None,
         nats_zero_suffix: bool | None = None,
+        keyed: bool | None = None,
+        key_from_subject: int | None = None,
         exist_ok: bool = False,
         timeout: float | None = None,
     ) -> bool:
@@ -149,6 +154,9 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 n records `<subject>.<n>`.
             replication_factor: The number of replicas of each partition, or -1 for one on every server.
             group: A NATS queue group. Streams in the same group share the messages of a subject.
+            keyed: Keep each key in one partition and index it, for `append`, `history` and
+                `start="latest_per_key"` (docs/guides/keyed-streams.md).
+            key_from_subject: Use this many leading tokens of the subject as the key. It implies `keyed`.
             exist_ok: Accept an existing stream of that name and leave it unchanged. A warning is logged if it
                 has another number of partitions, fewer replicas or other settings than requested.
 
@@ -157,11 +165,11 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
 
         Raises:
             StreamExistsError: The stream exists. With `exist_ok`, this is raised only if the stream lacks one
-                of the subjects. The error message mentions if an interrupted earlier attempt of this call may
-                have created it.
+                of the subjects, or should be keyed and is not. The error message mentions if an interrupted
+                earlier attempt of this call may have created it.
             ValueError: A duration is a bare number that is implausibly short as milliseconds.
             InvalidArgumentError: The server rejects the name, a subject or a setting.
-            UnsupportedError: Several subjects were given, and the server supports only one per stream.
+            UnsupportedError: The server is too old for several subjects, or for a keyed stream.
         """
         arguments = locals()
         subjects = subjects_of(name if subject is None else subject)
@@ -189,6 +197,8 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
                 raise
         else:
             log_warnings(api_pb2.CreateStreamResponse.FromString(response))
+            if keyed or key_from_subject:
+                await self._confirm_keyed(name, timeout)
             return True
         finally:
             self._router.forget(name)
@@ -202,6 +212,18 @@ class Client(ClientTableMixin, ClientWorkQueueMixin):
             timeout=timeout or self._options.timeout,
         )
         return False
+
+    async def _confirm_keyed(self, name: str, timeout: float | None) -> None:
+        """Undo the creation of a stream if an older server has ignored that it should be keyed."""
+        created = (await self.metadata([name], timeout=timeout)).streams.get(name)
+        if created is None or created.keyed:
+            return
+        text = NO_KEYED_STREAMS
+        try:
+            await self.delete_stream(name, timeout=timeout)
+        except RpcError as error:
+            text += f"; it has created an ordinary stream {name!r}, which cannot be deleted: {error.message}"
+        raise UnsupportedError.of(Reason.UNIMPLEMENTED, text)
 
     async def delete_stream(self, name: str, *, timeout: float | None = None) -> None:
         """Delete a stream and its messages.

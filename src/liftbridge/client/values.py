@@ -239,6 +239,8 @@ class StreamInfo:
     """The source of a mirror, or None for an ordinary stream. A mirror is read-only but still grows."""
     ignores_expected_offset: bool = field(default=False, kw_only=True)
     """Whether the stream lacks optimistic concurrency control. Servers up to 0.4.0 do not report it."""
+    keyed: bool = field(default=False, kw_only=True)
+    """Whether the stream keeps each key in the partition `partition_of_key`, and indexes it."""
 
     @property
     def subjects(self) -> tuple[str, ...]:
@@ -327,6 +329,7 @@ def metadata_of(response: Any) -> Metadata:
                 creation_timestamp=entry.creationTimestamp,
                 mirror=MirrorInfo(entry.mirrorSource, entry.mirrorStream) if entry.mirrorSource else None,
                 ignores_expected_offset=entry.ignoresExpectedOffset,
+                keyed=entry.keyed,
                 partitions={number: partition_of(entry.partitions[number]) for number in entry.partitions},
             )
             for entry in response.streamMetadata

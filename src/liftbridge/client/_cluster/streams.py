@@ -56,6 +56,8 @@ class StreamSettings:
     nats_zero_suffix: bool | None = None
     own: frozenset[str] = frozenset()
     """The names of the settings that the stream overrides. The others follow the server's configuration."""
+    keyed: bool | None = None
+    key_from_subject: int | None = None
 
     def overrides(self) -> dict[str, Any]:
         """Return the stream's own settings, as arguments for `create_stream` and `edit_stream`."""
@@ -198,6 +200,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         nats_acks: bool | None = None,
         nats_plain: bool | None = None,
         nats_zero_suffix: bool | None = None,
+        keyed: bool | None = None,
         reset: Collection[str] = (),
         add_subjects: str | Sequence[str] = (),
         remove_subjects: str | Sequence[str] = (),
@@ -209,6 +212,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         unchanged. A new compression applies only to new segments. Encryption cannot be changed.
 
         Args:
+            keyed: True makes the stream keyed, if every stored key is in its partition. This is permanent.
             reset: The names of settings that should follow the server's configuration again.
             add_subjects: Additional NATS subjects to record. They are being recorded when this
                 method returns.
@@ -220,7 +224,7 @@ class ClusterStreamAdminMixin(ClusterMixinBase):
         Raises:
             NotFoundError: The stream does not exist.
             InvalidArgumentError: The server rejects a setting or subject. Nothing was changed.
-            UnsupportedError: The server supports only one subject per stream.
+            UnsupportedError: The server supports only one subject per stream, or no keyed streams.
         """
         settings = cluster_pb2.StreamSettings(**requested(locals()))
         request = cluster_pb2.EditStreamRequest(stream=name, settings=settings, reset=sorted(reset))

@@ -1,8 +1,9 @@
 """Comparison of an existing stream with the one that `create_stream(..., exist_ok=True)` requested.
 
-A missing subject is an error, because the stream would lack messages that the program expects. Other
-differences are only a warning, because programs must still start after an operator has added subjects or
-partitions or edited settings. Settings that this client is not permitted to read are not compared.
+A missing subject is an error, because the stream would lack messages that the program expects. So is
+a stream that should be keyed and is not. Other differences are only a warning, because programs must still
+start after an operator has added subjects or partitions or edited settings. Settings that this client is not
+permitted to read are not compared.
 """
 
 from __future__ import annotations
@@ -32,12 +33,14 @@ async def check_existing_stream(
     """Warn if a stream differs from the requested one. Settings that are None are ignored.
 
     Raises:
-        StreamExistsError: The stream lacks one of the subjects.
+        StreamExistsError: The stream lacks one of the subjects, or is not keyed although it should be.
     """
     recorded = " and ".join(map(repr, info.subjects))
     if missing := [subject for subject in subjects if subject not in info.subjects]:
         text = f"stream {info.name!r} exists and records the subject {recorded}, not {missing[0]!r}"
         raise StreamExistsError.of(Reason.ALREADY_EXISTS, text)
+    if (settings.get("keyed") or settings.get("key_from_subject")) and not info.keyed:
+        raise StreamExistsError.of(Reason.ALREADY_EXISTS, f"stream {info.name!r} exists and is not keyed")
     found = list(_differences(info, partitions, replication_factor))
     if len(info.subjects) > len(subjects):
         found.append(f"it records {recorded}")

@@ -2,7 +2,7 @@
 
 Servers that support only one subject ignore the field `moreSubjects`. A request with several subjects
 therefore puts all of them there and leaves `subject` empty, which makes those older servers
-reject the request.
+reject the request. Where no request can achieve that, the client checks the response.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ from liftbridge.client.errors import InvalidArgumentError, Reason, UnsupportedEr
 from liftbridge.proto import api_pb2, cluster_pb2
 
 _ONLY_ONE = "this server knows only streams with one subject"
+NO_KEYED_STREAMS = "this server does not know keyed streams, which need version 0.5"
 
 
 def subjects_of(given: str | Sequence[str]) -> list[str]:
@@ -42,22 +43,26 @@ def several_subjects(request: api_pb2.CreateStreamRequest) -> Iterator[None]:
 
 @contextmanager
 def edit_of_subjects(request: cluster_pb2.EditStreamRequest) -> Iterator[None]:
-    """Raise UnsupportedError if the server does not support editing subjects.
+    """Raise UnsupportedError if the server cannot edit subjects, or make a stream keyed.
 
-    Such a server ignores the subject fields, and rejects the request because it has nothing to change.
+    Such a server ignores those fields, and rejects the request because it has nothing to change.
     """
     try:
         yield
     except InvalidArgumentError as error:
         if (request.add_subjects or request.remove_subjects) and error.reason == Reason.NOTHING_TO_CHANGE:
             raise UnsupportedError.of(Reason.UNIMPLEMENTED, _ONLY_ONE) from error
+        if request.settings.keyed and error.reason == Reason.NOTHING_TO_CHANGE:
+            raise UnsupportedError.of(Reason.UNIMPLEMENTED, NO_KEYED_STREAMS) from error
         raise
 
 
 def check_edited(request: cluster_pb2.EditStreamRequest, response: cluster_pb2.EditStreamResponse) -> None:
-    """Raise UnsupportedError if the server applied an edit's settings but ignored its subjects."""
+    """Raise UnsupportedError if the server applied only the part of an edit that it knows."""
     if (request.add_subjects or request.remove_subjects) and not response.subjects:
         raise UnsupportedError.of(Reason.UNIMPLEMENTED, f"{_ONLY_ONE}; it has changed only the settings")
+    if request.settings.keyed and not response.settings.keyed:
+        raise UnsupportedError.of(Reason.UNIMPLEMENTED, f"{NO_KEYED_STREAMS}; it has made the other changes")
 
 
 def log_warnings(
@@ -66,6 +71,6 @@ def log_warnings(
     | cluster_pb2.AddPartitionsResponse
     | cluster_pb2.BeginRestoreResponse,
 ) -> None:
-    """Log the server's warnings about the subjects of a stream."""
+    """Log the server's warnings about a stream."""
     for warning in response.warnings:
         logging.getLogger("liftbridge.client").warning("%s", warning)
