@@ -14,8 +14,9 @@ from liftbridge.core.metadata.broker_operations import (
     UnfenceBrokerOperation,
     UnregisterBrokerOperation,
 )
-from liftbridge.core.metadata.features import FEATURE_LEVEL
-from liftbridge.core.metadata.model import StreamSettings
+from liftbridge.core.metadata.features import FEATURE_LEVEL, level_of
+from liftbridge.core.metadata.mirror_operations import SyncMirrorSettingsOperation
+from liftbridge.core.metadata.model import DEFAULT_GUARANTEES, MirrorRecord, MirrorSyncState, StreamSettings
 from liftbridge.core.metadata.operations import (
     DeleteStreamOperation,
     FinishUpgradeOperation,
@@ -24,6 +25,7 @@ from liftbridge.core.metadata.operations import (
 )
 from liftbridge.core.metadata.placement import ReplicaPlacement
 from liftbridge.core.metadata.state import ClusterState, SnapshotError
+from liftbridge.core.metadata.stream_operations import EditStreamOperation
 from liftbridge.proto import internal_pb2
 from liftbridge.protocol.metadata_errors import MetadataError
 from liftbridge.protocol.reasons import Reason
@@ -169,6 +171,30 @@ def test_only_the_level_of_the_previous_release_is_usable_until_the_upgrade_is_f
         refuses(
             each, RegisterBrokerOperation("b", uuid.uuid4(), feature_level=previous), "uses feature level"
         )
+
+
+@pytest.mark.parametrize("first", [5, FEATURE_LEVEL])
+def test_cluster_that_began_at_level_5_stays_there_whichever_server_registers_first(first):
+    state = ClusterState()
+    apply(state, FinishUpgradeOperation(5))
+    for broker, level in ("a", first), ("b", 5), ("a", FEATURE_LEVEL), ("b", FEATURE_LEVEL):
+        upgrade(state, broker, level)
+        assert state.usable_level == 5
+    assert state.upgraded_index == state.applied_index
+
+
+def test_keyed_setting_needs_its_level_in_every_operation_that_carries_it():
+    keyed, stream_id = StreamSettings(keyed=True), uuid.UUID(int=1)
+    followed = MirrorSyncState(("s",))
+    operations = [
+        create("s", settings=keyed),
+        create("s", settings=keyed, more_subjects=("t",)),
+        create("s", settings=keyed, mirror=MirrorRecord("source", "s", 1, followed=followed)),
+        EditStreamOperation("s", stream_id, keyed, add_subjects=("t",)),
+        EditStreamOperation("s", stream_id, StreamSettings(), ("keyed",), remove_subjects=("t",)),
+        SyncMirrorSettingsOperation("s", stream_id, keyed, DEFAULT_GUARANTEES, followed),
+    ]
+    assert [level_of(each) for each in operations] == [6] * len(operations)
 
 
 def test_upgrade_after_a_rollback_is_a_new_one():

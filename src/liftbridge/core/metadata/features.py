@@ -16,7 +16,7 @@ Invariants:
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Iterable
 
 from liftbridge.core.metadata.broker_operations import (
     AdmitBrokerOperation,
@@ -107,6 +107,10 @@ _LEVELS: dict[type[object], int] = {
 
 def level_of(operation: Operation) -> int:
     """Return the feature level that a broker needs to apply an operation."""
+    # Settings up to level 5 do not count in every operation, and released levels cannot be corrected.
+    of_settings = _level_of_settings(operation)
+    if of_settings > FOLLOWING_LEVEL:
+        return of_settings
     if isinstance(operation, FinishUpgradeOperation):
         return operation.level
     if isinstance(operation, SyncMirrorSettingsOperation) or (
@@ -128,9 +132,9 @@ def level_of(operation: Operation) -> int:
     if isinstance(operation, EditStreamOperation) and (operation.add_subjects or operation.remove_subjects):
         return 4
     if isinstance(operation, CreateStreamOperation):
-        return _level_of_settings(operation.settings.given())
+        return of_settings
     if isinstance(operation, EditStreamOperation):
-        return max(3, _level_of_settings({*operation.settings.given(), *operation.reset}))
+        return max(3, of_settings)
     if isinstance(operation, EraseMessagesOperation) and operation.ids:
         return ERASED_IDS_LEVEL
     if isinstance(operation, DeleteStreamOperation) and operation.noted:
@@ -142,11 +146,15 @@ def level_of(operation: Operation) -> int:
     return _LEVELS.get(type(operation), 0)
 
 
-def _level_of_settings(names: Container[str]) -> int:
-    """Return the feature level needed for the named stream settings.
+def _level_of_settings(operation: Operation) -> int:
+    """Return the feature level needed for the stream settings that an operation sets or resets.
 
     A version below that level does not know the settings and would drop them from its snapshots.
     """
+    if not isinstance(operation, (CreateStreamOperation, EditStreamOperation, SyncMirrorSettingsOperation)):
+        return 0
+    reset = operation.reset if isinstance(operation, EditStreamOperation) else ()
+    names = {*operation.settings.given(), *reset}
     return max((setting.level for name, setting in FIELDS.items() if name in names), default=0)
 
 

@@ -172,6 +172,8 @@ class ClusterState:
         Older releases raised `feature_level` only when a feature was first used. After an upgrade from such a
         release, the usable level can therefore be higher than the level in effect.
         """
+        if self.in_effect(EXPLICIT_UPGRADE_LEVEL):
+            return self._feature_level
         supported = supported_level(self.brokers.values())
         inherited = supported if supported < EXPLICIT_UPGRADE_LEVEL else self._inherited_level
         return max(self._feature_level, inherited)
